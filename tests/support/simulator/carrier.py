@@ -52,13 +52,16 @@ class SimulatedTransport:
                 events, dial.events = dial.events, []
                 for is_up in events:
                     (on_up if is_up else on_down)(dial.address)
-            for _ in range(min(len(dial.messages), DRAIN_MESSAGES_MAX)):
-                on_message(dial.address, dial.messages.popleft())
+            if dial.messages:
+                for _ in range(min(len(dial.messages), DRAIN_MESSAGES_MAX)):
+                    on_message(dial.address, dial.messages.popleft())
 
     def receive(self, _ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
         """Hand over messages of nodes that dialled this one, then those of clients."""
-        _drain(self._host.inboxes["peer"], on_peer)
-        _drain(self._host.inboxes["client"], on_client)
+        if inbox := self._host.inboxes["peer"]:
+            _drain(inbox, on_peer)
+        if inbox := self._host.inboxes["client"]:
+            _drain(inbox, on_client)
 
     def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
         """Send to nodes that this one dialled, if the connection is up."""

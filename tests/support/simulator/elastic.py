@@ -127,6 +127,18 @@ def rearrange(it: Misfortune) -> None:
         _order(it, "partition move", partition=str(partition), source=it.random.choice(nodes), target=node)
 
 
+def move_if_idle(it: Misfortune) -> None:
+    """Move a replica by hand, if none moves and one can."""
+    cluster_map = _newest_map(it.world)
+    if cluster_map is None or cluster_map.level < levels.PLACES or cluster_map.moving:
+        return
+    partition = it.random.choice(cluster_map.partitions)
+    nodes = cluster_map.placement(partition).nodes
+    if comers := [node for node in _active(it.world) if node not in nodes]:
+        source, target = it.random.choice(nodes), it.random.choice(comers)
+        _order(it, "partition move", partition=str(partition), source=source, target=target)
+
+
 def impatience(it: Misfortune) -> None:
     """Wait for silent nodes no longer than some seconds from now on."""
     _order(it, "set", name="replace-after", value=f"{it.random.randint(3, 6)}s")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulator import elastic, identities, misfortunes, stragglers
+from simulator import ambushes, elastic, identities, misfortunes, stragglers
 from simulator.misfortunes import Misfortune
 from simulator.world import World
 
@@ -174,4 +174,5 @@ _DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
     "outrun": elastic.outrun,
     "impatience": elastic.impatience,
     "upgrade": elastic.upgrade,
+    **dict.fromkeys(ambushes.AMBUSHES, ambushes.lie_in_wait),
 }

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from simulator import elastic
+from simulator import elastic, miniatures
 from simulator.faults import FAULT_KINDS, draw_faults
 from simulator.group_operations import draw_group_operations
 from simulator.identities import FIRST_SEED, draw_identity_faults
@@ -75,6 +75,8 @@ def draw_plan(seed: int) -> Plan:
     shape = _draw_shape(source(seed, "shape"), flavour)
     if seed >= elastic.FIRST_SEED:
         shape = elastic.elastic_shape(source(seed, "elastic shape"), shape)
+    if seed >= miniatures.FIRST_SEED:
+        shape = miniatures.miniature_shape(source(seed, "miniature shape"), shape)
     random = source(seed, "faults")
     faults = draw_faults(random, shape, _weights(flavour))
     if flavour.early:
@@ -84,7 +86,10 @@ def draw_plan(seed: int) -> Plan:
         faults.sort(key=lambda fault: fault.at_us)
     if shape.elastic:
         faults = [fault for fault in faults if fault.kind != "wipe"]
-        faults += elastic.draw_elastic_faults(source(seed, "elastic"), shape)
+        if shape.miniature:
+            faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, faults)
+        else:
+            faults += elastic.draw_elastic_faults(source(seed, "elastic"), shape)
         faults.sort(key=lambda fault: fault.at_us)
     elif seed >= FIRST_SEED:
         faults += draw_identity_faults(source(seed, "identities"), shape)

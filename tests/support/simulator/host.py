@@ -24,6 +24,7 @@ from rewind_node.storage.layout import NODE, unseal
 from rewind_node.storage.store import Store
 from simulator.carrier import SimulatedTransport
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
+from simulator.hurry import MINIATURE_OPTIONS
 from simulator.machine import Machine
 from simulator.randomness import source
 
@@ -146,7 +147,7 @@ class Host(Machine):
             ),
             Plan(self.seeds or world.seeds, world.shape.partitions, world.shape.replication_factor),
             store,
-            RaftOptions(),
+            MINIATURE_OPTIONS if world.shape.miniature else RaftOptions(),
             nonce=random.randbytes(16),
             pid=self.starts,
             pick=random.randint,
@@ -330,9 +331,10 @@ class Host(Machine):
         if self._transport.has_arrivals:
             self.due(self.busy_us)
             return
-        wait_us = max(0, node.deadline_us - self.clock.monotonic_us(self.busy_us))
+        done_us = self.clock.monotonic_us(self.busy_us)
+        wait_us = max(0, node.deadline_us - done_us)
         grains_us = -(-wait_us // POLL_GRAIN_US) * POLL_GRAIN_US
-        self.due(self.clock.true_us(self.clock.monotonic_us(self.busy_us) + grains_us) if grains_us else self.busy_us)
+        self.due(self.clock.true_us(done_us + grains_us) if grains_us else self.busy_us)
 
     def _end_at(self, starts: int, error: Exception | None) -> None:
         """End the process at the end of the turn in which it decided to, unless it has crashed before."""

@@ -1,11 +1,18 @@
-"""The controller's patience, shortened for runs of half a minute; what it waits for stays in order."""
+"""The controller's patience, shortened for runs of half a minute; what it waits for stays in order.
+
+For miniatures, whose logs have some dozens of entries, the sizes that decide how a log is copied shrink as well.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partialmethod
 from types import ModuleType
 from unittest.mock import patch
 
-from rewind_node.placement import controller, departures, leads, silences, situation
+from rewind_cluster.raft import reserve
+from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.options import RaftOptions
+from rewind_node.placement import controller, departures, leads, readiness, silences, situation, space
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (silences, "SILENT_US", 2_500_000),
@@ -15,12 +22,19 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (departures, "GRACE_US", 2_000_000),
     (leads, "STEADY_US", 3_000_000),
 )
+MINIATURE_LAG_MAX = 4
+MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256)
+MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
+    *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (readiness, situation, space)),
+    (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),
+    (reserve, "HELD_BYTES_MAX", 512),
+)
 
 
 @contextmanager
-def hurried() -> Iterator[None]:
+def hurried(*, miniature: bool = False) -> Iterator[None]:
     """Have a controller in a hurry for a while."""
     with ExitStack() as stack:
-        for module, name, short_us in SHORT_US:
-            stack.enter_context(patch.object(module, name, short_us))
+        for owner, name, value in SHORT_US + (MINIATURE_SIZES if miniature else ()):
+            stack.enter_context(patch.object(owner, name, value))
         yield

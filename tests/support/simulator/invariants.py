@@ -29,6 +29,7 @@ from simulator.findings import (
     Finding,
 )
 from simulator.host import Host
+from simulator.hurry import MINIATURE_LAG_MAX
 from simulator.world import World
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from rewind_cluster.raft.progress import Progress
     from simulator.disk import FaultyEngine
 
-LAG_MAX = 120  # entries: what a learner may lack that gets a vote, and what came in the same turn
+LAG_MAX = 100  # entries: what a learner may lack of those before the one that gives it a vote
 
 
 class Group(NamedTuple):
@@ -60,6 +61,7 @@ class Invariants:
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
         self._level = 0
+        self._lag_max = MINIATURE_LAG_MAX if world.shape.miniature else LAG_MAX
 
     @property
     def findings(self) -> list[Finding]:
@@ -141,7 +143,7 @@ class Invariants:
         ready = ready_replicas(state, raft) | answered
         for voter in set(after.voters).difference(before.voters):
             progress = raft.progress(voter)
-            if progress is None or progress.match < raft.log.last_index - LAG_MAX:
+            if progress is None or progress.match < raft.membership_index - 1 - self._lag_max:
                 match = progress.match if progress is not None else None
                 self._note(
                     VOTER_WITHOUT_LOG, partition, f"replica {voter} votes with {match} of {raft.log.last_index} entries"

@@ -132,6 +132,8 @@ class Network:
                 self._world.at(connection.stalled_us[end], self._release, connection, end)
 
     def _is_withheld(self, connection: Connection, end: int) -> bool:
+        if not self._cuts:
+            return False
         sender, receiver = connection.machine(end), connection.machine(1 - end)
         return self.is_cut(sender.number, receiver.number)
 

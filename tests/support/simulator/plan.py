@@ -21,6 +21,7 @@ class Shape:
     `late_nodes` are not among the seeds and start later. `duration_us` is the time from the start to the last fault.
     `memberships`: replicas of data partitions are added and removed meanwhile, as a controller would. `elastic`: the
     shipped controller does that itself, with `simulator.elastic`; `old_level`: its nodes begin with level 1.
+    `miniature`: see `simulator.miniatures`.
     """
 
     flavour: str
@@ -34,6 +35,7 @@ class Shape:
     network: NetworkProfile
     elastic: bool = False
     old_level: bool = False
+    miniature: bool = False
 
 
 @dataclass(frozen=True, slots=True)

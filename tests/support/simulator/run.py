@@ -44,7 +44,7 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     leaderships = Leaderships(world)
     workload = Workload(world, plan, leaderships)
     try:
-        with hurried() if plan.shape.elastic else nullcontext():
+        with hurried(miniature=plan.shape.miniature) if plan.shape.elastic else nullcontext():
             findings = _course(world, plan, workload, leaderships)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
         findings = [of_exception(error)]
@@ -89,5 +89,6 @@ def _counts(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
             "leader changes": leaderships.changes,
             "node starts": sum(host.starts for host in world.hosts),
             "simulated seconds": world.now_us // 1_000_000,
+            **{f"struck by {kind}": count for kind, count in sorted(world.ambushes.items())},
         },
     }

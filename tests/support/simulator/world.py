@@ -5,6 +5,7 @@ times are equal. Whatever is drawn comes from sources derived from the seed. So 
 hash of its trace says whether it did.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b
 from heapq import heappop, heappush
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 START_US_MAX = 300_000  # the seeds are started by hand, one after the other
 LATE_START_US = (1_500_000, 8_000_000)
+MINIATURE_LATE_START_US = (2_000_000, 5_000_000)
 SPARES = 1  # machines of an elastic cluster that stand empty, until an old disk is put into one
 LOOK_US = 10_000  # how often a condition is looked at
 HASHED_LINES = 2000
@@ -45,6 +47,7 @@ class World:
         self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # told what nodes say
         self.old_disks: list[tuple[str, FaultyEngine]] = []  # taken out of hosts, with the names of their nodes
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
+        self.ambushes: Counter[str] = Counter()  # that have struck, by kind
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
         hosts = shape.nodes + shape.late_nodes + SPARES * shape.elastic
@@ -57,8 +60,9 @@ class World:
 
     def start(self) -> None:
         """Start the seeds and the clients, one shortly after the other, and later the late nodes."""
+        late_us = MINIATURE_LATE_START_US if self.shape.miniature else LATE_START_US
         for host in self.hosts[: self.shape.nodes + self.shape.late_nodes]:
-            start_us = (0, START_US_MAX) if host.is_seed else LATE_START_US
+            start_us = (0, START_US_MAX) if host.is_seed else late_us
             self.at(self._random.randint(*start_us), host.start)
         for client in self.clients:
             self.at(self._random.randint(0, START_US_MAX), client.start_machine)

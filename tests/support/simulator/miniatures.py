@@ -1,0 +1,56 @@
+"""Miniatures: short runs of small elastic clusters, whose faults aim at replicas that move.
+
+Seeds from `FIRST_SEED` on are such. Their logs are short, and the limits of their nodes are scaled down to match
+(`simulator.hurry`): a copy comes from the sender's disk, in many messages. They are judged as all elastic runs are.
+"""
+
+from dataclasses import replace
+from random import Random
+
+from simulator.ambushes import AMBUSHES
+from simulator.elastic import ELASTIC_KINDS
+from simulator.plan import Fault, Shape
+
+FIRST_SEED = 100_001
+DURATION_US = 7_500_000
+UPGRADES_US = (1_000_000, 3_000_000)  # early, for nothing moves before the cluster has risen
+RISE_US = 2_000_000  # by so much a run is longer that begins with level 1
+FROM_US = 2_000_000  # by then there is something to copy
+LAST_US = 4_000_000  # elastic faults come so close to the end, where the cluster has risen
+LONG_US = 4_000_000
+ORDINARY_FAULTS, ELASTIC_FAULTS, AMBUSHING_FAULTS = (0, 2), (1, 3), (1, 3)
+
+
+def miniature_shape(random: Random, shape: Shape) -> Shape:
+    """Return the shape of an elastic run, made small."""
+    return replace(
+        shape,
+        nodes=3,
+        late_nodes=random.choice((1, 1, 1, 2)),
+        partitions=random.choice((2, 2, 3)),
+        replication_factor=3,
+        clients=2,
+        duration_us=DURATION_US + RISE_US * shape.old_level,
+        miniature=True,
+    )
+
+
+def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
+    """Return a few of the ordinary faults, a few elastic ones, ambushes, and the upgrades."""
+    hosts = shape.nodes + shape.late_nodes
+
+    def draw(kind: str, first_us: int, last_us: int) -> Fault:
+        nodes, for_us = tuple(random.sample(range(hosts), hosts)), int(LONG_US * random.random() ** 2)
+        return Fault(random.randint(first_us, last_us), kind, nodes, for_us, random.getrandbits(32))
+
+    faults = random.sample(ordinary, min(len(ordinary), random.randint(*ORDINARY_FAULTS)))
+    for kind in random.choices(list(ELASTIC_KINDS), list(ELASTIC_KINDS.values()), k=random.randint(*ELASTIC_FAULTS)):
+        fault = draw(kind, shape.duration_us - LAST_US, shape.duration_us)
+        if kind == "old-disk":  # among so few faults there would seldom be one
+            faults.append(draw("replace", FROM_US, fault.at_us))
+        faults.append(fault)
+    ambushes = random.sample(list(AMBUSHES), random.randint(*AMBUSHING_FAULTS))
+    faults += [draw(kind, FROM_US, shape.duration_us - LAST_US) for kind in ambushes]
+    if shape.old_level:
+        faults += [replace(draw("upgrade", *UPGRADES_US), nodes=(number,)) for number in range(hosts)]
+    return faults

@@ -137,6 +137,10 @@ class Transport:
         self._watch(socket)
         return socket
 
+    def addresses(self) -> list[str]:
+        """Return where clients and peers are listened for, with the ports that the system chose where 0 was given."""
+        return [each.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://") for each in (self._clients, self._peers)]
+
     def admit_clients(self, admitted: bool) -> None:
         """Let new clients connect, or keep them out; those that are connected are served all the same."""
         admit(int(self._clients.get(zmq.USE_FD)), admitted=admitted)

@@ -6,4 +6,6 @@ not know a record stops at it. So a cluster rises to a level when all its nodes 
 
 FIRST = 1  # of a node that tells none: contexts and nodes are all that partition 0 holds
 PLACES = 2  # states of nodes, places of replicas and settings
-PROGRAM = PLACES  # what this program knows
+KEYS = 3  # users, their keys and their rights
+MARKS = 4  # tracking marks, deleted contexts, and positions found by time
+PROGRAM = MARKS  # what this program knows

@@ -13,7 +13,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.layout import Layout, Situation
 from rewind_cluster.obstacles import listed, obstacles_of, shown_bytes
 
-RELEASES = {levels.FIRST: "0.1", levels.PLACES: "0.2"}  # that brought each level
+RELEASES = {levels.FIRST: "0.1", levels.PLACES: "0.2", levels.KEYS: "0.2", levels.MARKS: "0.2"}  # that brought each level
 MINUTE = 60
 
 Copied = Callable[[int, str], int]  # percent of a partition's log that a node has

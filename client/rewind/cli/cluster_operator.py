@@ -8,12 +8,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from rewind.blocking.store import Store
+from rewind.core.request_types import get_status
 from rewind.core.requests import Kind, Place, Request
-from rewind.errors import InvalidArgument
+from rewind.errors import DeadlineExceeded, InvalidArgument
 from rewind_cluster import levels
 from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_cluster.wire import Frame
+
+OTHER_NODE_US = 1_000_000  # for a node that may know more to answer: the status at hand will do, too
 
 Status = dict[str, Any]
 
@@ -40,6 +43,29 @@ class ClusterOperator(Store):
     Raises `InvalidArgument`, which says what is missing; `Unavailable` and `OutcomeUnknown`.
     """
 
+    def nodes(self) -> list[dict[str, Any]]:
+        """Return the nodes of a status: amid an upgrade from 0.1 as a newer node tells them, which knows more."""
+        status = self.status()
+        rows: list[dict[str, Any]] = status["nodes"]
+        if "map_index" in status:
+            return rows
+        for row in rows:
+            row.update(_counts(status, row["name"]))
+            told = self._status_of(row["id"]) if row["state"] == "up" else None
+            if told is not None and "map_index" in told:
+                return list(told["nodes"])
+            if told is not None:
+                row.update(level=levels.FIRST, version="0.1")
+        return rows
+
+    def _status_of(self, node_id: str) -> Status | None:
+        request = get_status(OTHER_NODE_US)
+        request.node_id = node_id
+        try:
+            return dict(self._engine.ask(request))
+        except DeadlineExceeded:
+            return None
+
     def operate(self, operation: Operation, *, dry_run: bool) -> Plan:
         """Have an operation begin, or with `dry_run` only be told what would follow."""
         _check_leader(self.status())
@@ -50,6 +76,15 @@ class ClusterOperator(Store):
             assert request.last_refusal is not None
             raise InvalidArgument(request.last_refusal.text) from None  # it says all that there is to say
         return plan
+
+
+def _counts(status: Status, name: str) -> dict[str, int]:
+    """Return how many partitions with events a node leads, and has replicas of."""
+    partitions = [row for row in status["partitions"] if row["partition"] != CONTROL]
+    return {
+        "leads": sum(row["leader"] == name for row in partitions),
+        "replicas": sum(replica["node"] == name for row in partitions for replica in row["replicas"]),
+    }
 
 
 def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request:

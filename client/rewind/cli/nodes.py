@@ -8,11 +8,12 @@ from typing import Any
 import click
 from rich.text import Text
 
-from rewind.cli.cluster_operator import Operation, Status
+from rewind.cli.cluster_operator import ClusterOperator, Operation, Status
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, result_table, shown_text
 from rewind.cli.sizes import size_text
+from rewind_cluster import levels
 
 COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
@@ -32,9 +33,10 @@ def list_nodes(options: Options) -> None:
     """List the nodes, what they hold and what they do.
 
     ROOM is what a node can take beside that. LEADS and REPLICAS count the partitions that hold events, not partition 0.
+    Nodes of version 0.1 tell neither DATA nor ROOM.
     """
-    with options.cluster() as store:
-        nodes = store.status()["nodes"]
+    with ClusterOperator(options.target) as operator:
+        nodes = operator.nodes()
     if options.as_json:
         for row in nodes:
             print_json(row)
@@ -51,14 +53,13 @@ def list_nodes(options: Options) -> None:
 
 
 def _cells(row: dict[str, Any]) -> list[str]:
-    counts = [row.get(key) for key in ("leads", "replicas")]
     return [
         str(row["name"]),
         state_text(row),
         str(row.get("labels", {}).get("zone", "-")),
-        *("?" if count is None else str(count) for count in counts),
-        size_text(row.get("bytes")),
-        size_text(row.get("room")),
+        str(row["leads"]),
+        str(row["replicas"]),
+        *("-" if row.get("level") == levels.FIRST else size_text(row.get(key)) for key in ("bytes", "room")),
         str(row.get("version") or "?"),
     ]
 

@@ -55,6 +55,8 @@ class RequestQueue:
                 connection.ask(request, now_us, min(until_us, request.deadline_us))
 
     def _choose(self, request: Request) -> Connection | None:
+        if request.node_id:
+            return self._connections.to_node(request.node_id)
         if request.place is Place.REPLICA:
             replicas = self._routing.replicas.get(request.partition, ())
             chosen = self._connections.any_ready(replicas, avoid=request.avoid)

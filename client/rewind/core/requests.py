@@ -108,6 +108,7 @@ class Request(Call):
         "kind",
         "last_refusal",
         "make",
+        "node_id",
         "not_before_us",
         "partition",
         "patient_with",
@@ -138,6 +139,7 @@ class Request(Call):
         self.partition = partition
         self.kind = kind
         self.patient_with = patient_with
+        self.node_id = ""  # the only node that may answer, whatever `place` says
         self.not_before_us = 0
         self.backoff: Backoff | None = None  # once it was put off
         self.sent_us = 0

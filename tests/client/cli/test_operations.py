@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from rewind.cli import nodes, operations, program
-from rewind_cluster.client_messages import Code, Failed, Operate, OperateDone
+from rewind_cluster.client_messages import Code, Failed, GetStatus, Operate, OperateDone, StatusIs
 
 
 class Ended(NamedTuple):
@@ -40,6 +40,7 @@ class Operated:
         self.result: dict[str, Any] = MOVES
         self.refusal = ""
         self.level = 2
+        self.released: set[str] = set()  # IDs of nodes that tell their status as 0.1 does
         self.map_index = 8
         self.work: list[str] = []
         self.nodes: dict[str, dict[str, Any]] = {}  # what is told of a node, by name
@@ -50,6 +51,8 @@ class Operated:
             node.answer = lambda message, _, node=node: self._answer(node, message)
 
     def _answer(self, node: Any, message: Any) -> list[Any] | None:
+        if isinstance(message, GetStatus) and node.id in self.released:
+            return [StatusIs(message.request, self._plain())]
         if not isinstance(message, Operate) or node.id != self.cluster.leader(0):
             return None if not isinstance(message, Operate) else [Failed(message.request, Code.NOT_LEADER, "", "", 0)]
         if self.refusal:
@@ -243,3 +246,21 @@ def test_partitions_are_listed_with_what_moves(run: Run, operated: Operated) -> 
     assert lines[4].split("  ")[-1].strip() == "goes to node-3 61 %"
     assert [row["partition"] for row in rows] == [0, 1, 2, 3, 4]
     assert rows[3]["work"] == "goes to node-3 61 %"
+
+
+@pytest.mark.parametrize("upgraded", range(3))
+def test_amid_an_upgrade_nodes_are_listed_as_a_new_one_knows_them(run: Run, operated: Operated, upgraded: int) -> None:
+    operated.released = {node.id for node in operated.cluster.nodes} - {operated.cluster.nodes[upgraded].id}
+
+    assert run("node", "list", "--json").rows == operated.status()["nodes"]
+
+
+def test_nodes_that_are_all_of_the_released_version_are_listed_with_what_they_hold(
+    run: Run, operated: Operated
+) -> None:
+    operated.released = {node.id for node in operated.cluster.nodes}
+
+    rows = [line.split() for line in run("node", "list").out.splitlines()[1:]]
+
+    assert sum(int(row[3]) for row in rows) == 4
+    assert [row[4:] for row in rows] == [["4", "-", "-", "0.1"]] * 3

@@ -21,6 +21,7 @@ from rewind_cluster.control_records import (
     SettingChange,
     Settled,
     StateChange,
+    holds_level,
     unpack_change,
 )
 from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError
@@ -206,6 +207,8 @@ class ClusterMap:
                 self._apply_context(payload)
             elif kind == RecordKind.NODE:
                 self._apply_node(index, NodeInfo.unpack(payload[0]))
+                if len(payload) > 1:
+                    self._set(*check_shape("a setting", payload[1], str, str)[:2])
             else:
                 change = unpack_change(kind, payload)
                 if change is None:
@@ -299,6 +302,8 @@ class ClusterMap:
         Nothing else makes records of level 2 or above. Each entry is to be made of a map that has applied all before.
         """
         level = self.level
+        if level < levels.PLACES and holds_level(changes):  # behind what changes nothing, where old nodes do not look
+            return pack_record(RecordKind.NODE, (self.nodes[min(self.nodes)].pack(), tuple(changes[0])))
         gone = {change.node for change in changes if type(change) is StateChange and change.state in _GOING}
         for change in changes:
             if type(change) is LevelRise:

@@ -74,6 +74,11 @@ KINDS: dict[type[Any], RecordKind] = {
 }
 
 
+def holds_level(changes: Sequence[Change]) -> bool:
+    """Return whether changes set `hold-level` and nothing else: all that a cluster of level 1 can be told."""
+    return len(changes) == 1 and isinstance(changes[0], SettingChange) and changes[0].name == "hold-level"
+
+
 def unpack_change(kind: int, payload: Any) -> Change | None:
     """Return the change in a record's payload, None for a record of another kind, or raise `ProtocolError`."""
     if kind == RecordKind.LEVEL:

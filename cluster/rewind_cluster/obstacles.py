@@ -1,10 +1,23 @@
-"""Why a partition that should move cannot, in words for operators."""
+"""Why a partition that should move cannot, and why the cluster lacks a level, in words for operators."""
 
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.layout import Layout, Situation
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000
+LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to go on: rewind settings hold-level no"
+
+
+def level_obstacle(cluster_map: ClusterMap, level: int) -> str:
+    """Return why the cluster cannot do yet what a level brings, and the way out; "" where it can."""
+    if cluster_map.level >= level:
+        return ""
+    if old := [node.name for node in cluster_map.nodes.values() if node.level < level]:
+        return f"{listed(old)} cannot do this yet: upgrade first"
+    if cluster_map.settings.hold_level:
+        return LEVEL_HELD
+    return "all nodes are upgraded, and the cluster follows some ten minutes later: retry then"
 
 
 def obstacles(situation: Situation) -> dict[int, str]:

@@ -19,10 +19,10 @@ from typing import Any
 
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import NodeInfo, odd
-from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange
+from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange, holds_level
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.obstacles import listed, shown_bytes
+from rewind_cluster.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
 
@@ -45,7 +45,7 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
 def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
     """Return the rise of the level that changes need, where they send away the dead nodes that stand in its way."""
     cluster_map = situation.map
-    if cluster_map.level >= levels.PLACES:
+    if cluster_map.level >= levels.PLACES or holds_level(changes):
         return []
     gone = {change.node for change in changes if isinstance(change, StateChange) and change.state not in _STAYING}
     gone.intersection_update(situation.silent_us)
@@ -55,8 +55,10 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
             together = ",".join(cluster_map.nodes[node].name for node in (*sorted(gone), *(node.id for node in old)))
             raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first, or remove all at once: {together}")
         raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first")
-    if cluster_map.possible_level() >= levels.PLACES and not gone:  # a dead one would hold that up for ever
-        raise InvalidArgumentError("all nodes are upgraded, and the cluster follows some ten minutes later: retry then")
+    if not gone:  # a dead node would hold the rise up for ever
+        raise InvalidArgumentError(level_obstacle(cluster_map, levels.PLACES))
+    if cluster_map.settings.hold_level:
+        raise InvalidArgumentError(LEVEL_HELD)
     return [LevelRise(levels.PLACES)]
 
 

@@ -262,6 +262,16 @@ def test_an_upgraded_node_that_is_dead_holds_up_the_level_no_longer_once_it_is_r
     cluster.write(*changes)
 
 
+def test_a_level_that_is_held_is_not_raised_by_a_removal(cluster):
+    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.silent = {"n1": HOUR_US}
+
+    cluster.write(*changes_for("set", {"name": "hold-level", "value": "yes"}, cluster.situation))
+
+    assert "rewind settings hold-level no" in refused(cluster, "node remove", node="n1")
+    assert "rewind settings hold-level no" in refused(cluster, "balance")
+
+
 # Obstacles.
 
 

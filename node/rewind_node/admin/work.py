@@ -11,9 +11,15 @@ from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.obstacles import listed, obstacles_of, shown_bytes
+from rewind_cluster.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
-RELEASES = {levels.FIRST: "0.1", levels.PLACES: "0.2", levels.KEYS: "0.2", levels.MARKS: "0.2"}  # that brought each level
+RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.PROGRAM + 1), "0.2")  # by level
+    levels.FIRST: "0.1",
+    levels.PLACES: "0.2",
+    levels.KEYS: "0.2",
+    levels.MARKS: "0.2",
+}  # that brought each level
+UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
 MINUTE = 60
 
 Copied = Callable[[int, str], int]  # percent of a partition's log that a node has
@@ -41,14 +47,21 @@ def work_of(situation: Situation, copied: Copied) -> Work:
 
 def _upgrade(cluster_map: ClusterMap) -> list[str]:
     """Return what the cluster waits for before it can move replicas."""
+    if cluster_map.first_changes() or not cluster_map.index:
+        return [UNREAD]
     known = {node.level for node in cluster_map.nodes.values()}
-    if max(known) < levels.PLACES or cluster_map.settings.hold_level:
+    if max(known) < levels.PLACES:
         return []
     old = [node.name for node in cluster_map.nodes.values() if node.level < levels.PLACES]
     if old:
         verb = "runs" if len(old) == 1 else "run"
         return [f"{listed(old)} {verb} {RELEASES[levels.FIRST]}: upgrade all nodes, and replicas can be moved"]
-    return ["all nodes are upgraded: replicas can be moved some ten minutes after the last one came"]
+    if cluster_map.settings.hold_level:
+        return [LEVEL_HELD]
+    return [
+        "all nodes are upgraded: replicas can be moved some ten minutes after the last one came, and no node can go "
+        "back then; to put that off: rewind settings hold-level yes"
+    ]
 
 
 def ranges(partitions: list[int]) -> str:

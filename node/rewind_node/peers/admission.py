@@ -16,7 +16,17 @@ def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> P
     """Return why a node that has dialled this one is refused, None if it is let in."""
     if state.map is not None and stranger.id in state.map.removed:
         return PeerRefused("removed", REMOVED, state.cluster_id)
-    return _name_in_use(state, stranger) or _asks_for_others(state, stranger, message, plan)
+    return (
+        _too_old(state, stranger) or _name_in_use(state, stranger) or _asks_for_others(state, stranger, message, plan)
+    )
+
+
+def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
+    """Refuse a new node that would stop at a record of partition 0, and then be waited for by all that moves."""
+    if state.map is None or stranger.level >= state.map.level or stranger.id in state.map.nodes:
+        return None
+    text = f"the cluster has level {state.map.level}, and this node's program only {stranger.level}: upgrade it"
+    return PeerRefused("version", text, state.cluster_id)
 
 
 def _name_in_use(state: State, stranger: NodeInfo) -> PeerRefused | None:

@@ -16,10 +16,7 @@ from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import ProtocolError
 from rewind_node.options import DEFAULTS
 
-NO_REPLICAS = (
-    "this node holds no events yet and votes for nothing: it gets replicas from the others once all of them run this "
-    "version"
-)
+NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"
 
 
 @dataclass(frozen=True, slots=True)

@@ -162,7 +162,7 @@ def test_a_node_that_joins_later_says_that_it_holds_no_events(cluster):
     late.start()
     cluster.until(lambda: late.state.founding)
 
-    assert "it gets replicas from the others once all of them run this version" in late.state.joining
+    assert "it waits for the others to give it replicas" in late.state.joining
 
 
 @pytest.mark.parametrize("partitions", [DEFAULTS["partitions"], 2])

@@ -4,11 +4,14 @@ import msgpack
 import pytest
 
 from rewind_cluster import levels
+from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import MEMBER_FIELDS
 from rewind_cluster.records import RecordKind, iterate_body
+from rewind_node.admin.work import UNREAD
 from rewind_node.placement import controller
+from rewind_node.status import status
 
 
 @pytest.fixture(autouse=True)
@@ -101,3 +104,77 @@ def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster)
     cluster.until(lambda: late.state.replicas.keys() - {CONTROL}, 60_000)
 
     assert not late.state.joining
+
+
+def hold_level(cluster, value):
+    """Set `hold-level` as an operator does."""
+    client, leader = cluster.client(f"operator-{value}"), cluster.await_leader(CONTROL)
+    client.hello(leader)
+    answer, _ = client.ask(leader, Operate, "set", {"name": "hold-level", "value": value}, False, client.deadline_us)
+    assert isinstance(answer, OperateDone), answer
+
+
+def levels_of(cluster):
+    """Return the levels that the hosts take their cluster to have."""
+    return {host.state.map.level for host in cluster.hosts}
+
+
+@pytest.fixture
+def later(monkeypatch):
+    """Return the level of a program that is two levels further than this one."""
+    monkeypatch.setattr(levels, "PROGRAM", levels.PROGRAM + 2)
+    return levels.PROGRAM
+
+
+@pytest.mark.parametrize("first", [levels.FIRST, levels.PLACES])
+def test_a_level_that_is_held_stays_over_restarts_and_then_rises_by_several_at_once(make_cluster, later, first):
+    cluster = make_cluster(3, partitions=1, level=first).start()
+    cluster.until(lambda: levels_of(cluster) == {first})
+
+    hold_level(cluster, "yes")
+    for host in cluster.hosts:
+        restart(cluster, host, later)
+    cluster.turns(5000)
+    held, written = levels_of(cluster), newer_than_released(cluster.hosts[0])
+    hold_level(cluster, "no")
+    cluster.until(lambda: first not in levels_of(cluster))
+
+    assert (held, levels_of(cluster)) == ({first}, {later})
+    assert bool(written) == (first > levels.FIRST)
+
+
+def test_the_level_rises_only_as_far_as_the_oldest_node_knows(make_cluster, later):
+    cluster = make_cluster(3, partitions=1).start()
+    for host, level in zip(cluster.hosts, (later, later - 1, later), strict=True):
+        restart(cluster, host, level)
+
+    cluster.until(lambda: levels.FIRST not in levels_of(cluster))
+
+    assert levels_of(cluster) == {later - 1}
+
+
+def test_a_new_node_that_lacks_the_clusters_level_is_let_in_only_once_it_is_upgraded(make_cluster):
+    cluster = make_cluster(3, partitions=1, level=levels.PLACES).start()
+    cluster.until(lambda: levels_of(cluster) == {levels.PLACES})
+    known, old = cluster.hosts[0].state.map.nodes, cluster.add_host("n4")
+    old.level = levels.FIRST
+
+    old.start()
+    cluster.turns(1500)
+    let_in = old.node_id in known
+    restart(cluster, old, levels.PLACES)
+    cluster.until(lambda: old.node_id in known)
+
+    assert not let_in
+
+
+def test_a_node_that_has_just_joined_says_nothing_of_upgrades(make_cluster):
+    cluster = make_cluster(1, level=levels.PLACES).start()
+    late = cluster.add_host("n2")
+    late.start()
+    cluster.until(lambda: late.state.map)
+
+    told = status(late.state)
+
+    assert told["work"] == [UNREAD]
+    assert not any(word in line for line in told["attention"] for word in ("upgrade", "version"))

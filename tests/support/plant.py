@@ -26,6 +26,7 @@ SEEDS_MAX = 300
 @click.option("--only", "names", multiple=True, metavar="NAME", help="Hunt this one; may be given again.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Processes to hunt on.")
 @click.option("--seeds-max", type=click.IntRange(min=1), default=SEEDS_MAX, show_default=True, help="Seeds for each.")
+@click.option("--from-seed", "lowest", type=int, default=1, metavar="N", help="Try no seed below this one.")
 @click.option("--seed", type=int, metavar="N", help="Try this seed only.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), help="Results, a line for each bug.")
 @click.option("--markdown", is_flag=True, help="Print the table as Markdown.")
@@ -34,6 +35,7 @@ def main(
     names: tuple[str, ...],
     jobs: int,
     seeds_max: int,
+    lowest: int,
     seed: int | None,
     json_file: Path | None,
     markdown: bool,
@@ -50,7 +52,7 @@ def main(
             click.echo(f"{name}: {plant.what}; {plant.why} (promise {plant.promise})")
         return
     catches = []
-    for catch in _hunted(chosen, jobs, partial(_hunt, seeds_max=seeds_max, seed=seed)):
+    for catch in _hunted(chosen, jobs, partial(_hunt, seeds_max=seeds_max, lowest=lowest, seed=seed)):
         catches.append(catch)
         click.echo(_told(catch), err=markdown)
         if json_file is not None:
@@ -63,8 +65,8 @@ def main(
     sys.exit(1 if missed else 0)
 
 
-def _hunt(name: str, *, seeds_max: int, seed: int | None) -> Catch:
-    return hunt(PLANTS[name], seeds_max) if seed is None else hunt_on(PLANTS[name], [seed])
+def _hunt(name: str, *, seeds_max: int, lowest: int, seed: int | None) -> Catch:
+    return hunt(PLANTS[name], seeds_max, lowest) if seed is None else hunt_on(PLANTS[name], [seed])
 
 
 def _hunted(names: Sequence[str], jobs: int, hunt_one: partial[Catch]) -> Iterator[Catch]:

@@ -57,16 +57,16 @@ class Catch:
         return self.seed is not None and self.clean
 
 
-def seeds_of(plant: Plant) -> Iterator[int]:
+def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
     """Yield the campaign's seeds, from the first that a plant can show on, that are of its flavours and kind."""
     first = elastic.FIRST_SEED if plant.elastic else FIRST_SEED if plant.of_identity else 1
-    seeds = (seed for seed in count(first) if flavour_of(seed).name in plant.flavours)
+    seeds = (seed for seed in count(max(first, lowest)) if flavour_of(seed).name in plant.flavours)
     return (seed for seed in seeds if has_groups(draw_plan(seed).operations)) if plant.in_groups else seeds
 
 
-def hunt(plant: Plant, seeds_max: int) -> Catch:
-    """Look for a bug on the seeds of its flavours, so many at most."""
-    return hunt_on(plant, islice(seeds_of(plant), seeds_max))
+def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
+    """Look for a bug on the seeds of its flavours, so many at most, and none below `lowest`."""
+    return hunt_on(plant, islice(seeds_of(plant, lowest), seeds_max))
 
 
 def hunt_on(plant: Plant, seeds: Iterable[int]) -> Catch:

@@ -3,10 +3,10 @@
 `Invariants` is told of each turn of a host. It knows the truth about all disks and logs, which no controller does.
 """
 
-from collections import Counter
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
@@ -48,6 +48,15 @@ class Group(NamedTuple):
     voters: "dict[ReplicaId, Progress | None]"
 
 
+class Decision(NamedTuple):
+    """What a controller has logged and not yet applied: up to which index, and how things stood before."""
+
+    term: int
+    index: int
+    layout: Layout
+    intended: set[tuple[int, str, ReplicaId]]
+
+
 class Invariants:
     """Looks at a world's hosts after each of their turns. `findings`: the first of each kind in each partition."""
 
@@ -60,6 +69,7 @@ class Invariants:
         self._groups: dict[tuple[Host, int], Group] = {}  # of leaders
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
+        self._decisions: dict[Host, Decision] = {}
         self._level = 0
         self._lag_max = MINIATURE_LAG_MAX if world.shape.miniature else LAG_MAX
 
@@ -84,6 +94,7 @@ class Invariants:
                 self._see_steps(host, partition, replica)
         self._see_map(host)
         self._see_plans(host)
+        self._see_copies(host)
 
     # One ID, one log; data goes last.
 
@@ -184,16 +195,45 @@ class Invariants:
             nodes = state.map.replica_nodes(partition) if partition != CONTROL else []
             for node in set(nodes).difference(voted):
                 self._note(HALF_COPIED, partition, f"clients are sent to {node}, whose replica has never had a vote")
-        if any(map(state.map.is_placed_by_hand, state.map.moving)):
-            return  # what an operator asks for does not wait
-        layout = Layout(current_situation(state))
-        for limit, copies in ((COPIES_IN_MAX, layout.copies_in), (COPIES_OUT_MAX, layout.copies_out)):
-            self._see_copies(limit, copies)
 
-    def _see_copies(self, limit: int, copies: Counter[str]) -> None:
-        for node, count in copies.items():
-            if count > limit:
-                self._note(TOO_MANY_COPIES, CONTROL, f"{count} copies at a node at once, {node}; {limit} may be")
+    # Copies. Limits hold when one is decided on: another that was stuck then, or seemed over, may go on beside it.
+
+    def _see_copies(self, host: Host) -> None:
+        assert host.node is not None
+        state, control = host.node.state, host.node.state.control
+        if control is None or not control.leading or not control.raft.committed_in_term:
+            self._decisions.pop(host, None)
+            return
+        decision, last = self._decisions.get(host), control.raft.log.last_index
+        if decision is not None and control.applied >= decision.index:
+            del self._decisions[host]
+            if decision.term == control.raft.term:
+                self._judge(decision, control.map)
+        if control.applied < last and host not in self._decisions:
+            layout = Layout(current_situation(state))
+            self._decisions[host] = Decision(control.raft.term, last, layout, _intended(control.map))
+
+    def _judge(self, decision: Decision, cluster_map: ClusterMap) -> None:
+        layout = decision.layout
+        for partition, target, _ in sorted(_intended(cluster_map) - decision.intended):
+            if cluster_map.is_placed_by_hand(partition):
+                continue  # what an operator asks for does not wait
+            for node, copies, limit in (
+                (target, layout.copies_in, COPIES_IN_MAX),
+                (layout.source(partition), layout.copies_out, COPIES_OUT_MAX),
+            ):
+                copies[node] += 1
+                if copies[node] > limit:
+                    self._note(TOO_MANY_COPIES, CONTROL, f"{copies[node]} copies at once at {node}; {limit} may be")
+
+
+def _intended(cluster_map: ClusterMap) -> set[tuple[int, str, ReplicaId]]:
+    """Return all replicas that there should be, with partition and node."""
+    return {
+        (partition, *placed)
+        for partition in cluster_map.partitions
+        for placed in cluster_map.placement(partition).replicas.items()
+    }
 
 
 def _spare(voters: Collection[ReplicaId], ready: Collection[ReplicaId]) -> int:

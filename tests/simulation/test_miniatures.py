@@ -1,0 +1,46 @@
+"""Short runs of elastic clusters: their faults meet replicas that move, and the shipped controller copes with them."""
+
+from dataclasses import replace
+
+import pytest
+from simulator.ambushes import AMBUSHES
+from simulator.elastic import ELASTIC_KINDS
+from simulator.findings import TOO_MANY_COPIES
+from simulator.flavours import draw_plan
+from simulator.miniatures import FIRST_SEED, FROM_US
+from simulator.network import CALM
+from simulator.plan import Fault, Plan
+from simulator.run import run
+
+from rewind_cluster.layout import Layout
+
+
+def growing(*faults: Fault) -> Plan:
+    """Return a plan in which a fourth node comes, with no other faults than these."""
+    plan = draw_plan(FIRST_SEED)
+    shape = replace(plan.shape, late_nodes=1, partitions=3, old_level=False, network=CALM)
+    return replace(plan, shape=shape, faults=faults)
+
+
+@pytest.mark.parametrize("kind", AMBUSHES)
+def test_a_move_that_is_struck_goes_on_and_nothing_is_lost(kind: str) -> None:
+    outcome = run(growing(Fault(FROM_US, kind, (0, 1, 2, 3), 2_000_000, 1)))
+
+    assert outcome.counts["cluster"][f"struck by {kind}"] == 1
+    assert not outcome.findings
+
+
+def test_a_controller_that_lets_no_copy_wait_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Layout, "is_busy", lambda *_: False)
+    monkeypatch.setattr(Layout, "free_nodes", lambda layout: list(layout.states))
+
+    findings = run(growing()).findings
+
+    assert TOO_MANY_COPIES in {finding.kind for finding in findings}
+
+
+def test_miniatures_have_all_elastic_faults_and_half_of_them_old_nodes() -> None:
+    plans = [draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 60)]
+
+    assert {fault.kind for plan in plans for fault in plan.faults} >= {*ELASTIC_KINDS, *AMBUSHES, "upgrade"}
+    assert 20 <= sum(plan.shape.old_level for plan in plans) <= 40

@@ -14,11 +14,6 @@ from rewind_cluster.layout import Layout, Situation
 from rewind_cluster.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
 RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.PROGRAM + 1), "0.2")  # by level
-    levels.FIRST: "0.1",
-    levels.PLACES: "0.2",
-    levels.KEYS: "0.2",
-    levels.MARKS: "0.2",
-}  # that brought each level
 UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
 MINUTE = 60
 
@@ -59,8 +54,10 @@ def _upgrade(cluster_map: ClusterMap) -> list[str]:
     if cluster_map.settings.hold_level:
         return [LEVEL_HELD]
     return [
-        "all nodes are upgraded: replicas can be moved some ten minutes after the last one came, and no node can go "
-        "back then; to put that off: rewind settings hold-level yes"
+        (
+            "all nodes are upgraded: replicas can be moved some ten minutes after the last one came, and no node can "
+            "go back then; to put that off: rewind settings hold-level yes"
+        )
     ]
 
 

@@ -95,6 +95,9 @@ class PeerStatus:
     group has reached; the last four came with level 2. `reasons`: why it is not ready, lines of text for people, the
     first few. `moved`: [[node ID, peer address], …] of nodes that it is connected to under another address than the map
     has. `room`: bytes that it can take, its reserve left alone, nil where it does not say.
+
+    `appended`: events that it has committed as a leader since its start; who tells that takes `PeerLookup`. `groups`:
+    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have.
     """
 
     cluster_id: str
@@ -105,6 +108,8 @@ class PeerStatus:
     wall_us: int = 0
     moved: list[Any] | None = None
     room: int | None = None
+    appended: int | None = None
+    groups: list[Any] | None = None
 
 
 @message(PEER_CODEC, 30)
@@ -129,3 +134,19 @@ class EntriesAre:
     partition: int
     replica: int
     first: int
+
+
+@message(PEER_CODEC, 40)
+class PeerLookup:
+    """Asks for streams or events that the sender's dashboard is to show. A busy node may leave it unanswered."""
+
+    cluster_id: str
+    lookup: bytes
+
+
+@message(PEER_CODEC, 41)
+class PeerFound:
+    """The answer to a `PeerLookup`."""
+
+    cluster_id: str
+    answer: bytes

@@ -1,11 +1,22 @@
 """Consumer groups in the node's metrics and status: how far they lag, what they have parked, what nobody consumes."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind_cluster.group_messages import NO_MEMBER
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.group_table import GroupKey
 from rewind_node.state import State
+
+TOLD_MAX = 4096  # rows in a report, all groups of forty full partitions: with the longest names a fifth of a header
+
+
+class Standing(NamedTuple):
+    """Where a group stands in one partition."""
+
+    partition: int
+    context: int
+    group: str
+    lag: int
+    parked: int
 
 
 def measure_groups(state: State) -> None:
@@ -32,32 +43,49 @@ def _measure(state: State, replica: DataPartition) -> None:
             gauge[name] = gauge.get(name, 0) + value
 
 
-def group_rows(state: State) -> list[dict[str, Any]]:
-    """Return where groups stand in the partitions of which a replica is here: each replica knows, not the leader alone.
+def groups_told(state: State) -> list[Standing]:
+    """Return where groups stand in the partitions that this node leads, and of which some node has no replica."""
+    if state.map is None:
+        return []
+    return [
+        standing
+        for partition, replica in state.replicas.items()
+        if isinstance(replica, DataPartition)
+        and replica.leading
+        and len(state.map.replica_nodes(partition)) < len(state.map.nodes)
+        for standing in _standings(state, replica)
+    ][:TOLD_MAX]
 
-    `partitions`: how many of those have a state of the group.
+
+def group_rows(state: State) -> list[dict[str, Any]]:
+    """Return where groups stand in the cluster: by their leaders' word where they tell it, else by the replicas here.
+
+    `partitions`: how many have a state of the group.
     """
-    rows: dict[GroupKey, dict[str, Any]] = {}
-    for replica in state.replicas.values():
-        if isinstance(replica, DataPartition) and not replica.guard(_add_groups, state, replica, rows):
-            state.touch(replica)  # it has met damage
+    own = [each for each in state.replicas.values() if isinstance(each, DataPartition)]
+    standings = [standing for replica in own for standing in _standings(state, replica)]
+    standings += [Standing(*row) for each in state.peers.current_reports(state.now_us).values() for row in each.groups]
+    rows: dict[tuple[int, str], dict[str, Any]] = {}
+    for each in {(each.partition, each.context, each.group): each for each in standings}.values():
+        known = state.map.contexts.get(each.context) if state.map is not None else None
+        name = known.name if known is not None else str(each.context)
+        row = rows.setdefault(
+            (each.context, each.group), {"context": name, "group": each.group, "partitions": 0, "lag": 0, "parked": 0}
+        )
+        row["partitions"] += 1
+        row["lag"] += each.lag
+        row["parked"] += each.parked
     return [rows[key] for key in sorted(rows)]
 
 
-def _add_groups(state: State, replica: DataPartition, rows: dict[GroupKey, dict[str, Any]]) -> None:
-    for key, found in replica.index.groups.items():
-        context, group = key
-        known = state.map.contexts.get(context) if state.map is not None else None
-        row = rows.setdefault(
-            key,
-            {
-                "context": known.name if known is not None else str(context),
-                "group": group,
-                "partitions": 0,
-                "lag": 0,
-                "parked": 0,
-            },
-        )
-        row["partitions"] += 1
-        row["lag"] += replica.index.position(context) - found.checkpoint - found.settled_count
-        row["parked"] += len(found.parked)
+def _standings(state: State, replica: DataPartition) -> list[Standing]:
+    standings: list[Standing] = []
+
+    def gather() -> None:
+        for (context, group), found in replica.index.groups.items():
+            lag = replica.index.position(context) - found.checkpoint - found.settled_count
+            standings.append(Standing(replica.partition, context, group, lag, len(found.parked)))
+
+    if not replica.guard(gather):
+        state.touch(replica)  # it has met damage
+    return standings

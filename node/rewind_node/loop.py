@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
+from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.clients.clients import Frames, OnMessage
 from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.node import Node
@@ -88,6 +89,7 @@ def run(
     directory: DataDirectory,
     descriptors: DescriptorReserve,
     stopping: Stopping,
+    lookups: LookupDesk,
     publish: Callable[[], None],
 ) -> None:
     """Run a node until it is told to stop; `publish` hands a snapshot to the admin process."""
@@ -96,7 +98,7 @@ def run(
         transport.dial(node.state.peers.dialled)
         if transport.backlogs:
             transport.send_backlogs(node.client_protocol.gone)
-        ready = transport.poll(min(node.deadline_us, snapshot_us) - monotonic_us())
+        ready = transport.poll(min(node.deadline_us, lookups.deadline_us, snapshot_us) - monotonic_us())
 
         now_us = monotonic_us()
         if now_us >= space_us:
@@ -106,6 +108,7 @@ def run(
             space_us = now_us + SPACE_INTERVAL_US
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)
 
+        lookups.work()
         if now_us >= snapshot_us:
             publish()
             snapshot_us = now_us + SNAPSHOT_INTERVAL_US

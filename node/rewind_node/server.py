@@ -17,7 +17,9 @@ from rewind_cluster import levels
 from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.addresses import split
+from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
+from rewind_node.admin.snapshots import snapshot
 from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.group_report import measure_groups
 from rewind_node.log_writer import lines_lost
@@ -27,7 +29,6 @@ from rewind_node.options import NodeOptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.copies import lift_note
 from rewind_node.peers.founding import Plan
-from rewind_node.status import status
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
@@ -63,8 +64,8 @@ def serve(options: NodeOptions) -> int:
         gc.collect()
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
-        published = admin
-        run(node, transport, directory, descriptors, stopping, lambda: _publish(published, node, directory))
+        published, lookups = admin, LookupDesk(node.state, admin.channel, monotonic_us)
+        run(node, transport, directory, descriptors, stopping, lookups, lambda: _publish(published, node, directory))
         log.info("stopped")
     finally:
         if transport is not None:
@@ -126,12 +127,4 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory) -> None:
     )
     metrics.log_lines_lost = lines_lost()
     measure_groups(node.state)
-    document = status(node.state)
-    admin.publish(
-        {
-            "ready": document["ready"],
-            "reasons": document["reasons"],
-            "status": document,
-            "metrics": metrics.snapshot(),
-        }
-    )
+    admin.publish(snapshot(node.state))

@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
 Reports = Mapping[str, Mapping[int, Sequence[Any]]]  # rows of `PeerStatus`, by node ID and partition
 
-REPORT_AGE_MAX_US = 5_000_000  # five reports missed: what they said is no longer known
-
 
 def report(state: State) -> PeerStatus:
     """Return what this node tells the others of itself."""
@@ -117,9 +115,8 @@ def _reports(state: State) -> Reports:
     """Return the newest rows of each node that is heard of."""
     own = own_replicas(state)
     rows = {state.me.id: {partition: [*row, *own[partition]] for partition, row in _own_rows(state).items()}}
-    for node_id, peer in state.peers.reports.items():
-        if state.now_us - peer.heard_us <= REPORT_AGE_MAX_US and state.peers.is_up(node_id):
-            rows[node_id] = {row[0]: row for row in peer.replicas}
+    for node_id, peer in state.peers.current_reports(state.now_us).items():
+        rows[node_id] = {row[0]: row for row in peer.replicas}
     return rows
 
 

@@ -32,8 +32,8 @@ from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, R
 from starlette.routing import Route
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from rewind_node.admin.channel import LENGTH
 from rewind_node.admin.http_names import is_known
-from rewind_node.admin.process import LENGTH
 from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.log_writer import standard_error_taken_over
 

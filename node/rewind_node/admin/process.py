@@ -3,8 +3,9 @@
 HTTP has a process of its own so that no parsing, no slow reader and no busy Python thread ever takes a microsecond from
 the node's loop. The loop only writes a snapshot of its state into a pipe, now and then:
 
-    4 bytes, big-endian: length     then so many bytes: one msgpack map
-    {"ready": bool, "reasons": [text], "status": what /api/status answers, "metrics": Metrics.snapshot()}
+    4 bytes, big-endian: length     then so many bytes: one msgpack map, see `snapshots`
+
+Streams and events are too many for that: the process asks for them, over a `Channel`.
 
 The rule: nothing here blocks the loop or raises into it. A snapshot that finds the pipe full is dropped, since the next
 one is better anyway. A process that died is started again, and ends by itself when its pipe does: with the node.
@@ -18,17 +19,16 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from struct import Struct
 from typing import Any, Self
 
 import msgpack
 import structlog
 
 from rewind_node.addresses import join
+from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.listening import listen
 
-LENGTH = Struct(">I")
 PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
 BACKLOG = 128  # connections that wait while the process starts again
 RESTART_INTERVAL_S = 5.0  # a process that cannot live is not worth more of the loop's time
@@ -71,6 +71,7 @@ class AdminProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
         self._unsent = memoryview(b"")  # the rest of a snapshot that the pipe took only in part
+        self.channel = Channel()
         self._start()
 
     @property
@@ -96,6 +97,7 @@ class AdminProcess:
         if self._process:
             self._end(self._process)
             self._process = None
+        self.channel.close()
         self._socket.close()
 
     def __enter__(self) -> Self:
@@ -117,15 +119,16 @@ class AdminProcess:
     def _start(self) -> None:
         self._started_at = self._now()
         self._unsent = memoryview(b"")
-        listening = self._socket.fileno()
         try:
-            self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                [*self._program, str(listening)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                pass_fds=[listening],
-                bufsize=0,
-            )
+            with self.channel.open() as asking:
+                sockets = [self._socket.fileno(), asking.fileno()]
+                self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+                    [*self._program, *map(str, sockets)],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    pass_fds=sockets,
+                    bufsize=0,
+                )
         except OSError as error:
             log.warning("the admin process could not be started", error=str(error))
             return

@@ -15,35 +15,26 @@ from rewind_cluster.peer_messages import (
     PEER_CODEC,
     EntriesAre,
     FetchEntries,
+    PeerFound,
     PeerHello,
     PeerHelloRequired,
+    PeerLookup,
     PeerRefused,
     PeerStatus,
     PeerWelcome,
     RaftBatch,
 )
 from rewind_cluster.raft.messages import Envelope, pack_envelope, unpack_envelope
-from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
+from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.clients.clients import DRAWN_ROUTE, Frames
 from rewind_node.exits import ForeignClusterError, RemovedNodeError, UsageError
 from rewind_node.peers.admission import REMOVED, judge
 from rewind_node.peers.bulk_links import choose_link, send_bulk
 from rewind_node.peers.copies import Copies
 from rewind_node.peers.founding import NO_REPLICAS, Seed, check_record, contradiction
-from rewind_node.peers.peers import (
-    REASON_SHOWN_MAX,
-    REASONS_TOLD_MAX,
-    BulkLink,
-    Link,
-    PeerReport,
-    Speaker,
-    check_moved,
-    check_versions,
-    plan_of,
-)
+from rewind_node.peers.peers import BulkLink, Link, Speaker, check_versions, plan_of, report_of
 from rewind_node.peers.whereabouts import seeds_told
 from rewind_node.placement.arrivals import Arrivals
-from rewind_node.placement.rows import told
 from rewind_node.replicas import Replicas
 from rewind_node.state import State
 
@@ -71,12 +62,14 @@ class PeerProtocol:
             RaftBatch: self._raft,
             PeerStatus: self._status,
             FetchEntries: self._fetch,
+            PeerLookup: self._lookup,
         }
         self._on_link: dict[type[Any], Callable[[Link, Any, Iterator[bytes]], None]] = {
             PeerWelcome: self._welcome,
             PeerRefused: self._refused,
             PeerHelloRequired: self._hello_required,
             EntriesAre: self._entries,
+            PeerFound: self._found,
         }
 
     # Messages that this node starts.
@@ -379,23 +372,22 @@ class PeerProtocol:
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         sender = self._state.peers.routes[route]
-        for row in message.replicas:
-            check_shape("a replica's report", row, int, str, str, int, int, int, list)
-            for match in row[6]:
-                check_shape("a replica's match", match, str, int)
-            told(row)
-        check_shape("a node's reasons", message.reasons, *[str] * len(message.reasons))
-        reasons = [reason[:REASON_SHOWN_MAX] for reason in message.reasons[:REASONS_TOLD_MAX]]
-        moved = dict(check_moved(row) for row in message.moved or ())
+        report = report_of(message, self._state.now_us)
         self._learn_wall_clock(sender, message.wall_us)
         if self._is_in_map(sender):
             if self._state.peers.is_up(sender):
                 self._state.silences.heard(sender, self._state.now_us)
-            self._state.peers.reports[sender] = PeerReport(
-                message.pid, message.state, message.replicas, reasons, moved, self._state.now_us, message.room
-            )
+            self._state.peers.reports[sender] = report
         elif sender in self._state.peers.speakers:
             self._state.peers.speakers[sender].reported_us = self._state.now_us
+
+    def _lookup(self, route: bytes, message: PeerLookup, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        self._state.peers.lookups.append((route, message.lookup))
+
+    def _found(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        self._state.peers.found.append(message.answer)
 
     # Repair.
 

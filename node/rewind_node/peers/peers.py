@@ -15,6 +15,7 @@ A link may have a *bulk link* beside it, a second connection to the same address
 large appends. `bulk_links` says what passes there; it lives no longer than the link that it is beside.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,14 +23,18 @@ from typing import Any
 from rewind_cluster.cluster_map import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
-from rewind_cluster.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerWelcome
+from rewind_cluster.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerStatus, PeerWelcome
 from rewind_cluster.raft.progress import NEVER_US
 from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
 from rewind_node.clients.clients import BULK_SUFFIX, Frames
 from rewind_node.peers.founding import Plan, Seed
+from rewind_node.placement.rows import told
 
 REASONS_TOLD_MAX = 8  # of a node that may have one for each of a thousand partitions
 REASON_SHOWN_MAX = 500  # characters
+REPORT_AGE_MAX_US = 5_000_000  # five reports missed: what they said is no longer known
+LOOKUPS_MAX = 256  # that wait: all that the dashboards of eight nodes ask at once; beyond it the oldest is dropped
+FOUND_MAX = 32  # answers that wait: as many as this node's dashboard asks for at once
 ROUTES_MAX = 6 * NODES_MAX  # a node that dials us as a seed, as a member and with a bulk link has three, six once back
 
 
@@ -93,6 +98,13 @@ class PeerReport:
     moved: dict[str, str]  # addresses, by node ID
     heard_us: int
     room: int | None = None
+    appended: int | None = None
+    groups: list[Any] = field(default_factory=list)
+
+    @property
+    def takes_lookups(self) -> bool:
+        """Whether the node knows `PeerLookup`: an older one would refuse it, and the connection with it."""
+        return self.appended is not None
 
 
 class Peers:
@@ -104,6 +116,8 @@ class Peers:
         self.speakers: dict[str, Speaker] = {}  # by node ID, of those that have dialled us
         self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
         self.full: set[str] = set()  # nodes in the map whose disk space is below their reserve
+        self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)  # with their routes; None: our own
+        self.found: deque[bytes] = deque(maxlen=FOUND_MAX)  # what others have answered to ours
         self.to_links: list[tuple[str, Frames]] = []
         self.to_routes: list[tuple[bytes, Frames]] = []
         self._carriers: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
@@ -210,6 +224,14 @@ class Peers:
 
     # Views.
 
+    def current_reports(self, now_us: int) -> dict[str, PeerReport]:
+        """Return the reports of the nodes that are connected and have reported lately, by node ID."""
+        return {
+            node_id: report
+            for node_id, report in self.reports.items()
+            if now_us - report.heard_us <= REPORT_AGE_MAX_US and self.is_up(node_id)
+        }
+
     def own_addresses(self) -> frozenset[str]:
         """Return the addresses at which this node met itself."""
         return frozenset(link.address for link in self.links.values() if link.self_link)
@@ -272,6 +294,22 @@ def plan_of(message: PeerHello | PeerWelcome) -> Plan:
     if not all(type(seed) is str for seed in message.seeds):
         raise ProtocolError("a seed is not a text")
     return Plan(tuple(message.seeds), message.partitions, message.replication_factor)
+
+
+def report_of(message: PeerStatus, now_us: int) -> PeerReport:
+    """Return what is kept of a node's word about itself, or raise `ProtocolError`."""
+    for row in message.replicas:
+        check_shape("a replica's report", row, int, str, str, int, int, int, list)
+        for match in row[6]:
+            check_shape("a replica's match", match, str, int)
+        told(row)
+    check_shape("a node's reasons", message.reasons, *[str] * len(message.reasons))
+    reasons = [reason[:REASON_SHOWN_MAX] for reason in message.reasons[:REASONS_TOLD_MAX]]
+    moved = dict(check_moved(row) for row in message.moved or ())
+    groups = [check_shape("a group's report", row, int, int, str, int, int)[:5] for row in message.groups or ()]
+    return PeerReport(
+        message.pid, message.state, message.replicas, reasons, moved, now_us, message.room, message.appended, groups
+    )
 
 
 def check_moved(row: Any) -> tuple[str, str]:

@@ -3,6 +3,7 @@
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
+from rewind_node.group_report import groups_told
 from rewind_node.placement.replica_ids import highest_id
 from rewind_node.placement.rows import ReplicaTold
 from rewind_node.state import State
@@ -42,4 +43,6 @@ def with_places(state: State, status: PeerStatus) -> PeerStatus:
         status.wall_us,
         status.moved,
         state.room,
+        state.metrics.events_appended,
+        groups_told(state),
     )

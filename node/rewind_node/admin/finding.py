@@ -1,0 +1,126 @@
+"""Answering lookups from what a node has applied, and choosing the node that should.
+
+No quorum is asked: an operator wants to see events most when things are broken. So what is found is committed, and may
+lack the last moment's appends.
+"""
+
+from http import HTTPStatus
+from typing import Any
+
+from rewind_cluster.cluster_map import ClusterMap, ContextInfo
+from rewind_cluster.errors import ClusterError
+from rewind_cluster.names import check_stream_name, slot
+from rewind_node.admin.lookups import (
+    ROWS_MAX,
+    EventRow,
+    FindContexts,
+    FindEvents,
+    FindStreams,
+    FindVersions,
+    Found,
+    NotFound,
+    PartitionLookup,
+)
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.state import State
+
+OPENED_BYTES_MAX = 128 * 1024  # of records in one lookup, the last excepted: an eighth of what a client's read may take
+PREVIEW_BYTES = 160  # of an event's data in a list: a line of a wide screen
+
+
+def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
+    """Return contexts with their partitions."""
+    if state.map is None or (lookup.name is not None and lookup.name not in state.map.context_numbers):
+        return _no_context(state, lookup.request, lookup.name)
+    names = state.map.context_numbers if lookup.name is None else [lookup.name]
+    contexts = [_context(state.map, name) for name in names]
+    last = len(state.map.partitions)
+    return Found(lookup.request, [[each.name, each.partition or 1, each.partition or last] for each in contexts])
+
+
+def best_node(state: State, lookup: PartitionLookup) -> str:
+    """Return the ID of the node whose replica has applied the most; this node's where none is known to have more."""
+    if state.map is None or lookup.context not in state.map.context_numbers:
+        return state.me.id
+    number = _partition(state.map, lookup)
+    own = state.replicas.get(number)
+    progress = {state.me.id: -1 if own is None else own.applied}
+    for node, report in state.peers.current_reports(state.now_us).items():
+        for partition, role, _leader, _term, _commit, applied, *_ in report.replicas if report.takes_lookups else ():
+            if partition == number and role != "quarantined":
+                progress[node] = applied
+    return max(progress, key=progress.__getitem__)
+
+
+def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
+    """Return what this node's replica has."""
+    if state.map is None or lookup.context not in state.map.context_numbers:
+        return _no_context(state, lookup.request, lookup.context)
+    try:
+        for name in _names(lookup):
+            check_stream_name(name)
+    except ClusterError as error:
+        return NotFound(lookup.request, HTTPStatus.BAD_REQUEST, str(error))
+    partition, context = _partition(state.map, lookup), state.map.context_numbers[lookup.context]
+    replica = state.replicas.get(partition)
+    if isinstance(replica, DataPartition) and replica.damage is None:
+        rows: list[Any] = []
+        if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
+            return Found(lookup.request, rows)
+        state.touch(replica)  # it has met damage
+    text = f"no sound replica of partition {partition} is within reach: see which nodes are down"
+    return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
+
+
+def _no_context(state: State, request: int, name: str | None) -> NotFound:
+    if state.map is None:
+        return NotFound(request, HTTPStatus.SERVICE_UNAVAILABLE, "this node belongs to no cluster yet")
+    return NotFound(request, HTTPStatus.NOT_FOUND, f"there is no context {name!r}: see rewind context list")
+
+
+def _context(cluster_map: ClusterMap, name: str) -> ContextInfo:
+    return cluster_map.contexts[cluster_map.context_numbers[name]]
+
+
+def _partition(cluster_map: ClusterMap, lookup: PartitionLookup) -> int:
+    if isinstance(lookup, FindEvents):
+        return _context(cluster_map, lookup.context).partition or cluster_map.partition_of_slot(slot(lookup.stream))
+    return lookup.partition
+
+
+def _names(lookup: PartitionLookup) -> list[Any]:
+    if isinstance(lookup, FindStreams):
+        return [name for name in (lookup.prefix, lookup.after) if name]
+    return lookup.streams[:ROWS_MAX] if isinstance(lookup, FindVersions) else [lookup.stream]
+
+
+def _read(replica: DataPartition, context: int, lookup: PartitionLookup) -> list[Any]:
+    if isinstance(lookup, FindVersions):
+        return [replica.index.head(context, stream) for stream in _names(lookup)]
+    count = max(1, min(lookup.count_max, ROWS_MAX))
+    if isinstance(lookup, FindStreams):
+        return replica.index.streams.names(context, lookup.prefix, lookup.after or None, count)
+    return _events(replica, context, lookup, 1 if lookup.whole else count)
+
+
+def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int) -> list[Any]:
+    head = replica.index.head(context, lookup.stream)
+    newest = head if lookup.version is None else min(lookup.version, head)
+    rows = []
+    for append in replica.reader.chunk(context, lookup.stream, newest, count, OPENED_BYTES_MAX, reverse=True).appends:
+        for version in range(min(newest, append.last_version), max(newest - count, append.first_version - 1), -1):
+            ahead = version - append.first_version
+            event_id, (event_type,), (data,), metadatas = append.events.slice(ahead, ahead + 1)
+            rows.append(
+                EventRow(
+                    version,
+                    append.position + ahead,
+                    append.timestamp + ahead,
+                    event_id,
+                    event_type,
+                    len(data),
+                    data if lookup.whole else data[:PREVIEW_BYTES],
+                    metadatas[0] if lookup.whole and metadatas else None,
+                )
+            )
+    return [replica.partition, head, rows]

@@ -1,0 +1,84 @@
+"""When a node answers lookups: between its turns, one at a time, and with a rest after each.
+
+The rule: however many browsers ask, here or at other nodes, lookups take a twentieth of the loop's time at most.
+Nothing that a browser does wakes the loop; the desk looks for work when the loop turns anyway.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.peer_messages import PeerFound, PeerLookup
+from rewind_node.admin.finding import best_node, find, find_contexts
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup
+from rewind_node.state import State
+
+REST_FACTOR = 19  # times as long as the work before it
+REST_US_MAX = 2_000_000  # what asks for more was no work: the process was stopped, or the disk stood still
+LOOK_US = 10_000  # from one look for work to the next, which is a system call
+ALERT_US = 1_000_000  # how long the loop is woken for that after a lookup: a page takes several, one after the other
+LOOKUP_BYTES_MAX = 64 * 1024  # the longest names of a page of streams
+
+
+class Asker(Protocol):
+    """The HTTP process, as the desk sees it. Neither call blocks or raises."""
+
+    def receive(self) -> list[bytes]:
+        """Return what it has said since the last call."""
+        ...
+
+    def send(self, packed: bytes) -> None:
+        """Tell it something."""
+        ...
+
+
+class LookupDesk:
+    """Lookups of this node's HTTP process and of other nodes. `clock` is monotonic, in microseconds."""
+
+    def __init__(self, state: State, asker: Asker, clock: Callable[[], int]) -> None:
+        self._state = state
+        self._asker = asker
+        self._clock = clock
+        self._due_us = 0
+        self._alert_until_us = 0
+
+    @property
+    def deadline_us(self) -> int:
+        """When the loop should turn for the desk's sake."""
+        peers = self._state.peers
+        if peers.to_links or peers.to_routes:
+            return 0
+        return self._due_us if peers.lookups or self._due_us < self._alert_until_us else self._due_us + ALERT_US
+
+    def work(self) -> None:
+        """Answer one lookup or hand it on, unless the desk rests."""
+        if self._state.now_us < self._due_us:
+            return
+        peers, began_us = self._state.peers, self._clock()
+        peers.lookups.extend((None, packed) for packed in self._asker.receive())
+        if not peers.lookups and not peers.found:
+            self._due_us = began_us + LOOK_US
+            return
+        while peers.found:
+            self._asker.send(peers.found.popleft())
+        if peers.lookups:
+            with suppress(ProtocolError):  # of a later version, perhaps: who has asked gives up after a while
+                self._take(*peers.lookups.popleft())
+        ended_us = self._clock()
+        self._due_us = ended_us + min(REST_FACTOR * (ended_us - began_us), REST_US_MAX)
+        self._alert_until_us = self._due_us + ALERT_US
+
+    def _take(self, route: bytes | None, packed: bytes) -> None:
+        state, lookup = self._state, LOOKUP_CODEC.decode(packed, LOOKUP_BYTES_MAX)
+        if route is not None:
+            if isinstance(lookup, PartitionLookup):
+                state.peers.reply(route, PeerFound(state.cluster_id, LOOKUP_CODEC.encode(find(state, lookup))))
+        elif isinstance(lookup, LogLine):
+            (state.log.warning if lookup.is_warning else state.log.info)(lookup.text, **lookup.details)
+        elif isinstance(lookup, FindContexts):
+            self._asker.send(LOOKUP_CODEC.encode(find_contexts(state, lookup)))
+        elif link := state.peers.link_to(best_node(state, lookup)):
+            state.peers.send(link, PeerLookup(state.cluster_id, packed))
+        else:
+            self._asker.send(LOOKUP_CODEC.encode(find(state, lookup)))

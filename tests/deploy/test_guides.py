@@ -10,7 +10,7 @@ from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.options import resolve
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
-SNAPSHOT = {"ready": True, "metrics": Metrics().snapshot()}
+SNAPSHOT = {"ready": True, "status": {}, "metrics": Metrics().snapshot()}
 
 
 @pytest.fixture
@@ -34,8 +34,8 @@ def test_the_sample_serves_three_machines_that_differ_in_its_first_line(sample: 
 
 def test_alerts_and_the_guide_name_only_metrics_that_nodes_have() -> None:
     told = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
-    named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "alerts.yml").read_text("utf-8"))
+    named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))
     named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY / "README.md").read_text("utf-8"))
 
     assert len(named) > 20
-    assert {name for name in named if not name.startswith("rewind_process_")} <= told
+    assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= told

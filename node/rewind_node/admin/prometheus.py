@@ -30,6 +30,8 @@ class SnapshotCollector(Collector):
             return
         ready = "1 while the node serves, as /readyz says."
         yield GaugeMetricFamily(PREFIX + "ready", ready, float(bool(snapshot["ready"])))
+        attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while all is well."
+        yield GaugeMetricFamily(PREFIX + "attention_lines", attention, len(snapshot["status"].get("attention", ())))
         metrics = snapshot["metrics"]
         for name, value in metrics["counters"].items():
             yield _numbers(CounterMetricFamily, _definition("counter", name), value)

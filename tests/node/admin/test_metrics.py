@@ -10,9 +10,8 @@ def exposed(metrics: Metrics | dict[str, object] | None, age_s: float = 0.5) -> 
     """Return the lines that Prometheus would read, without comments."""
     snapshot = metrics.snapshot() if isinstance(metrics, Metrics) else metrics
     registry = CollectorRegistry()
-    registry.register(
-        SnapshotCollector(lambda: (None if snapshot is None else {"ready": True, "metrics": snapshot}, age_s))
-    )
+    published = {"ready": True, "status": {"attention": ["n2 is down", "n3 is drained"]}, "metrics": snapshot}
+    registry.register(SnapshotCollector(lambda: (None if snapshot is None else published, age_s)))
     return [line for line in generate_latest(registry).decode().splitlines() if not line.startswith("#")]
 
 
@@ -29,6 +28,10 @@ def test_counters_gauges_and_counts_by_reason_are_exposed() -> None:
     assert "rewind_partitions_led 2.0" in lines
     assert 'rewind_refusals_total{reason="wrong_expected_version"} 1.0' in lines
     assert 'rewind_refusals_total{reason="overloaded"} 2.0' in lines
+
+
+def test_what_needs_attention_is_counted() -> None:
+    assert "rewind_attention_lines 2.0" in exposed(Metrics())
 
 
 def test_reasons_that_can_come_are_exposed_before_they_do() -> None:

@@ -1,0 +1,101 @@
+# Prometheus' rules for Rewind: silent while all is well, whatever the number of nodes and partitions.
+# They take each job whose name begins with "rewind" for a cluster. prometheus.yml says how to install them, and
+# ../RUNBOOK.md what to do. After a change, in this folder:
+#
+#     promtool check rules alerts.yml
+groups:
+  - name: rewind
+    interval: 10s
+    rules:
+      - alert: RewindNotWatched
+        expr: absent(up{job=~"rewind.*"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus knows no node: the name of their job must begin with `rewind`"
+
+      - alert: RewindNodeDown
+        expr: up{job=~"rewind.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer: it is down, cut off, or refuses Prometheus' token"
+
+      - alert: RewindNodeHangs
+        # Its HTTP process goes on answering, with the last figures that it was given.
+        expr: rewind_snapshot_age_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} hangs: look at its disk, and restart it"
+
+      - alert: RewindNodeNotReady
+        expr: rewind_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not serve: its /readyz and `rewind status` say why"
+
+      - alert: RewindNeedsAttention
+        # Too few copies, a replica far behind, a wrong clock: each node may be up and ready all the same.
+        expr: max by (job) (rewind_attention_lines) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "stop no node of {{ $labels.job }}: `rewind status` says what needs attention"
+
+      - alert: RewindOverloaded
+        expr: rate(rewind_refusals_total{reason="overloaded"}[2m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is asked for more than it can do: add nodes, or ask for less"
+
+      - alert: RewindDescriptorsRunOut
+        expr: rewind_process_open_fds / rewind_process_max_fds > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} will soon keep new clients out: end idle ones, or raise LimitNOFILE"
+
+      - alert: RewindDiskSlow
+        expr: rate(rewind_store_commit_seconds_sum[5m]) / rate(rewind_store_commit_seconds_count[5m]) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
+
+      - alert: RewindDiskFillsUp
+        # The forecast counts once there are hours to judge by: the first minutes of a cluster always point downwards.
+        expr: >
+          rewind_storage_free_bytes < 1e9
+          or (
+            predict_linear(rewind_storage_free_bytes[6h], 86400) < 0
+            and max_over_time(rewind_storage_free_bytes[1h] offset 5h) > 0
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is full within a day, or nearly is: then appends are refused"
+
+      - alert: RewindLeadersUnsteady
+        # Each restart of a node changes the leaders of what it led; three times all of them is more than an upgrade.
+        expr: >
+          increase(rewind_leader_changes_total[10m])
+          > on(job) group_left() 3 * sum by (job) (rewind_partitions_led)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} sees leaders change again and again: look at the network and the disks"
+
+      - alert: RewindEventsParked
+        expr: sum by (job, group) (rewind_group_parked_events) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the consumer group {{ $labels.group }} has given up events: `rewind group parked`"
+
+      - alert: RewindGroupIdle
+        expr: sum by (job, group) (rewind_group_partitions_idle) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "nobody consumes for the group {{ $labels.group }}: are its programs running?"

@@ -1,0 +1,186 @@
+# What the rules of alerts.yml say of some courses of events. In this folder:
+#
+#     promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a new cluster that takes its first events, and an upgrade, raise no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rewind", instance="a"}', values: "1x60"}
+      - {series: 'rewind_ready{job="rewind", instance="a"}', values: "1x60"}
+      - {series: 'rewind_storage_free_bytes{job="rewind", instance="a"}', values: "80e9-80e6x60"}
+      - {series: 'rewind_partitions_led{job="rewind", instance="a"}', values: "17x60"}
+      - {series: 'rewind_leader_changes_total{job="rewind", instance="a"}', values: "17 17 28 39 45x57"}
+      - {series: 'rewind_group_parked_events{job="rewind", instance="a", group="default/mailer"}', values: "0x60"}
+      - {series: 'rewind_group_partitions_idle{job="rewind", instance="a", group="default/mailer"}', values: "0x60"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 2m, exp_samples: []}
+      - {expr: 'count(ALERTS)', eval_time: 10m, exp_samples: []}
+      - {expr: 'count(ALERTS)', eval_time: 60m, exp_samples: []}
+
+  - name: a job that has lost its targets is told
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rewind", instance="a"}', values: "1x10 stale"}
+    alert_rule_test:
+      - {alertname: RewindNotWatched, eval_time: 10m, exp_alerts: []}
+      - alertname: RewindNotWatched
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "Prometheus knows no node: the name of their job must begin with `rewind`"}
+
+  - name: a machine that dies is told, and a restart is not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rewind", instance="a"}', values: "1 0 1x3 0x10"}
+    alert_rule_test:
+      - {alertname: RewindNodeDown, eval_time: 1m, exp_alerts: []}
+      - alertname: RewindNodeDown
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind, instance: a}
+            exp_annotations: {summary: "a does not answer: it is down, cut off, or refuses Prometheus' token"}
+
+  - name: a loop that stands still is told, and one long turn is not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_snapshot_age_seconds{job="rewind", instance="a"}', values: "1 7 1x3 30+60x10"}
+      - {series: 'rewind_snapshot_age_seconds{job="rewind", instance="b"}', values: "1x15"}
+    alert_rule_test:
+      - {alertname: RewindNodeHangs, eval_time: 1m, exp_alerts: []}
+      - alertname: RewindNodeHangs
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind, instance: a}
+            exp_annotations: {summary: "a hangs: look at its disk, and restart it"}
+
+  - name: a node that does not serve is told, and an election is not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_ready{job="rewind", instance="a"}', values: "1 0 1x3 0x10"}
+    alert_rule_test:
+      - {alertname: RewindNodeNotReady, eval_time: 1m, exp_alerts: []}
+      - alertname: RewindNodeNotReady
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind, instance: a}
+            exp_annotations: {summary: "a does not serve: its /readyz and `rewind status` say why"}
+
+  - name: what needs attention for long is told once for the cluster
+    interval: 1m
+    input_series:
+      - {series: 'rewind_attention_lines{job="rewind", instance="a"}', values: "0x20 1x30"}
+      - {series: 'rewind_attention_lines{job="rewind", instance="b"}', values: "0x20 1x30"}
+    alert_rule_test:
+      - {alertname: RewindNeedsAttention, eval_time: 30m, exp_alerts: []}
+      - alertname: RewindNeedsAttention
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind}
+            exp_annotations: {summary: "stop no node of rewind: `rewind status` says what needs attention"}
+
+  - name: lasting overload is told, and wrong versions are not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_refusals_total{job="rewind", instance="a", reason="overloaded"}', values: "0 500x20 600+100x20"}
+      - {series: 'rewind_refusals_total{job="rewind", instance="a", reason="wrong_version"}', values: "0+100x40"}
+    alert_rule_test:
+      - {alertname: RewindOverloaded, eval_time: 12m, exp_alerts: []}
+      - alertname: RewindOverloaded
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a, reason: overloaded}
+            exp_annotations: {summary: "a is asked for more than it can do: add nodes, or ask for less"}
+
+  - name: connections that pile up are told before clients are kept out
+    interval: 1m
+    input_series:
+      - {series: 'rewind_process_open_fds{job="rewind", instance="a"}', values: "500+10x40"}
+      - {series: 'rewind_process_max_fds{job="rewind", instance="a"}', values: "1000x40"}
+    alert_rule_test:
+      - {alertname: RewindDescriptorsRunOut, eval_time: 30m, exp_alerts: []}
+      - alertname: RewindDescriptorsRunOut
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "a will soon keep new clients out: end idle ones, or raise LimitNOFILE"}
+
+  - name: a disk that has become slow is told
+    interval: 1m
+    input_series:
+      - {series: 'rewind_store_commit_seconds_sum{job="rewind", instance="a"}', values: "0+1x20 50+30x20"}
+      - {series: 'rewind_store_commit_seconds_count{job="rewind", instance="a"}', values: "0+100x41"}
+    alert_rule_test:
+      - {alertname: RewindDiskSlow, eval_time: 25m, exp_alerts: []}
+      - alertname: RewindDiskSlow
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "the disk of a takes over 0.1 s for a commit, and appends wait for it"}
+
+  - name: a disk that fills up is told a day before
+    interval: 10m
+    input_series:
+      - {series: 'rewind_storage_free_bytes{job="rewind", instance="a"}', values: "60e9-500e6x100"}
+      - {series: 'rewind_storage_free_bytes{job="rewind", instance="b"}', values: "60e9-50e6x100"}
+    alert_rule_test:
+      - {alertname: RewindDiskFillsUp, eval_time: 4h, exp_alerts: []}
+      - alertname: RewindDiskFillsUp
+        eval_time: 7h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "the disk of a is full within a day, or nearly is: then appends are refused"}
+
+  - name: a disk that is nearly full is told without a forecast
+    interval: 1m
+    input_series:
+      - {series: 'rewind_storage_free_bytes{job="rewind", instance="a"}', values: "2e9x15 9e8x20"}
+    alert_rule_test:
+      - {alertname: RewindDiskFillsUp, eval_time: 15m, exp_alerts: []}
+      - alertname: RewindDiskFillsUp
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "the disk of a is full within a day, or nearly is: then appends are refused"}
+
+  - name: leaders that never rest are told
+    interval: 1m
+    input_series:
+      - {series: 'rewind_partitions_led{job="rewind", instance="a"}', values: "9x30"}
+      - {series: 'rewind_partitions_led{job="rewind", instance="b"}', values: "8x30"}
+      - {series: 'rewind_leader_changes_total{job="rewind", instance="a"}', values: "0+17x30"}
+    alert_rule_test:
+      - {alertname: RewindLeadersUnsteady, eval_time: 2m, exp_alerts: []}
+      - alertname: RewindLeadersUnsteady
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "a sees leaders change again and again: look at the network and the disks"}
+
+  - name: parked events are told once for the group
+    interval: 1m
+    input_series:
+      - {series: 'rewind_group_parked_events{job="rewind", instance="a", group="default/mailer"}', values: "0x5 2x5"}
+      - {series: 'rewind_group_parked_events{job="rewind", instance="b", group="default/mailer"}', values: "0x5 2x5"}
+    alert_rule_test:
+      - {alertname: RewindEventsParked, eval_time: 5m, exp_alerts: []}
+      - alertname: RewindEventsParked
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, group: default/mailer}
+            exp_annotations: {summary: "the consumer group default/mailer has given up events: `rewind group parked`"}
+
+  - name: consumers that are gone are told once for the group, and their restart is not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_group_partitions_idle{job="rewind", instance="a", group="default/mailer"}', values: "0 8 0x3 8x10"}
+      - {series: 'rewind_group_partitions_idle{job="rewind", instance="b", group="default/mailer"}', values: "0 8 0x3 8x10"}
+    alert_rule_test:
+      - {alertname: RewindGroupIdle, eval_time: 1m, exp_alerts: []}
+      - alertname: RewindGroupIdle
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, group: default/mailer}
+            exp_annotations: {summary: "nobody consumes for the group default/mailer: are its programs running?"}

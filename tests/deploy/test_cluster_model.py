@@ -1,8 +1,13 @@
 """The model of a larger cluster: what a node pays for an event, and what then bounds it."""
 
-import pytest
-from cluster_model import Bound, Cost, Costs, Shape, bound
+import json
+from pathlib import Path
 
+import pytest
+from click.testing import CliRunner
+from cluster_model import Bound, Cost, Costs, Shape, bound, main
+
+GUIDE = Path(__file__).parents[2] / "deploy" / "README.md"
 COSTS = Costs(leader=Cost(10.0, 12.0), follower=Cost(4.0, 6.0), client_us=20.0)
 
 
@@ -65,3 +70,63 @@ def test_what_is_no_cluster_is_refused(shape: tuple[int, int, int, int]) -> None
 def test_a_share_that_leaves_nothing_is_refused(share: float) -> None:
     with pytest.raises(ValueError, match="leaves nothing"):
         bound_of(Shape(3, 4, 3), commit_share=share)
+
+
+@pytest.fixture
+def figures(tmp_path: Path) -> str:
+    """Return a file of nodes that each pay 10 µs with 1 replica and 50 with 5, and half of it with more under way."""
+
+    def round_of(loops_us: float) -> dict[str, float]:
+        found = {f"{role}{part}, µs/event": 1.0 for role in ("leader", "follower") for part in ("", "'s loop")}
+        for load, cost in (("", loops_us), (", 3000 under way", loops_us / 2)):
+            found |= {f"loops, µs/event{load}": cost, f"nodes, µs/event{load}": 4 * cost, f"clients, µs/event{load}": 1}
+            found |= {f"commit, ms{load}": 1, f"commit, share of time{load}": 0.4}
+        return found
+
+    path = tmp_path / "figures.json"
+    path.write_text(json.dumps({1: [round_of(30)], 5: [round_of(cost) for cost in (900, 150, 140)]}), "utf-8-sig")
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("asked", "rows"),
+    [
+        ("--partitions 1,3,5", ["3 1 60,000 120,000", "3 3 20,000 40,000", "3 5 12,000 24,000"]),
+        ("--nodes 6 --partitions 6", ["6 6 40,000 80,000"]),
+        ("--partitions 1 --cores 1", ["3 1 25,000 50,000"]),
+        ("--partitions 3 --replicas 1", ["3 3 180,000 360,000"]),
+    ],
+)
+def test_the_command_goes_by_nodes_that_held_as_many_replicas(figures: str, asked: str, rows: list[str]) -> None:
+    said = CliRunner().invoke(main, ["--figures", figures, *asked.split()]).output
+
+    head, _, *found = (" ".join(line.replace("|", "").split()) for line in said.splitlines() if line.startswith("|"))
+    assert head == "nodes partitions 170 under way 1,000 under way"
+    assert found == rows
+
+
+@pytest.mark.parametrize(
+    ("asked", "complaint"),
+    [
+        (["--nodes", "2"], "3 replicas need 3 nodes"),
+        (["--nodes", "3,x"], "'x' is not a valid"),
+        (["--partitions", "6"], "no more than 5 were measured"),
+        (["--figures", __file__], "is not the JSON that scaling.py writes"),
+        (["--partitions", "1", "--into", __file__], "to write between"),
+    ],
+)
+def test_what_the_command_cannot_answer_is_told(figures: str, asked: list[str], complaint: str) -> None:
+    done = CliRunner().invoke(main, ["--figures", figures, *asked])
+
+    assert done.exit_code == 2
+    assert complaint in done.output
+
+
+def test_the_guide_s_table_is_that_of_the_last_measurement(tmp_path: Path) -> None:
+    guide, copy = GUIDE.read_text("utf-8"), tmp_path / "README.md"
+    copy.write_text(guide.replace("Events a second at most", "outdated"), encoding="utf-8")
+
+    done = CliRunner().invoke(main, ["--into", str(copy)])
+
+    assert done.exit_code == 0
+    assert copy.read_text("utf-8") == guide, "python deploy/benchmarks/cluster_model.py --into deploy/README.md"

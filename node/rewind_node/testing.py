@@ -1,0 +1,192 @@
+"""A cluster for applications' tests: the real node, on memory, in a thread of the test's own process.
+
+Clients reach it over the loopback device, so they are the real ones too. A failure is made between sockets and node, by
+letting messages be late: the errors are what the client itself concludes from that.
+"""
+
+import logging
+import os
+import random
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from enum import Enum, auto
+from typing import Any, Self
+from uuid import uuid4
+
+import structlog
+from msgspec.structs import replace
+
+from rewind_cluster import levels
+from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch, AppendsDone
+from rewind_cluster.cluster_map import Founding, NodeInfo
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
+from rewind_cluster.names import PARTITIONS_MAX
+from rewind_cluster.raft.options import RaftOptions
+from rewind_node.clients.clients import Frames, OnMessage
+from rewind_node.loop import monotonic_us, turn, wall_us
+from rewind_node.node import MAINTENANCE_INTERVAL_US, Node
+from rewind_node.options import DEFAULTS
+from rewind_node.peers.founding import Plan
+from rewind_node.storage.data_directory import bring_to_format
+from rewind_node.storage.memory_engine import MemoryEngine
+from rewind_node.storage.store import Store
+from rewind_node.transport import Transport
+
+__all__ = ["MemoryCluster"]
+
+ANY_PORT = "127.0.0.1:0"
+POLL_US = 10_000  # so long at most it takes to see that the cluster is closed, or a failure is over
+FOUNDING_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
+
+
+class _Failure(Enum):
+    EXPIRED_REQUESTS = auto()
+    HELD_APPENDS = auto()
+    HELD_ANSWERS = auto()
+    FULL_DISK = auto()
+
+
+class MemoryCluster:
+    """A new, empty cluster of one node, which serves at `url` until it is closed. Use it as a context manager.
+
+    `partitions`: as many as your real cluster has, so that the same streams share a partition.
+
+    A failure lasts for a `with` block. Clients try again until their `timeout`, so give those calls a short one.
+    """
+
+    def __init__(self, *, partitions: int = DEFAULTS["partitions"]) -> None:
+        if type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX:
+            raise ValueError(f"partitions must be a number from 1 to {PARTITIONS_MAX}, not {partitions!r}")
+        self._transport = _FailingTransport()
+        self._node = _found(self._transport, partitions)
+        self._turning = threading.Lock()  # failures begin and end between two turns
+        self._closed = False
+        self._thread = threading.Thread(target=self._run, name="rewind-node", daemon=True)
+        self._thread.start()
+
+    @property
+    def url(self) -> str:
+        """What `rewind.connect` and `REWIND_SERVERS` take, in any process of this machine."""
+        return f"rewind://{self._node.state.me.address}"
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the node and give its ports back. More than once does no harm."""
+        self._closed = True
+        self._thread.join()
+
+    def unavailable(self) -> AbstractContextManager[None]:
+        """Refuse all requests: appends end with `Unavailable`, reads with `DeadlineExceeded`."""
+        return self._failing(_Failure.EXPIRED_REQUESTS)
+
+    def storage_full(self) -> AbstractContextManager[None]:
+        """Have no disk space: appends end with `StorageFull`, and reads go on."""
+        return self._failing(_Failure.FULL_DISK)
+
+    def outcome_unknown(self, *, written: bool) -> AbstractContextManager[None]:
+        """Answer no append: they end with `OutcomeUnknown`, `written` or not, and reads go on."""
+        return self._failing(_Failure.HELD_ANSWERS if written else _Failure.HELD_APPENDS)
+
+    @contextmanager
+    def _failing(self, failure: _Failure) -> Iterator[None]:
+        before = self._transport.failure
+        self._fail(failure)
+        try:
+            yield
+        finally:
+            self._fail(before)
+
+    def _fail(self, failure: _Failure | None) -> None:
+        with self._turning:
+            self._transport.failure = failure
+            self._node.set_storage_full(failure is _Failure.FULL_DISK, exhausted=False)
+
+    def _run(self) -> None:
+        node, transport = self._node, self._transport
+        try:
+            while not self._closed:
+                ready = transport.poll(min(POLL_US, node.deadline_us - monotonic_us()))
+                with self._turning:
+                    transport.send_backlogs(node.client_protocol.gone)
+                    turn(node, transport, ready, node.state.store, monotonic_us(), wall_us(), monotonic_us)
+        finally:
+            transport.close()
+
+
+def _found(transport: Transport, partitions: int) -> Node:
+    """Return a node that leads a new cluster. It has lived through its first seconds at once, on clocks set back."""
+    engine = MemoryEngine()
+    bring_to_format(engine)
+    store = Store(engine)
+    address, peer_address = transport.addresses()
+    me = NodeInfo(uuid4().hex, "memory", address, peer_address, ANY_PORT, {}, levels.PROGRAM)
+    now_us, time_us = monotonic_us(), wall_us()
+    node = Node(
+        me,
+        Plan((peer_address,), partitions, 1),
+        store,
+        RaftOptions(),
+        nonce=secrets.token_bytes(16),
+        pid=os.getpid(),
+        pick=random.SystemRandom().randint,
+        new_id=lambda: uuid4().hex,
+        log=structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)),
+        now_us=now_us - FOUNDING_US,
+        wall_us=time_us - FOUNDING_US,
+    )
+    node.accept_founding(Founding(uuid4().hex, partitions, 1, (me,)).pack())
+    for ago_us in range(FOUNDING_US, 0, -MAINTENANCE_INTERVAL_US):
+        turn(node, transport, set(), store, now_us - ago_us, time_us - ago_us, monotonic_us)
+    return node
+
+
+class _FailingTransport(Transport):
+    """Sockets that hold messages back while a failure lasts: as many as clients have appends under way."""
+
+    def __init__(self) -> None:
+        super().__init__(ANY_PORT, ANY_PORT)
+        self.failure: _Failure | None = None
+        self._appends: list[tuple[bytes, Frames]] = []
+        self._answers: list[tuple[bytes, Frames]] = []
+
+    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
+        def take(route: bytes, frames: Frames) -> None:
+            message: Any = _decoded(frames) if self.failure else None
+            if self.failure is _Failure.HELD_APPENDS and isinstance(message, AppendBatch):
+                self._appends.append((route, frames))
+            elif self.failure is _Failure.EXPIRED_REQUESTS and hasattr(message, "deadline_us"):
+                on_client(route, [CLIENT_CODEC.encode(replace(message, deadline_us=0)), *frames[1:]])
+            else:
+                on_client(route, frames)
+
+        held, self._appends = self._appends, []
+        for route, frames in held:
+            take(route, frames)
+        super().receive(ready, on_peer, take)
+
+    def send_backlogs(self, on_gone: Callable[[bytes], None]) -> None:
+        super().send_backlogs(on_gone)
+        held, self._answers = self._answers, []
+        self.send_clients(held, on_gone)
+
+    def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
+        for route, frames in messages:
+            if self.failure is _Failure.HELD_ANSWERS and isinstance(_decoded(frames), AppendsDone):
+                self._answers.append((route, frames))
+            else:
+                super().send_clients([(route, frames)], on_gone)
+
+
+def _decoded(frames: Frames) -> Any:
+    try:
+        return CLIENT_CODEC.decode(frames[0])
+    except ProtocolError:
+        return None  # the node says what is wrong with it

@@ -1,0 +1,174 @@
+"""The examples that stand between the store and other libraries, each run as a program against a `MemoryCluster`."""
+
+import asyncio
+import http.client
+import json
+import random
+import re
+import runpy
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import zmq
+
+import rewind
+from rewind_node.testing import MemoryCluster
+
+EXAMPLES = Path(__file__).parents[2] / "client" / "examples"
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryCluster]:
+    with MemoryCluster(partitions=2) as cluster:
+        yield cluster
+
+
+@contextmanager
+def running(name: str, url: str, *flags: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-W", "error::ResourceWarning", str(EXAMPLES / name), "--servers", url, *flags]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as program:
+        try:
+            yield program
+        finally:
+            program.kill()
+
+
+def test_objects_of_all_three_kinds_come_back_with_their_types(memory: MemoryCluster) -> None:
+    command = [sys.executable, str(EXAMPLES / "events_as_classes.py"), "--servers", memory.url]
+
+    placed, paid, sent = subprocess.check_output(command, text=True).splitlines()
+
+    assert placed.startswith("OrderPlaced Placed(book='Momo', at=datetime.datetime(")
+    assert paid == "OrderPaid Paid(amount=Decimal('9.90'))"
+    assert sent == "OrderSent Sent(parcel=17, express=False)"
+
+
+def port_of(program: subprocess.Popen[str]) -> int:
+    return next(int(found[1]) for line in program.stderr if (found := re.search(r"running on \S+:(\d+)", line)))
+
+
+def ask(port: int, method: str, path: str) -> tuple[int, Any]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request(method, path)
+        response = connection.getresponse()
+        return response.status, json.load(response)
+
+
+def test_the_web_application_counts_others_votes_and_tells_of_failures(memory: MemoryCluster) -> None:
+    with running("web_application.py", f"{memory.url}?timeout=2", "--port=0") as program:
+        port = port_of(program)
+
+        assert ask(port, "POST", "/votes/tea") == (201, {"tea": 1})
+        assert ask(port, "POST", "/votes/ink")[0] == 404
+        with memory.storage_full():
+            assert ask(port, "POST", "/votes/tea")[0] == 503
+        with rewind.connect(memory.url) as store:
+            store.append("votes-water", rewind.NewEvent("Voted", b"{}"))
+        while len(votes := ask(port, "GET", "/votes")[1]) < 2:
+            pass
+        assert votes == {"tea": 1, "water": 1}
+
+
+def test_the_web_application_stopped_among_requests_ends_in_order_and_loses_no_vote(memory: MemoryCluster) -> None:
+    source, taken = random.Random(1), 0
+    for stop in (signal.SIGTERM, signal.SIGINT, signal.SIGTERM):
+        with running("web_application.py", memory.url, "--port=0") as program:
+            port = port_of(program)
+            assert ask(port, "GET", "/votes")[1].get("tea", 0) == taken
+
+            threading.Timer(source.uniform(0, 0.1), program.send_signal, [stop]).start()
+            with suppress(ConnectionError):
+                while True:
+                    assert ask(port, "POST", "/votes/tea") == (201, {"tea": taken + 1})
+                    taken += 1
+
+            said = program.stderr.read()
+            assert "shutdown complete" in said
+            assert all(line.startswith("INFO") for line in said.splitlines()), said
+
+
+@pytest.mark.asyncio
+async def test_the_lifespan_leaves_no_task_wherever_it_is_cancelled(memory: MemoryCluster) -> None:
+    lifespan = runpy.run_path(str(EXAMPLES / "web_application.py"))["lifespan"]
+
+    async def live() -> None:
+        async with lifespan(memory.url, None):
+            await asyncio.sleep(0)
+
+    for attempt in count():
+        task = asyncio.create_task(live())
+        for _ in range(int(1.2**attempt)):
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        if not task.cancelled():
+            break
+    assert task.exception() is None
+
+
+class OriginalClient:
+    """Sockets at a gateway, as the original's clients have them."""
+
+    def __init__(self, requests: zmq.Socket, news: zmq.Socket) -> None:
+        self.requests, self.news = requests, news
+
+    def ask(self, *frames: bytes) -> list[bytes]:
+        self.requests.send_multipart(frames)
+        return self.requests.recv_multipart()
+
+
+@pytest.fixture
+def original(memory: MemoryCluster) -> Iterator[OriginalClient]:
+    query, stream = (f"ipc://@rewind-test-{uuid4()}" for _ in range(2))
+    with (
+        running("original_protocol.py", memory.url, "--query", query, "--stream", stream) as program,
+        zmq.Context() as sockets,
+        sockets.socket(zmq.REQ) as requests,
+        sockets.socket(zmq.SUB) as news,
+    ):
+        requests.linger = 0
+        requests.connect(query)
+        news.connect(stream)
+        news.subscribe(b"")
+        yield OriginalClient(requests, news)
+        program.send_signal(signal.SIGINT)
+        assert (program.stderr.read(), program.wait()) == ("", 0)
+
+
+def test_the_gateway_answers_queries_by_the_hundred_and_between_two_ids(original: OriginalClient) -> None:
+    events = [b"\xff%d" % number for number in range(102)]
+    assert original.ask(b"QUERY", b"", b"") == [b"END"]
+    assert all(original.ask(b"PUBLISH", data) == [b"PUBLISHED"] for data in events)
+
+    first = original.ask(b"QUERY", b"", b"")
+    *rest, end = original.ask(b"QUERY", first[-2], b"")
+
+    assert (len(first), (first + rest)[1::2], end) == (200, events, b"END")
+    assert original.ask(b"QUERY", first[0], first[4]) == [*first[2:6], b"END"]
+
+
+def test_the_gateway_outlives_bad_requests_and_broadcasts_a_chain_of_ids(original: OriginalClient) -> None:
+    unknown = str(uuid4()).encode()
+    for bad in ([b"GET"], [b"QUERY", b"\xff", b""], [b"QUERY", b"", unknown], [b"PUBLISH", bytes(2 << 20)]):
+        assert original.ask(*bad)[0].startswith(b"ERROR ")
+
+    while not original.news.poll(10):  # what is broadcast before a listener is known is lost
+        original.ask(b"PUBLISH", b"early")
+    original.ask(b"PUBLISH", b"last")
+    heard = [original.news.recv_multipart()]
+    while heard[-1][2] != b"last":
+        heard.append(original.news.recv_multipart())
+
+    assert heard[-1][1] == heard[-2][0]
+    assert original.ask(b"QUERY", heard[-2][0], b"") == [heard[-1][0], b"last", b"END"]

@@ -24,12 +24,14 @@ class Settings:
     `replicas`: of each partition, an odd number. `replace_after_us`: after how much silence a node's replicas are
     placed elsewhere, None for never. `spread`: labels that replicas should differ in, outermost first. `hold_level`:
     the cluster stays at its level. `balance`: replicas are being spread evenly. A node that comes, goes or changes its
-    labels begins that, and the controller ends it when no move would help.
+    labels begins that, and the controller ends it when no move would help. `copy_share`: percent of a node's time that
+    copying and deleting replicas may take while it has work for clients.
     """
 
     replicas: int = 3
     replace_after_us: int | None = 30 * UNITS_US["m"]
     spread: tuple[str, ...] = ("zone", "rack", "host")
+    copy_share: int = 20
     hold_level: bool = False
     balance: bool = False
 
@@ -46,6 +48,7 @@ class Settings:
             "replicas": str(self.replicas),
             "replace-after": _duration_text(self.replace_after_us),
             "spread": ",".join(self.spread),
+            "copy-share": f"{self.copy_share}%",
             "hold-level": "yes" if self.hold_level else "no",
         }
 
@@ -55,6 +58,10 @@ def _odd_number(name: str, value: str) -> int:
     if number % 2 == 0:
         raise InvalidArgumentError(f"{name} is {number}, but an even number survives no more failures than one less")
     return number
+
+
+def _percent(name: str, value: str) -> int:
+    return _number(name, value.removesuffix("%").rstrip(), 100)
 
 
 def _number(name: str, value: str, most: int) -> int:
@@ -100,6 +107,7 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "replicas": ("replicas", _odd_number),
     "replace-after": ("replace_after_us", _duration_us),
     "spread": ("spread", _labels),
+    "copy-share": ("copy_share", _percent),
     "hold-level": ("hold_level", _yes),
     "balance": ("balance", _yes),
 }

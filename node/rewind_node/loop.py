@@ -159,7 +159,10 @@ def turn(
     if must_commit:
         node.state.metrics.commits += 1
         node.state.metrics.commit_seconds.observe(commit_us / 1e6)
-    node.state.metrics.turn_seconds.observe((clock() - now_us) / 1e6)
+    turn_us = clock() - now_us
+    node.state.metrics.turn_seconds.observe(turn_us / 1e6)
+    if node.chores.under_way:
+        node.chores.turn_took(turn_us)
 
 
 def _send_peers(node: Node, transport: Carrier) -> None:

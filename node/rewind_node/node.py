@@ -28,6 +28,7 @@ from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record,
 from rewind_node.peers.peer_protocol import PeerProtocol
 from rewind_node.peers.whereabouts import dialled_by, unlogged
 from rewind_node.placement.arrivals import Arrivals
+from rewind_node.placement.chores import Chores
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.departures import Departures
 from rewind_node.placement.leads import Leads
@@ -99,6 +100,7 @@ class Node:
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
         self.departures = Departures(self.state, self.replicas.withdraw)
+        self.chores = Chores(self.state, self.departures)
         arrivals = Arrivals(self.state, self.departures, self.replicas.adopt)
         self.peer_protocol = PeerProtocol(self.state, self.replicas, arrivals, self.accept_founding)
         self._controller = Controller(self.state)
@@ -205,6 +207,8 @@ class Node:
         deadline = 0 if self.subscriptions.waiting else self._maintenance_us
         if self._sync_us is not None:
             deadline = min(deadline, self._sync_us)
+        if self.chores.under_way:
+            deadline = min(deadline, self.chores.deadline_us)
         return min((deadline, *self.replicas.deadlines.values()))
 
     def tick(self) -> None:
@@ -219,6 +223,8 @@ class Node:
         if self._maintenance_us <= now_us:
             self._maintenance_us = now_us + MAINTENANCE_INTERVAL_US
             self._maintain()
+        if self.chores.under_way and self.chores.work():
+            self._sync_us = now_us
 
     def _maintain(self) -> None:
         state = self.state
@@ -238,7 +244,8 @@ class Node:
         self._controller.work()
         follow_places(state)
         self._leads.work()
-        self.departures.work()
+        self.departures.look()
+        self.chores.look()
         for replica in state.replicas.values():
             if replica.reads_waiting or replica.untidy or replica.checkpointed < replica.raft.commit:
                 state.touch(replica)

@@ -19,6 +19,7 @@ from rewind_node.damaged_replicas import DamagedReplicas
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica
+from rewind_node.placement.backlog import Backlog
 from rewind_node.placement.replica_ids import keep_id
 from rewind_node.placement.space import choose_heir, has_space
 from rewind_node.repair import DROP_ROWS
@@ -82,6 +83,7 @@ class Replicas:
         replica = state.replicas.pop(partition)
         del self.deadlines[partition]
         state.touched.pop(partition, None)
+        state.backlogs.pop(partition, None)
         replica.close(why)
         self._subscriptions.end_partition(partition, Code.NOT_READY, f"partition {partition}: {why}")
 
@@ -103,6 +105,8 @@ class Replicas:
         self.deadlines[partition] = replica.raft.deadline_us
         if isinstance(replica, ControlPartition):
             self._state.control = replica
+        elif replica.raft.replica not in replica.raft.membership.voters:
+            self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
 
     def end_turn(self, replica: Replica) -> bool:
         """Let a replica do what nobody waits for; return False if it has met damage, and is taken out for repair."""
@@ -111,6 +115,7 @@ class Replicas:
         if replica.damage is None:
             return True
         del self._state.replicas[partition], self.deadlines[partition]
+        self._state.backlogs.pop(partition, None)
         if replica is self._state.control:
             self._state.control = None
         self._subscriptions.end_partition(partition, Code.DAMAGED, "this replica is under repair; ask another")

@@ -18,6 +18,7 @@ from rewind_node.partition.range_reader import RangeReader
 from rewind_node.partition.replica import Replica
 from rewind_node.peers.founding import Plan
 from rewind_node.peers.peers import Peers
+from rewind_node.placement.backlog import Backlog
 from rewind_node.placement.pace import Pace
 from rewind_node.placement.silences import Silences
 from rewind_node.placement.sizes import Sizes
@@ -63,6 +64,7 @@ class State:
     silences: Silences = field(default_factory=Silences)
     sizes: Sizes = field(default_factory=Sizes)
     pace: Pace = field(default_factory=Pace)
+    backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
     reached: dict[int, int] = field(default_factory=dict)  # the last place that a group led from here has reached
     room: int | None = None  # bytes that this node can take, its reserve left alone, None where that is not known
 

@@ -16,6 +16,8 @@ replace-after  how long a node may be silent before others take its
                replicas over: 30m, 2h, never
 spread         labels that a partition's replicas should differ in,
                outermost first: zone,rack,host
+copy-share     of a node's time for copying and deleting replicas,
+               while it has work for clients: 1% to 100%
 hold-level     yes: the cluster does not begin with what a new version
                brings, so that nodes can go back to the older one
 """

@@ -29,6 +29,8 @@ from rewind_cluster.raft.quorum import agreed_index, majority
 from rewind_cluster.raft.read_rounds import ReadRounds
 from rewind_cluster.raft.reserve import Reserve
 
+COPY_GAIN = 2  # bytes that a copy is sent at least for each that its log grows by: so it ends, whatever its pace
+
 
 class Leadership:
     """One leader's term. Its clocks start with the first tick, which is due at once."""
@@ -54,11 +56,12 @@ class Leadership:
         self._heartbeat_us = 0
         self._transfer_us = 0
         self._timeout_now_due = False
-        self._appends: dict[tuple[int, int], tuple[Append, int]] = {}
+        self._appends: dict[tuple[int, int, int], tuple[Append, int]] = {}
         self._reserve = Reserve(log)
         self.rounds = ReadRounds()
         self.transferee = NOBODY
         self.committed_in_term = False
+        self.copies_wait = False  # the driver's to set: learners are sent no more than they must gain
         self.followers: dict[ReplicaId, Progress] = {}
         self.adopt(membership)
 
@@ -230,15 +233,19 @@ class Leadership:
 
     def _send_appends(self, progress: Progress, commit: int) -> bool:
         if progress.state is ProgressState.PROBE:
+            progress.outrun_bytes = self._log.appended_bytes
             return self._send_probe(progress, commit)
         waits = progress.replica in self._reserve.replicas and not progress.listening
         last = self._log.first_cached - 1 if waits else self._log.last_index  # who catches up from disk never waits
         sent = False
         while progress.next <= last and progress.window_open(self._options):
+            if not progress.voter and progress.next <= commit:
+                sent = self._send_copy(progress, commit)
+                if progress.next <= commit:
+                    break
+                continue
             from_disk = progress.next < self._log.first_cached
-            copies = from_disk and not progress.voter
-            bytes_max = self._options.copy_bytes_max if copies else self._options.append_bytes_max
-            append, size = self._append_from(progress.next, bytes_max, commit)
+            append, size = self._append_from(progress.next, self._options.append_bytes_max, commit)
             self._send(progress, append)
             progress.sent(append.prev_index + len(append.entries), size)
             sent = True
@@ -248,6 +255,29 @@ class Leadership:
             self._send(progress, self._append_from(progress.next, 0, commit)[0])
         progress.nudged = False
         return sent
+
+    def has_copy_due(self, commit: int) -> bool:
+        """Return whether a learner could be sent a slice of what is committed."""
+        return any(self._takes_slice(progress, commit) for progress in self.followers.values())
+
+    def _takes_slice(self, progress: Progress, commit: int) -> bool:
+        copies = not progress.voter and progress.state is ProgressState.REPLICATE and progress.next <= commit
+        return copies and not self._options.fills_copy_window(len(progress.inflight), progress.inflight_bytes)
+
+    def _send_copy(self, progress: Progress, commit: int) -> bool:
+        """Send a learner one slice unless copies wait, and as many as it takes to outrun the log; say if any."""
+        options, grown, first = self._options, self._log.appended_bytes, progress.next
+        progress.outrun_bytes = max(progress.outrun_bytes, grown - options.inflight_bytes_max)  # it may have been away
+        granted = not self.copies_wait and self._takes_slice(progress, commit)
+        while progress.next <= commit and progress.window_open(options):
+            if not granted and COPY_GAIN * (grown - progress.outrun_bytes) < options.copy_bytes_max:
+                break
+            append, size = self._append_from(progress.next, options.copy_bytes_max, commit, options.copy_entries_max)
+            self._send(progress, append)
+            progress.sent(append.prev_index + len(append.entries), size)
+            progress.outrun_bytes = min(grown, progress.outrun_bytes + size // COPY_GAIN)
+            granted = False
+        return progress.next > first
 
     def _send_probe(self, progress: Progress, commit: int) -> bool:
         if progress.paused:
@@ -274,17 +304,19 @@ class Leadership:
             append, _ = self._append_from(first, 0, commit)
         return append
 
-    def _append_from(self, first: int, bytes_max: int, commit: int) -> tuple[Append, int]:
+    def _append_from(
+        self, first: int, bytes_max: int, commit: int, count_max: int = APPEND_ENTRIES_MAX
+    ) -> tuple[Append, int]:
         """Return the append of the entries from `first` on, of none for 0 bytes, and the bytes of its entries.
 
         Followers that are equally far share one.
         """
-        made = self._appends.get((first, bytes_max))
+        made = self._appends.get((first, bytes_max, count_max))
         if made is None:
-            last = min(self._log.last_index, first + APPEND_ENTRIES_MAX - 1)
+            last = min(self._log.last_index, first + count_max - 1)
             entries = tuple(self._log.slice(first, last, bytes_max)) if bytes_max and first <= last else ()
             prev_term = self._log.term_at(first - 1)
             assert prev_term is not None
             append = Append(self._term, first - 1, prev_term, commit, entries)
-            made = self._appends[first, bytes_max] = append, sum([len(entry.data) for entry in entries])
+            made = self._appends[first, bytes_max, count_max] = append, sum([len(entry.data) for entry in entries])
         return made

@@ -48,6 +48,7 @@ class Progress:
     inflight: deque[tuple[int, int]] = field(default_factory=deque)  # last index and bytes of each unanswered message
     inflight_bytes: int = 0
     given_up: int = 0  # the last index of a pipeline that was refused: each of its messages may be, one by one
+    outrun_bytes: int = 0  # how much of the log's growth a copy to it has made up for
 
     def window_open(self, options: RaftOptions) -> bool:
         """Return whether another message may be sent ahead."""

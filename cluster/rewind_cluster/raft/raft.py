@@ -277,6 +277,17 @@ class Raft(Elector):
         """Return what the leader knows of another replica; None if we do not lead, or for ourselves and strangers."""
         return None if self._leadership is None else self._leadership.followers.get(replica)
 
+    @property
+    def has_copy_due(self) -> bool:
+        """Whether we lead, and a learner that catches up could be sent its next slice."""
+        return self._leadership is not None and self._leadership.has_copy_due(self.commit)
+
+    def pace_copies(self, *, wait: bool) -> None:
+        """Have each `take` of this term send learners that catch up a slice, or with `wait` only what must be."""
+        if self._leadership is not None:
+            self._leadership.copies_wait = wait
+            self._touched |= not wait
+
     def quorum_full(self) -> bool:
         """Return whether we lead and no majority of the voters can take events."""
         return self._leadership is not None and self._leadership.quorum_full(full=self.storage_full)

@@ -69,6 +69,7 @@ class Replica(ABC):
         self._reads_left = False  # more of them can be served, in the next turn
         self._applies_late = False  # as a follower with entries to acknowledge, to which nobody listens
         self.logged_bytes = 0  # since this replica was loaded
+        self.reads_taken = 0  # likewise
         self._applied_bytes = 0  # what of them there was when entries were last applied
         self._stepped_aside = False
         self.senders: dict[ReplicaId, str] = {}  # nodes of members that the membership here does not name yet
@@ -361,6 +362,7 @@ class Replica(ABC):
         else:
             read.index = 0
         self._reads.append(read)
+        self.reads_taken += 1
         return True
 
     @property

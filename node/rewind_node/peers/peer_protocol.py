@@ -362,7 +362,7 @@ class PeerProtocol:
             if member is None or member.node == sender:  # else it speaks for another node's replica
                 if replica.senders or member is None:
                     replica.heard(envelope.sender, sender)  # else there is nothing to note, nor to forget
-                replica.raft.step(envelope, state.now_us)
+                state.backlogs.get(envelope.partition, replica.raft).step(envelope, state.now_us)
                 state.touch(replica)
 
     def _is_in_map(self, node_id: str) -> bool:

@@ -16,7 +16,7 @@ from rewind_node.state import State
 
 GRACE_US = 30_000_000  # should people find that something goes wrong, they can stop this node before its data goes
 LOOK_INTERVAL_US = 1_000_000
-SLICE_BYTES = 1_000_000  # of a replica, deleted at once, ten times a second: some 8 ms, and 10 GB in 17 minutes
+SLICE_BYTES = 256 * 1024  # deleted and committed at once: the pages that LMDB frees meanwhile fit one page of its list
 
 
 class Departures:
@@ -42,19 +42,11 @@ class Departures:
             self._begin(partition, state.now_us)
         return True
 
-    def work(self) -> None:
-        """Find who has to go, and delete a slice."""
-        state = self._state
-        if state.map is None or state.map.level < levels.PLACES:
+    def look(self) -> None:
+        """Find who has to go."""
+        if self._state.now_us < self._look_us:
             return
-        if self._look_us <= state.now_us:
-            self._look_us = state.now_us + LOOK_INTERVAL_US
-            self._look()
-        due = next((partition for partition, due_us in self._going.items() if due_us <= state.now_us), None)
-        if due is not None:
-            self._delete_slice(due)
-
-    def _look(self) -> None:
+        self._look_us = self._state.now_us + LOOK_INTERVAL_US
         for partition in (*self._state.replicas, *self._state.repairs):
             if self._is_needless(partition):
                 self._begin(partition, self._state.now_us + GRACE_US)
@@ -73,7 +65,13 @@ class Departures:
         self._going[partition] = due_us
         state.log.info("a replica is needed here no more: its data goes soon", partition=partition)
 
-    def _delete_slice(self, partition: int) -> None:
+    @property
+    def due(self) -> int | None:
+        """The partition whose data is to be deleted next, None where there is none yet."""
+        return next((partition for partition, due_us in self._going.items() if due_us <= self._state.now_us), None)
+
+    def delete_slice(self, partition: int) -> None:
+        """Delete some of a replica that is due; that is to be committed before the next slice."""
         state = self._state
         try:
             if not state.store.drop_partition(partition, SLICE_BYTES):

@@ -2,7 +2,7 @@
 
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
-from rewind_cluster.raft.progress import ProgressState
+from rewind_cluster.raft.progress import Progress, ProgressState
 from rewind_cluster.raft.raft import Raft
 from rewind_node.placement.space import HEIR_LAG_MAX
 from rewind_node.state import State
@@ -10,13 +10,23 @@ from rewind_node.state import State
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     """Return those that answer and have the log but for its last entries, the leader itself among them."""
-    last = raft.log.last_index
     complete = {raft.replica}
     for replica in answering_replicas(state, raft):
         progress = raft.progress(replica)
-        if progress is not None and progress.state is ProgressState.REPLICATE and progress.match >= last - HEIR_LAG_MAX:
+        if progress is not None and _has_log(raft, progress):
             complete.add(replica)
     return complete
+
+
+def _has_log(raft: Raft, progress: Progress) -> bool:
+    """Return whether a replica lacks few entries, and few bytes: a hundred entries may hold a hundred megabytes.
+
+    Appends wait for what a new voter lacks, and a leader takes none until its heir has all. So a learner must have been
+    sent all that is committed, and a voter, which may be kept in reserve, all that is not in memory any more.
+    """
+    sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
+    is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - HEIR_LAG_MAX
+    return is_near and progress.state is ProgressState.REPLICATE
 
 
 def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:

@@ -1,0 +1,87 @@
+"""What moving replicas costs a node: sending copies, taking them, and deleting what has gone elsewhere.
+
+All three are done in slices, within one `copy-share` of the node's time. While none is under way a turn pays nothing.
+"""
+
+from typing import TYPE_CHECKING
+
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.options import FOREVER_US
+from rewind_node.placement.departures import Departures
+from rewind_node.placement.share import Share
+from rewind_node.state import State
+
+if TYPE_CHECKING:
+    from rewind_node.partition.replica import Replica
+
+
+class Chores:
+    """One node's. While `under_way`, each turn has a call of `work`, and ends with one of `turn_took`."""
+
+    def __init__(self, state: State, departures: Departures) -> None:
+        self.under_way = False
+        self.deadline_us = FOREVER_US  # when a slice needs a turn
+        self._state = state
+        self._departures = departures
+        self._share = Share(state.now_us)
+        self._senders: list[Replica] = []  # leaders with learners
+        self._sliced = False  # in this turn
+
+    def look(self) -> None:
+        """See, ten times a second, what there is to do and whether clients have work done."""
+        state = self._state
+        data = [each for partition, each in state.replicas.items() if partition != CONTROL]
+        served = sum(each.logged_bytes + each.reads_taken for each in data if each.partition not in state.backlogs)
+        self._share.look(served + state.metrics.events_pushed, state.now_us)
+        self._senders = [
+            each
+            for each in data
+            if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
+        ]
+        self.under_way = bool(self._senders or state.backlogs) or self._departures.due is not None
+
+    def work(self) -> bool:
+        """Do a slice of each chore if it is time to; return whether the store must commit in this turn."""
+        wait = self._state.now_us < self._share.next_us
+        going = None if wait else self._departures.due
+        if going is not None:
+            self._departures.delete_slice(going)
+        self._sliced = any([going is not None, self._send(wait=wait), self._take(wait=wait)])
+        return going is not None
+
+    def _send(self, *, wait: bool) -> bool:
+        for replica in self._senders:
+            replica.raft.pace_copies(wait=wait)
+        due = [] if wait else [replica for replica in self._senders if replica.raft.has_copy_due]
+        for replica in due:
+            self._state.touch(replica)
+        return bool(due)
+
+    def _take(self, *, wait: bool) -> bool:
+        state, taken = self._state, False
+        for partition, backlog in list(state.backlogs.items()):
+            replica = state.replicas[partition]
+            votes = replica.raft.replica in replica.raft.membership.voters
+            if backlog and (votes or backlog.ends_copy or not wait):  # at the end appends may wait for it any moment
+                (backlog.take_all if votes or self._share.is_quiet(state.now_us) else backlog.take_slice)(state.now_us)
+                state.touch(replica)
+                taken = taken or not backlog.ends_copy
+            if votes:
+                del state.backlogs[partition]
+        return taken
+
+    def turn_took(self, turn_us: int) -> None:
+        """Take in how long this turn took, and see when the next slice is due."""
+        state = self._state
+        assert state.map is not None
+        if self._sliced:
+            self._share.spent(state.now_us, turn_us, state.map.settings.copy_share)
+        else:
+            self._share.passed(turn_us)
+        waiting = [backlog for backlog in state.backlogs.values() if backlog]
+        if any(backlog.ends_copy for backlog in waiting):
+            self.deadline_us = 0
+        elif waiting or self._departures.due is not None or any(each.raft.has_copy_due for each in self._senders):
+            self.deadline_us = self._share.next_us
+        else:
+            self.deadline_us = FOREVER_US

@@ -188,11 +188,13 @@ class LocalCluster:
         give_up = time.monotonic() + timeout_s
         for node in self.nodes:
             while (complaint := complaint_of(node)) is not None:
-                if (code := node.exit_code()) is not None:
-                    raise NodeEndedError(node.name, code, node.last_words())
+                self._check_running()  # all of them: this one may be waiting for one that has ended
                 if time.monotonic() > give_up:
                     raise NotReadyError(f"node {node.name} is not ready after {timeout_s:.0f} s: {complaint}")
                 time.sleep(POLL_INTERVAL_S)
+        self._check_running()
+
+    def _check_running(self) -> None:
         for node in self.nodes:
             if (code := node.exit_code()) is not None:
                 raise NodeEndedError(node.name, code, node.last_words())

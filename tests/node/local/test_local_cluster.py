@@ -102,11 +102,11 @@ def test_without_a_living_node_there_is_no_status(cluster: LocalCluster) -> None
 def test_a_node_that_ends_by_itself_is_told_with_its_code_and_last_words(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("FAKE_NODE", "address in use")
+    for node, fate in zip(cluster.nodes, ("unready", "address in use", "unready"), strict=True):
+        monkeypatch.setenv("FAKE_NODE", fate)
+        cluster.start_node(node)
 
-    cluster.start()
-
-    with pytest.raises(NodeEndedError, match="n1 ended with exit code 3: rewind-node: --listen") as caught:
+    with pytest.raises(NodeEndedError, match="n2 ended with exit code 3: rewind-node: --listen") as caught:
         cluster.wait_ready()
     assert caught.value.code == 3
 

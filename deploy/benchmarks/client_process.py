@@ -10,7 +10,7 @@ from typing import Any
 
 from system import Client
 
-from rewind.bench.driver import Driver, Operation, paced_loop
+from rewind.bench.driver import Driver, Operation, calm_collector, paced_loop
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
@@ -23,6 +23,7 @@ PATIENCE_S = 60.0  # for the last answers
 def main() -> None:
     """Run until standard input ends."""
     greeting = json.loads(first_line())
+    calm_collector()
     with asyncio.Runner(loop_factory=paced_loop if greeting["paced"] else None) as runner:
         runner.run(serve(partial(_work, greeting)))
 

@@ -8,6 +8,7 @@ import psutil
 
 from rewind.bench.figures import Spread
 from rewind.bench.report import shown
+from rewind_cluster import fast
 
 DPI = 110
 OUR_COLOUR, OTHER_COLOUR, THIRD_COLOUR = "#c8553d", "#9aa5b1", "#1f6f8b"
@@ -48,4 +49,5 @@ def reach(spreads: Sequence[Spread]) -> list[list[float]]:
 def this_machine() -> str:
     """Return what it was measured on."""
     memory_gib = round(psutil.virtual_memory().total / (1 << 30))
-    return f"{psutil.cpu_count()} cores, {memory_gib} GiB, {platform.platform()}, Python {platform.python_version()}"
+    python = f"Python {platform.python_version()}; Rewind: {fast.IN_USE}"
+    return f"{psutil.cpu_count()} cores, {memory_gib} GiB, {platform.platform()}, {python}"

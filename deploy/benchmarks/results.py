@@ -128,12 +128,16 @@ def _ratios(results: Results) -> list[str]:
             ours_to_theirs = [
                 results.spread(OURS, measure).median / results.spread(store, measure).median for measure in MEASURES
             ]
+            ours_to_theirs.append(_best_of_batches(results, OURS) / _best_of_batches(results, store))
             rows.append([results.facts[store].title, *(f"{ratio:.2f}" for ratio in ours_to_theirs)])
-    return (
-        markdown_table(["beside", *(measure.title for measure in MEASURES)], rows)
-        if rows
-        else ["Nothing to compare with."]
-    )
+    head = ["beside", *(measure.title for measure in MEASURES), "appends of 100, each at its best"]
+    return markdown_table(head, rows) if rows else ["Nothing to compare with."]
+
+
+def _best_of_batches(results: Results, store: str) -> float:
+    """Return a store's rate in appends of 100 with the number in flight that suits it best."""
+    measures = [measure for measure in MEASURES if measure.workload in (BATCHES.name, DEEP_BATCHES.name)]
+    return max(results.spread(store, measure).median for measure in measures)
 
 
 def _comparison(results: Results) -> list[str]:

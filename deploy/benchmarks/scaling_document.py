@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import psutil
-from cluster_model import US, Bound, Cost, Costs, Shape, bound
+from cluster_model import ROUND_TRIP_MS, US, Bound, Measured, Shape
 from documents import (
     DPI,
     OTHER_COLOUR,
@@ -45,7 +45,6 @@ LATENCIES = {
 # The larger cluster.
 MODEL_NODES = 12
 MODEL_CORES = 4
-ROUND_TRIP_MS = 0.2  # within a data centre, through two network cards and a switch
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +56,7 @@ class Found:
     event_bytes: int
     rounds: Mapping[int, list[Mapping[str, float]]]
     machine: list[str] = field(default_factory=list)
+    under_way: Sequence[int] = ()  # the numbers of appends that were tried beside 512
 
     def spreads(self, partitions: int) -> dict[str, Spread]:
         """Return median, lowest and highest of each figure."""
@@ -65,6 +65,11 @@ class Found:
     def medians(self, partitions: int) -> dict[str, float]:
         """Return the median of each figure."""
         return {name: spread.median for name, spread in self.spreads(partitions).items()}
+
+
+def with_under_way(figure: str, appends: int) -> str:
+    """Return what a figure is called that was measured with another number under way than 512."""
+    return f"{figure}, {appends} under way"
 
 
 def write(found: Found, path: Path) -> None:
@@ -97,6 +102,10 @@ def _lines(found: Found, chart: str) -> list[str]:
         *_late(found),
         *_idle(found),
         "",
+        "## With more appends under way",
+        "",
+        *_under_way(found),
+        "",
         "## What that says about machines with more cores",
         "",
         *_more_cores(found),
@@ -112,6 +121,17 @@ def _table(found: Found, columns: Mapping[str, str]) -> list[str]:
         [str(partitions), *(cell(found.spreads(partitions)[name]) for name in columns)] for partitions in found.rounds
     ]
     return markdown_table(["partitions", *columns.values()], rows)
+
+
+def _under_way(found: Found) -> list[str]:
+    lines = prose(
+        "An entry of a partition's log has a cost of its own, whatever it holds. The more appends are under way, the "
+        "more of them share an entry, and the less it matters how many partitions there are."
+    )
+    for name in ("appends a second", "nodes, µs/event"):
+        columns = {with_under_way(name, appends): f"{appends:,} under way" for appends in found.under_way}
+        lines += ["", *_table(found, {name: f"{COLUMNS[name]}, 512 under way"} | columns)]
+    return lines
 
 
 def _late(found: Found) -> list[str]:
@@ -131,7 +151,7 @@ def _idle(found: Found) -> list[str]:
 
 
 def _more_cores(found: Found) -> list[str]:
-    most, told = max(found.rounds), costs_of(found)
+    most, told = max(found.rounds), Measured(found.rounds).costs
     one, many = (_everything(found.medians(number)) for number in (1, most))
     return prose(
         f"Here {NODES} nodes and 2 clients share {psutil.cpu_count()} cores. What bounds the rate is the processor "
@@ -148,24 +168,10 @@ def _everything(figures: Mapping[str, float]) -> float:
     return figures["nodes, µs/event"] + figures["clients, µs/event"]
 
 
-def costs_of(found: Found) -> Costs:
-    """Return what an event costs a leader, a follower and a client, where they can be told apart."""
-    one = found.medians(1)
-    return Costs(
-        Cost(one["leader's loop, µs/event"], one["leader, µs/event"]),
-        Cost(one["follower's loop, µs/event"], one["follower, µs/event"]),
-        one["clients, µs/event"],
-    )
-
-
 def bound_of(found: Found, partitions: int) -> tuple[Shape, Bound]:
     """Return the larger cluster whose nodes have as many replicas as ours have with so many partitions."""
-    here = found.medians(partitions)
     shape = Shape(MODEL_NODES, MODEL_CORES, partitions * MODEL_NODES // NODES)
-    costs = costs_of(found).fitted(NODES, Cost(here["loops, µs/event"], here["nodes, µs/event"]))
-    costs = Costs(costs.leader, costs.follower, here["clients, µs/event"])
-    share = here["commit, share of time"]
-    return shape, bound(costs, shape, commit_ms=here["commit, ms"], commit_share=share, round_trip_ms=ROUND_TRIP_MS)
+    return shape, Measured(found.rounds).bound(shape)
 
 
 def _model(found: Found) -> list[str]:

@@ -55,6 +55,14 @@ def test_results_have_medians_ratios_and_what_is_not_promised(tmp_path: Path) ->
     assert (tmp_path / "RESULTS.svg").read_text().count("<svg") == 1
 
 
+def test_large_appends_are_compared_with_the_number_in_flight_that_suits_each(tmp_path: Path) -> None:
+    shallow = figures(1.0) | {"deep-batches": {"append events a second": 3500}}
+
+    write(results(rewind=[figures(1.0)], umadb=[shallow]), tmp_path / "RESULTS.md")
+
+    assert "| 1.00 | 2.00 | 1.00 | 1.40 |\n" in (tmp_path / "RESULTS.md").read_text()
+
+
 def test_results_of_rewind_alone_are_a_document_too(tmp_path: Path) -> None:
     write(results(rewind=[figures(1.0)]), tmp_path / "RESULTS.md")
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "benchmarks"
 PATIENCE_S = 200.0
-SCALING = ["--seconds", "0.3", "--idle-seconds", "0.2", "--rate", "50", "--partitions", "1,2"]
+SCALING = ["--seconds", "0.3", "--idle-seconds", "0.2", "--rate", "50", "--partitions", "1,2", "--under-way", "600"]
 
 
 def run(program: str, *words: str) -> subprocess.CompletedProcess[str]:
@@ -32,6 +32,8 @@ def test_partitions_are_measured_one_number_after_the_other(tmp_path: Path) -> N
     assert all(figure["appends a second"] > 0 for each in rounds.values() for figure in each)
     assert all(figure["loops, µs/event"] < figure["nodes, µs/event"] for each in rounds.values() for figure in each)
     assert all("idle, % of a core" in figure for figure in rounds["2"])
+    assert all(figure["appends a second, 600 under way"] > 0 for figure in rounds["2"])
+    assert "| 600 under way |" in (tmp_path / "SCALING.md").read_text()
     assert "## A model of 12 nodes" in (tmp_path / "SCALING.md").read_text()
     assert (tmp_path / "SCALING.svg").exists()
 

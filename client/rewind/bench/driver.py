@@ -5,6 +5,7 @@ The rule: an operation counts once it was acknowledged, and never otherwise. Wha
 """
 
 import asyncio
+import gc
 import selectors
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
@@ -16,8 +17,14 @@ from rewind.bench.tasks import Pace
 from rewind.errors import OutcomeUnknown, RewindError
 
 LATE_MAX_S = 1.0  # many times what a timer on a busy machine is late, and little beside any run
+GC_THRESHOLDS = (50_000, 20, 100)  # at its default of 700 objects it looks at each operation under way, and in vain
 
 Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]  # its kind, its events, and what begins it
+
+
+def calm_collector() -> None:
+    """Let the garbage collector run rarely, as programs with many operations under way do well to."""
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def paced_loop() -> asyncio.AbstractEventLoop:

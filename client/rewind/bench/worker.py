@@ -10,7 +10,7 @@ from functools import partial
 
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.bench.appending import append, append_one_by_one, mix
-from rewind.bench.driver import Account, paced_loop
+from rewind.bench.driver import Account, calm_collector, paced_loop
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.reading import read
 from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_blocking
@@ -23,6 +23,7 @@ from rewind.urls import Target, parse_target
 def main() -> None:
     """Run until standard input ends."""
     client = Client(**json.loads(first_line()))
+    calm_collector()
     with asyncio.Runner(loop_factory=paced_loop if client.paced else None) as runner:
         runner.run(serve(partial(_work, parse_target(client.servers, client.context, client.timeout_s))))
 

@@ -8,6 +8,7 @@ from uuid import UUID
 import msgpack
 
 from rewind_cluster.columns import ID_BYTES, Events
+from rewind_cluster.fast import twinned
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -37,10 +38,15 @@ class NewEvent:
         id: UUID | None = None,  # noqa: A002
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        _set_type(self, type)
-        _set_data(self, data)
-        _set_id(self, id)
-        _set_metadata(self, metadata)
+        _set_fields(self, type, data, id, metadata)
+
+
+@twinned()
+def _set_fields(event: NewEvent, kind: object, data: object, event_id: object, metadata: object) -> None:
+    _set_type(event, kind)
+    _set_data(event, data)
+    _set_id(event, event_id)
+    _set_metadata(event, metadata)
 
 
 def named_events(columns: Events) -> list[NewEvent]:

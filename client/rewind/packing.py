@@ -19,7 +19,8 @@ from rewind.arguments import check_type
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import NewEvent
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
-from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, METADATA_BYTES_MAX
+from rewind_cluster.fast import shortcut, twinned
+from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX
 
 IDS_PER_DRAW = 256  # 4 KiB: one system call costs about as much as eight of 16 bytes
 
@@ -65,6 +66,7 @@ OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # its size, I
 _check_type = lru_cache(TYPES_CACHED_MAX)(check_type)
 
 
+@shortcut(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
 def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEvent | None:
     """Return an append's one event, and about how many bytes it has; None if there is not exactly one.
 
@@ -94,14 +96,9 @@ def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[E
     # A column that is all of the usual kind is looked at as a whole: that takes a fraction of a call for each event.
     metadatas = _metadata_column([event.metadata for event in listed])
     packed_ids = _id_column([event.id for event in listed], ids)
-    types = [event.type for event in listed]
-    for kind in dict.fromkeys(types) if _are_all(types, str) else types:
-        check_type(kind)
-    datas = [event.data for event in listed]
-    if not _are_all(datas, bytes) or sum(map(len, datas)) > DATA_BYTES_MAX:
-        datas = [*map(_data, datas)]
+    types, datas, size = _types_and_datas(listed)
     columns = Events(packed_ids, types, datas, metadatas)
-    size = EVENT_BYTES * len(listed) + sum(map(len, types)) + sum(map(len, datas))
+    size += EVENT_BYTES * len(listed)
     size += sum(len(metadata) for metadata in metadatas or () if metadata is not None)
     if size > APPEND_BYTES_MAX // 2 and (size := len(pack_events(columns))) > APPEND_BYTES_MAX:
         raise TooLarge(f"an append of {size} bytes is over the limit of {APPEND_BYTES_MAX}; nothing was sent")
@@ -145,6 +142,18 @@ def _listed(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...]:
     return listed
 
 
+@shortcut(TYPE_BYTES_MAX, DATA_BYTES_MAX)
+def _types_and_datas(events: tuple[NewEvent, ...]) -> tuple[list[str], list[bytes], int]:
+    """Return two columns of events, checked, and about how many bytes they have."""
+    types = [event.type for event in events]
+    for kind in dict.fromkeys(types) if _are_all(types, str) else types:
+        check_type(kind)
+    datas = [event.data for event in events]
+    if not _are_all(datas, bytes) or sum(map(len, datas)) > DATA_BYTES_MAX:
+        datas = [*map(_data, datas)]
+    return types, datas, sum(map(len, types)) + sum(map(len, datas))
+
+
 def _metadata_column(metadatas: list[Any]) -> list[bytes | None] | None:
     if _are_all(metadatas, NoneType):
         return None
@@ -158,6 +167,7 @@ def _id_column(given: list[Any], ids: RandomIds) -> bytes:
     return b"".join([ids.take() if each is None else _id_bytes(each) for each in given])
 
 
+@twinned()
 def _are_all(column: list[Any], kind: type) -> bool:
     return set(map(type, column)) == {kind}
 

@@ -20,7 +20,8 @@ import msgspec
 
 from rewind_cluster import wire
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
-from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, check_type_text
+from rewind_cluster.fast import shortcut
+from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX, check_type_text
 
 ID_BYTES = 16
 COLUMN_ITEMS_MAX = 65_536  # a run holds no more events; of short texts a stranger packs one into each byte
@@ -148,6 +149,12 @@ def check_events(packed: bytes, count: int) -> Events:
         if metadata is not None:
             _check_metadata(metadata)
     return events
+
+
+@shortcut(ID_BYTES, TYPE_BYTES_MAX, DATA_BYTES_MAX)
+def checked_ids(packed: bytes, count: int) -> bytes:
+    """Return the IDs of the events that a client sent, or raise what `check_events` does."""
+    return check_events(packed, count).ids
 
 
 def unpack_columns(packed: bytes, count: int) -> Events:

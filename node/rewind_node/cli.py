@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import click
 import structlog
 
+from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
 from rewind_node import config_text, logs
 from rewind_node.exits import INTERNAL_ERROR, NodeExit
@@ -40,7 +41,7 @@ class _WrittenPath(click.Path):
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]}, invoke_without_command=True)
-@click.version_option(version(DISTRIBUTION), prog_name=PROGRAM)
+@click.version_option(f"{version(DISTRIBUTION)} ({fast.IN_USE})", prog_name=PROGRAM)
 @click.pass_context
 def command_line(context: click.Context) -> None:
     """Run a node of Rewind, the replicated event store."""

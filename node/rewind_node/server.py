@@ -13,7 +13,7 @@ import uuid
 
 import structlog
 
-from rewind_cluster import levels
+from rewind_cluster import fast, levels
 from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.addresses import split
@@ -59,6 +59,8 @@ def serve(options: NodeOptions) -> int:
             http_listen=options.http_listen,
             cluster=node.state.cluster_id or None,
         )
+        if fast.NATIVE is None:
+            log.info("slower without the native module: install again where a C compiler and Python's headers are")
         # What exists by now lives as long as the process, and a turn makes thousands of objects but no cycles: left at
         # its defaults the collector costs more than a microsecond per append.
         gc.collect()

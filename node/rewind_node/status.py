@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rewind_cluster import levels
+from rewind_cluster import fast, levels
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.layout import Layout
 from rewind_cluster.names import CONTROL
@@ -90,6 +90,7 @@ def status(state: State) -> dict[str, Any]:
     return {
         "cluster_id": state.cluster_id or None,
         "node": state.me.name,
+        "native": fast.NATIVE is not None,
         "ready": not reasons_not_ready(state),
         "reasons": reasons_not_ready(state),
         "attention": attention(

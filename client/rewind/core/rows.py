@@ -9,14 +9,18 @@ seen, with all that a filter took out of it.
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice, repeat, starmap
+from functools import partial
+from itertools import chain, islice, repeat
 
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster.columns import ID_BYTES, Events, unpack_events
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.fast import shortcut
 from rewind_cluster.ranges import EventRow, unpack_rows
 from rewind_cluster.wire import Frame
+
+_EVENT = partial(tuple.__new__, Event)  # what `Event._make` does, without a function of Python's
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,17 +58,19 @@ class Rows:
 
     def events(self) -> Iterator[Event]:
         """Return the events in order."""
-        pieces = starmap(self._make, self.rows)
-        return chain.from_iterable(map(reversed, map(list, pieces)) if self.reverse else pieces)
+        pieces = (_make_events(self.partition, row, events) for row, events in self.rows)
+        return chain.from_iterable(map(reversed, pieces) if self.reverse else pieces)
 
-    def _make(self, row: EventRow, events: Events) -> Iterator[Event]:
-        # Zipped and mapped by the interpreter itself, for readers want events by the hundred thousand a second.
-        positions, timestamps, streams, versions = row.by_event()
-        packed_ids, types, datas, metadatas = events
-        ids = [packed_ids[start : start + ID_BYTES] for start in range(0, len(packed_ids), ID_BYTES)]
-        partitions: Iterable[int] = repeat(self.partition, len(ids))
-        columns = (streams, versions, types, datas, timestamps, positions, partitions, ids)
-        return map(Event._make, zip(*columns, metadatas or repeat(None, len(ids)), strict=True))
+
+@shortcut(Event, ID_BYTES)
+def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
+    # Zipped and mapped by the interpreter itself, for readers want events by the hundred thousand a second.
+    positions, timestamps, streams, versions = row.by_event()
+    packed_ids, types, datas, metadatas = events
+    ids = [packed_ids[start : start + ID_BYTES] for start in range(0, len(packed_ids), ID_BYTES)]
+    partitions: Iterable[int] = repeat(partition, len(ids))
+    columns = (streams, versions, types, datas, timestamps, positions, partitions, ids)
+    return list(map(_EVENT, zip(*columns, metadatas or repeat(None, len(ids)), strict=True)))
 
 
 def accept_rows(

@@ -12,6 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from rewind_cluster import fast
 from rewind_cluster.client_messages import Code
 
 PREFIX = "rewind_"
@@ -141,6 +142,10 @@ class Metrics:
     store_bytes: int = field(default=0, metadata=_gauge("store_bytes", "Size of the store on disk."))
     uncommitted_tail_bytes: int = field(
         default=0, metadata=_gauge("uncommitted_tail_bytes", "Entries in logs led here that await a majority.")
+    )
+    native: int = field(
+        default=int(fast.NATIVE is not None),
+        metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),
     )
     log_lines_lost: int = field(
         default=0, metadata=_counter("log_lines_lost_total", "Lines of this node's log that nobody took.")

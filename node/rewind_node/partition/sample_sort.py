@@ -6,7 +6,9 @@ Theory: Frazer and McKellar, "Samplesort: A Sampling Approach to Minimal Storage
 
 from bisect import bisect_right
 from collections.abc import Collection, Iterator
-from itertools import islice
+from itertools import chain, islice
+
+from rewind_cluster.fast import twinned
 
 BUCKET_NAMES = 2048  # on average; sorting as many takes less than a millisecond
 SAMPLES_A_BUCKET = 8  # so that few buckets are much larger than the average, whatever the names
@@ -24,17 +26,17 @@ class SampleSort:
 
     def deal(self, count_max: int) -> int:
         """Deal up to so many names and return how many it were; fewer were the last, and `dealt` says so."""
-        bounds, buckets = self._bounds, self._buckets
-        count = 0
-        for name in islice(self._rest, count_max):
-            buckets[bisect_right(bounds, name)].append(name)
-            count += 1
-        self.dealt = count < count_max
-        return count
+        names = list(islice(self._rest, count_max))
+        _deal(names, self._bounds, self._buckets)
+        self.dealt = len(names) < count_max
+        return len(names)
 
     def in_order(self) -> Iterator[str]:
-        """Yield the names in order, when all are dealt. Each bucket is sorted when its turn comes."""
-        assert self.dealt
-        for bucket in self._buckets:
-            bucket.sort()
-            yield from bucket
+        """Return the names in order, to be taken when all are dealt. Each bucket is sorted when its turn comes."""
+        return chain.from_iterable(map(sorted, self._buckets))
+
+
+@twinned()
+def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None:
+    for name in names:
+        buckets[bisect_right(bounds, name)].append(name)

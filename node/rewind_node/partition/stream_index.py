@@ -12,8 +12,10 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
+from typing import cast
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import twinned
 from rewind_cluster.records import Run
 from rewind_node.partition.sample_sort import SampleSort
 from rewind_node.storage.segment_tree import StreamSegments
@@ -63,6 +65,18 @@ def _pack_rows(run: Run, *record: int) -> list[bytes]:
         return [ROW.pack(versions[0], 1, *record)] * len(versions)
     counts = repeat(1) if run.counts is None else run.counts
     return list(map(ROW.pack, versions, counts, *map(repeat, record)))
+
+
+@twinned()
+def _put_first_rows(fresh: Table, frozen: Table, streams: Sequence[str], rows: list[bytes]) -> list[tuple[str, bytes]]:
+    """Put into `fresh` the rows of streams that have none in memory, and return the others, each with its stream."""
+    others = []
+    for place, stream in enumerate(streams):
+        if stream in fresh or stream in frozen:
+            others.append((stream, rows[place]))
+        else:
+            fresh[stream] = rows[place]
+    return others
 
 
 def _first_version(row: bytes) -> int:
@@ -117,18 +131,9 @@ class StreamIndex:
         streams = run.streams
         self._row_counts[context] = self._row_counts.get(context, 0) + len(streams)
         self.added += len(streams)
-        rows = _pack_rows(run, index, offset, length)
-        new: Table = dict(zip(streams, rows, strict=True))
-        if len(new) == len(streams) and fresh.keys().isdisjoint(new) and frozen.keys().isdisjoint(new):
-            fresh.update(new)
-            return
-        for stream, row in zip(streams, rows, strict=True):
+        for stream, row in _put_first_rows(fresh, frozen, streams, _pack_rows(run, index, offset, length)):
             held = fresh.get(stream)
-            before = held or frozen.get(stream)
-            if before is None:
-                fresh[stream] = row
-                continue
-            version = _last_version(_rows(before)[-1])
+            version = _last_version(_rows(held or frozen[stream])[-1])
             if version + 1 != _first_version(row):
                 raise _misfit(stream, version, row)
             if isinstance(held, list):
@@ -234,13 +239,14 @@ class StreamIndex:
     def _slices(self, context: int, table: Table, in_order: Iterator[str]) -> Iterator[Slice]:
         """Yield a table's rows, each with its stream, in the order of their keys and some at a time."""
         while streams := list(islice(in_order, ROWS_AT_ONCE)):
-            names = [stream.encode() for stream in streams]
-            held = [table[stream] for stream in streams]
-            first_rows = [rows if isinstance(rows, bytes) else rows[0] for rows in held]
+            names = list(map(str.encode, streams))
+            held = list(map(table.__getitem__, streams))
+            has_several = list in set(map(type, held))
+            first_rows = [_rows(rows)[0] for rows in held] if has_several else cast("list[bytes]", held)
             if max(first_rows) >= _CONTINUING:
                 for stream, row in zip(streams, first_rows, strict=True):
                     self._check_continued(context, stream, row)
-            if list in map(type, held):
+            if has_several:
                 yield from _slices_of_several(names, held)
             else:
                 yield names, first_rows

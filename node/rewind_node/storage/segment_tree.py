@@ -13,6 +13,7 @@ versions of a stream, so the newest that knows a stream knows its head.
 from collections.abc import Iterator, Sequence
 from heapq import merge as in_order
 from itertools import groupby, islice
+from operator import attrgetter
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
@@ -20,13 +21,14 @@ from rewind_node.storage import layout
 from rewind_node.storage.layout import StreamRow
 from rewind_node.storage.segment_catalogue import Catalogue
 from rewind_node.storage.segments import Blocks, Merge, Segment, SegmentWriter
-from rewind_node.storage.stream_blocks import Block, marks_of, row_key
+from rewind_node.storage.stream_blocks import Block, row_key, suspects
 from rewind_node.storage.tables import Tables
 
 MERGED_AT_ONCE = 8  # segments of a level: a row is merged once for each power of eight, and a stream that nobody knows
 # is looked for in the filters of some four segments a level
 STEP_COST = 8  # rows that a step of keeping house counts for, whatever it does: it writes a page or two
 DELETED_AT_ONCE = 64  # blocks, or pieces of a filter
+_FILTER = attrgetter("filter")
 
 
 class StreamSegments:
@@ -65,19 +67,16 @@ class StreamSegments:
         segments = self._catalogue.segments.get(context)
         if not segments:
             return []
-        marks = marks_of((crc32(name),))
-        return [segment for segment in segments if segment.filter.may_hold_of(marks)]
+        return [segments[number] for number, _ in suspects(map(_FILTER, segments), (crc32(name),))]
 
     def hold_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
         """Return whether there is no row of any of these streams. `checksums`: of their names."""
         segments = self._catalogue.segments.get(context)
         if not segments:
             return True
-        marks = marks_of(checksums)
-        for segment in segments:
-            for place in segment.filter.may_hold_of(marks):
-                if self._row_in(segment, streams[place].encode(), layout.U64_MAX) is not None:
-                    return False
+        for number, place in suspects(map(_FILTER, segments), checksums):
+            if self._row_in(segments[number], streams[place].encode(), layout.U64_MAX) is not None:
+                return False
         return True
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:

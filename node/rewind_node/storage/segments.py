@@ -7,18 +7,26 @@ table `segments`. See `rewind_node.storage.segment_tree` for what segments are t
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import compress, islice, pairwise
+from itertools import chain, compress, islice
 from operator import eq
 from struct import Struct
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
-from rewind_node.storage.stream_blocks import ROW, Block, StreamFilter, block_ends, key_of, pack_block
+from rewind_node.storage.stream_blocks import (
+    ROW,
+    Block,
+    Item,
+    StreamFilter,
+    block_ends,
+    key_of,
+    pack_block,
+    split_items,
+)
 from rewind_node.storage.tables import Pair, Tables
 
 ROWS_AT_HAND = 128  # of each segment that is merged, so that many are taken from all of them with one look
 FILTER_PIECES_MAX = 256  # put into the store in one slice: 1 MiB
-Item = tuple[bytes, bytes]  # a stream and a row of it, packed: in the order of versions, with which it begins
 _SEGMENT = Struct(">QQ")  # rows, and the index of the last entry that they are of
 
 
@@ -174,11 +182,11 @@ class Merge:
             # Every row up to the least of the sources' last ones is at hand. They are some sorted runs after each
             # other, which is what Python's sort is best at.
             bound = min(source.items[-1] for source in self._sources)
-            items = [item for source in self._sources for item in source.take(bound)]
-            items.sort()
-            _check_continued([*self._written, *items])
+            items = sorted(chain.from_iterable([source.take(bound) for source in self._sources]))
+            names, rows = split_items(items)
+            _check_continued(*split_items([*self._written, items[0]]))
+            _check_continued(names, rows)
             self._written = items[-1:]
-            names, rows = zip(*items, strict=True)
             self._writer.add(names, rows)
             self.row_count += len(items)
         return False
@@ -189,10 +197,10 @@ class Merge:
         return self._writer.segment(self.inputs[-1].through)
 
 
-def _check_continued(items: Sequence[Item]) -> None:
-    names = [name for name, _ in items]
-    of_one_stream = map(eq, names, islice(names, 1, None))
-    for (name, row), (_, next_row) in compress(pairwise(items), of_one_stream):
+def _check_continued(names: Sequence[bytes], rows: Sequence[bytes]) -> None:
+    of_one_stream = map(eq, names, names[1:])
+    for place in compress(range(len(names)), of_one_stream):
+        name, row, next_row = names[place], rows[place], rows[place + 1]
         (version, count, *_), (next_version, *_) = ROW.unpack(row), ROW.unpack(next_row)
         if version + count != next_version:
             raise DamagedError(

@@ -23,10 +23,11 @@ from struct import Struct
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import twinned
 from rewind_node.storage.layout import CHECKSUM, FILTERS, STREAMS, U64, StreamRow, seal, unseal
 from rewind_node.storage.tables import Pair
 
-Mark = tuple[int, int]
+Item = bytes  # a stream, 0x00, and a row of it: they sort by stream, then by version
 
 HEAD = Struct(">HH")  # rows, and bytes of the next block's key
 ROW = Struct(">QIQII")  # as in `StreamRow`: first version, event count, entry index, offset, length
@@ -53,21 +54,26 @@ def _pattern(number: int) -> int:
 _PATTERNS = [_pattern(number) for number in range(1 << 32 - _PATTERN_SHIFT)]
 
 
-def block_ends(names: Sequence[bytes]) -> Iterator[int]:
-    """Yield where each block of these rows stops: as many as fit, one at least."""
-    if not names:
-        return
+def block_ends(names: Sequence[bytes]) -> list[int]:
+    """Return where each block of these rows stops: as many as fit, one at least."""
+    return _fill_blocks(names, VALUE_BYTES_MAX - HEAD.size - CHECKSUM.size - _KEY_BYTES_BESIDE_NAME)
+
+
+@twinned(_ROW_AND_SEPARATOR_BYTES)
+def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
     sizes = list(accumulate(map(len, names)))
-    room = VALUE_BYTES_MAX - HEAD.size - CHECKSUM.size - (max(map(len, names)) + _KEY_BYTES_BESIDE_NAME)
+    room -= max(map(len, names), default=0)  # for the name in the next block's key
 
     def size_up_to(place: int) -> int:
         return sizes[place] + (place + 1) * _ROW_AND_SEPARATOR_BYTES
 
+    ends = []
     stop = taken = 0
     while stop < len(names):
         stop = max(stop + 1, bisect_right(range(len(names)), taken + room, stop, key=size_up_to))
         taken = size_up_to(stop - 1)
-        yield stop
+        ends.append(stop)
+    return ends
 
 
 def pack_block(key: bytes, names: Sequence[bytes], rows: Sequence[bytes], following: bytes) -> Pair:
@@ -120,22 +126,21 @@ class Block:
         (version,) = U64.unpack_from(self._body, self._rows_start + place * ROW.size)
         return version
 
-    def items(self) -> list[tuple[bytes, bytes]]:
+    def items(self) -> list[Item]:
         """Return every row, packed, with its stream."""
-        stop = self._rows_start + len(self.names) * ROW.size
-        rows = _PACKED_ROW.iter_unpack(memoryview(self._body)[self._rows_start : stop])
-        return [(name, row) for name, (row,) in zip(self.names, rows, strict=True)]
+        return _join_items(self.names, self._body[self._rows_start : self._rows_start + len(self.names) * ROW.size])
 
 
-def marks_of(checksums: Iterable[int]) -> list[Mark]:
-    """Return for each stream, by its name's checksum, what a filter is asked by: what leads to its word, and its bits.
+@twinned(ROW.size)
+def _join_items(names: list[bytes], rows: bytes) -> list[Item]:
+    return [name + b"\x00" + row for name, (row,) in zip(names, _PACKED_ROW.iter_unpack(rows), strict=True)]
 
-    The checksum itself would not do to find the word. Streams of one partition share up to ten of its bits: with 16
-    partitions they would use one word in seven of a filter that has 3 * 2^18 + 1.
-    """
-    return [
-        (checksum ^ checksum * _MIXER >> _MIXER_SHIFT, _PATTERNS[checksum >> _PATTERN_SHIFT]) for checksum in checksums
-    ]
+
+@twinned(ROW.size)
+def split_items(items: list[Item]) -> tuple[list[bytes], list[bytes]]:
+    """Return the streams of items, and their rows."""
+    name, row = slice(-_ROW_AND_SEPARATOR_BYTES), slice(-ROW.size, None)
+    return [item[name] for item in items], [item[row] for item in items]
 
 
 class StreamFilter:
@@ -149,19 +154,11 @@ class StreamFilter:
     @classmethod
     def empty(cls, rows: int) -> "StreamFilter":
         """Return a filter with room for so many rows."""
-        return cls(array("Q", bytes(8 * max(1, rows * FILTER_BITS_PER_ROW // _WORD_BITS))))
+        return cls(array("Q", [0]) * max(1, rows * FILTER_BITS_PER_ROW // _WORD_BITS))
 
     def add(self, names: Iterable[bytes]) -> None:
         """Take in streams."""
-        words, count = self.words, len(self.words)
-        for checksum in map(crc32, names):  # as `marks_of` has it, but once a row, and without a tuple for each
-            number = checksum ^ checksum * _MIXER >> _MIXER_SHIFT
-            words[number % count] |= _PATTERNS[checksum >> _PATTERN_SHIFT]
-
-    def may_hold_of(self, marks: Iterable[Mark]) -> list[int]:
-        """Return the places in `marks` of the streams that may be among those taken in; the others surely are not."""
-        words, count = self.words, len(self.words)
-        return [place for place, (number, bits) in enumerate(marks) if words[number % count] & bits == bits]
+        _set_bits(self.words, names)
 
     def pack(self, segment: bytes) -> Iterator[Pair]:
         """Yield key and value of each piece."""
@@ -184,6 +181,28 @@ class StreamFilter:
         if len(words) != len(cls.empty(rows).words):
             raise DamagedError(f"the filter under {segment.hex()} in table {FILTERS} is not whole")
         return cls(_little_endian(words))
+
+
+@twinned()
+def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[tuple[int, int]]:
+    """Return which filters may hold which streams, by the places of both; the others surely do not.
+
+    A name's checksum itself would not do to find its word. Streams of one partition share up to ten of its bits: with
+    16 partitions they would use one word in seven of a filter that has 3 * 2^18 + 1.
+    """
+    marks = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
+    found = []
+    for number, each in enumerate(filters):
+        words, count = each.words, len(each.words)
+        found += [(number, place) for place, (word, bits) in enumerate(marks) if words[word % count] & bits == bits]
+    return found
+
+
+@twinned()
+def _set_bits(words: "array[int]", names: Iterable[bytes]) -> None:
+    count = len(words)
+    for checksum in map(crc32, names):
+        words[(checksum ^ checksum * _MIXER >> _MIXER_SHIFT) % count] |= _PATTERNS[checksum >> _PATTERN_SHIFT]
 
 
 def _little_endian(words: "array[int]") -> "array[int]":

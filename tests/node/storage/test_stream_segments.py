@@ -8,12 +8,13 @@ import pytest
 from segments_by_hand import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import PAIRS
 from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
 from rewind_node.storage import stream_blocks
 from rewind_node.storage.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
 from rewind_node.storage.segment_tree import MERGED_AT_ONCE, StreamSegments
 from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import FILTER_BITS_PER_ROW, ROW, StreamFilter, marks_of
+from rewind_node.storage.stream_blocks import FILTER_BITS_PER_ROW, ROW, StreamFilter, suspects
 from rewind_node.storage.tables import KEY_BYTES_MAX, Tables
 
 
@@ -362,7 +363,7 @@ def test_a_filter_forgets_nothing_and_is_wrong_about_one_stranger_in_two_hundred
 
     found.add(names[:count])
 
-    held = set(found.may_hold_of(marks_of(map(crc32, names))))
+    held = {place for _, place in suspects([found], [*map(crc32, names)])}
     assert held.issuperset(range(count))
     assert len(held) < count + count // 200
 
@@ -376,13 +377,13 @@ def test_a_filter_is_no_worse_for_streams_of_one_partition_of_many(monkeypatch: 
     checksums = list({chance.getrandbits(16) << 16 | chance.getrandbits(12) for _ in range(count + 40_000)})
     found = StreamFilter.empty(count)
 
-    found.add([checksum.to_bytes(4) for checksum in checksums[:count]])
+    PAIRS["_set_bits"].reference(found.words, [checksum.to_bytes(4) for checksum in checksums[:count]])
 
     strangers = checksums[count:]
     assert len(found.words) == words
     assert len(strangers) > 30_000
-    assert len(found.may_hold_of(marks_of(checksums[:count]))) == count
-    assert len(found.may_hold_of(marks_of(strangers))) < len(strangers) // 200
+    assert len(suspects([found], checksums[:count])) == count
+    assert len(suspects([found], strangers)) < len(strangers) // 200
 
 
 def test_a_filter_holds_what_stored_ones_hold() -> None:

@@ -1,0 +1,56 @@
+# Events as programs give and get them: twins for `new_events`, `packing`, `core.rows` and `core.append` of `rewind`.
+
+from cpython.object cimport PyObject_GenericSetAttr as set_frozen  # `object.__setattr__`
+
+
+def set_fields(event, kind, data, event_id, metadata):
+    set_frozen(event, "type", kind)
+    set_frozen(event, "data", data)
+    set_frozen(event, "id", event_id)
+    set_frozen(event, "metadata", metadata)
+
+
+def are_all(list column, kind):
+    return all(type(item) is kind for item in column)
+
+
+def types_and_datas(reference, Py_ssize_t type_max, Py_ssize_t data_max, tuple events):
+    cdef Py_ssize_t size = 0
+    types, datas = [], []
+    for event in events:
+        kind, data = event.type, event.data
+        if not is_plain(kind, type_max) or type(data) is not bytes or len(data) > data_max:
+            return reference(events)
+        types.append(kind)
+        datas.append(data)
+        size += len(kind) + len(data)
+    return types, datas, size
+
+
+def only_event(reference, NewEvent, Py_ssize_t type_max, Py_ssize_t data_max, Py_ssize_t event_bytes, events, ids):
+    event = events[0] if type(events) is list and len(events) == 1 else events
+    if type(event) is NewEvent and event.id is None and event.metadata is None:
+        kind, data = event.type, event.data
+        if is_plain(kind, type_max) and type(data) is bytes and len(data) <= data_max:
+            return event_bytes + len(kind) + len(data), ids.take(), kind, data, None, event
+    return reference(events, ids)
+
+
+def make_events(reference, Event, Py_ssize_t id_bytes, partition, row, events):
+    cdef Py_ssize_t part, count, place = 0
+    cdef bytes ids
+    position, timestamp, offsets, streams, first_versions, counts, _ = row
+    if offsets is not None:
+        return reference(partition, row, events)
+    ids, types, datas, metadatas = events
+    made = []
+    for part, stream in enumerate(streams):
+        version = first_versions[part]
+        count = 1 if counts is None else counts[part]
+        for _ in range(count):
+            event_id = ids[place * id_bytes : (place + 1) * id_bytes]
+            metadata = None if metadatas is None else metadatas[place]
+            fields = stream, version, types[place], datas[place], timestamp, position, partition, event_id, metadata
+            made.append(new_tuple(Event, fields))
+            place, version, position, timestamp = place + 1, version + 1, position + 1, timestamp + 1
+    return made

@@ -1,0 +1,150 @@
+# What entries hold: twins for `rewind_cluster.records` and `rewind_cluster.columns`.
+#
+# They know the few forms of msgpack that this program writes. All else is `Unusual`, and the reference's to judge.
+
+cimport cython
+
+from msgpack import unpackb
+
+cdef enum:  # what values of msgpack begin with
+    FIXED_NUMBER_MAX = 0x7F
+    FIXED_ARRAY = 0x90
+    FIXED_TEXT = 0xA0
+    NIL = 0xC0
+    BYTES_8 = 0xC4
+    BYTES_32 = 0xC6
+    NUMBER_8 = 0xCC
+    NUMBER_64 = 0xCF
+    TEXT_8 = 0xD9
+    ARRAY_16 = 0xDC
+
+
+class Unusual(ValueError):
+    """Input that a shortcut leaves to its reference."""
+
+
+cdef inline expect(bint is_usual):
+    if not is_usual:
+        raise Unusual
+
+
+@cython.final
+@cython.internal
+cdef class Walk:
+    """A place in msgpack. Each step passes over one value, or the head of an array."""
+
+    cdef const uint8_t[::1] data
+    cdef Py_ssize_t place
+
+    def __cinit__(self, const uint8_t[::1] data not None):
+        self.data = data
+
+    cdef bint at_end(self):
+        return self.place == len(self.data)
+
+    cdef Py_ssize_t skip(self, uint64_t size) except -1:
+        expect(size <= <uint64_t>(len(self.data) - self.place))
+        self.place += size
+        return size
+
+    cdef uint64_t read(self, int size):
+        cdef uint64_t value = 0
+        self.skip(size)
+        for place in range(self.place - size, self.place):
+            value = value << 8 | self.data[place]
+        return value
+
+    cdef uint64_t number(self):
+        head = self.read(1)
+        if head <= FIXED_NUMBER_MAX:
+            return head
+        expect(NUMBER_8 <= head <= NUMBER_64)
+        return self.read(1 << head - NUMBER_8)
+
+    cdef Py_ssize_t array_length(self) except -1:
+        head = self.read(1)
+        if head == ARRAY_16:
+            return self.read(2)
+        expect(FIXED_ARRAY <= head < FIXED_TEXT)
+        return head - FIXED_ARRAY
+
+    cdef Py_ssize_t bytes_length(self) except -1:
+        head = self.read(1)
+        expect(BYTES_8 <= head <= BYTES_32)
+        return self.skip(self.read(1 << head - BYTES_8))
+
+    cdef bytes_of(self, whole):
+        """Return the next value, which is bytes, as a slice of the `whole` that is walked."""
+        size = self.bytes_length()
+        return whole[self.place - size : self.place]
+
+    cdef Py_ssize_t printable_length(self) except -1:
+        head = self.read(1)
+        expect(FIXED_TEXT <= head < NIL or head == TEXT_8)
+        size = self.skip(self.read(1) if head == TEXT_8 else head - FIXED_TEXT)
+        for place in range(self.place - size, self.place):
+            expect(ord(" ") <= self.data[place] <= ord("~"))
+        return size
+
+
+def iterate_body(reference, Record, body):
+    cdef Walk walk = Walk(body)
+    records = []
+    try:
+        while not walk.at_end():
+            offset = walk.place
+            expect(walk.array_length() == 4)
+            kind = walk.number()
+            walk.number()  # the checksum
+            payload = unpackb(walk.bytes_of(body))
+            events = bytes(walk.bytes_of(body))
+            records.append(Record(offset, walk.place - offset, kind, payload, events))
+    except (ValueError, TypeError):
+        return reference(body)
+    return iter(records)
+
+
+def checked_ids(reference, Py_ssize_t id_bytes, Py_ssize_t type_max, Py_ssize_t data_max, packed, count):
+    cdef Walk walk = Walk(packed)
+    try:
+        expect(walk.array_length() == 4)
+        ids = walk.bytes_of(packed)
+        length = walk.array_length()
+        expect(0 < length == count and len(ids) == length * id_bytes)
+        for _ in range(length):
+            expect(0 < walk.printable_length() <= type_max)
+        expect(walk.array_length() == length)
+        for _ in range(length):
+            expect(walk.bytes_length() <= data_max)
+        expect(walk.read(1) == NIL and walk.at_end())
+        return ids
+    except Unusual:
+        pass
+    return reference(packed, count)
+
+
+cdef bint are_numbers(numbers, Py_ssize_t length, lowest, highest):
+    if type(numbers) is not list or len(numbers) != length:
+        return False
+    for number in numbers:
+        if type(number) is not int or not lowest <= number <= highest:
+            return False
+    return True
+
+
+def unpack_run(reference, Run, Py_ssize_t stream_max, number_max, payload):
+    if type(payload) is Run:
+        return payload
+    if type(payload) is list and len(payload) == 8:
+        *numbers, streams, first_versions, counts, parts = payload
+        if (
+            are_numbers(numbers, 4, 0, number_max)
+            and type(streams) is list
+            and streams
+            and are_plain(streams, stream_max)
+            and are_numbers(first_versions, len(streams), 1, number_max)
+            and (counts is None or are_numbers(counts, len(streams), 1, number_max))
+            and parts is None
+        ):
+            return new_tuple(Run, payload)
+    return reference(payload)

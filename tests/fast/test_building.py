@@ -1,0 +1,44 @@
+"""Without a native module that fits, Rewind is installed and runs all the same."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from zipfile import ZipFile
+
+import pytest
+
+from rewind_cluster import fast
+
+ROOT = Path(__file__).parents[2]
+
+
+def build_wheel(directory: Path, **environment: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(directory)]
+    return subprocess.run(command, cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, check=False)
+
+
+def test_without_a_compiler_a_wheel_is_pure_python_and_that_is_said_once(tmp_path: Path) -> None:
+    built = build_wheel(tmp_path, CC=str(tmp_path / "no-compiler"))
+
+    (wheel,) = tmp_path.glob("*-py3-none-any.whl")
+    with ZipFile(wheel) as files:
+        assert not [name for name in files.namelist() if name.endswith(".so")]
+    assert built.stderr.count("goes without its native module") == 1
+
+
+def test_who_insists_on_the_native_module_gets_no_wheel_without_it(tmp_path: Path) -> None:
+    built = build_wheel(tmp_path, CC=str(tmp_path / "no-compiler"), REWIND_BUILD_NATIVE="1")
+
+    assert built.returncode != 0
+    assert "needs a C compiler" in built.stderr
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("changed", [False, True])
+def test_a_module_is_used_only_with_the_sources_it_was_built_from(monkeypatch: pytest.MonkeyPatch, changed) -> None:
+    built = SimpleNamespace(built_from=lambda: fast.sources_checksum() + changed)
+    monkeypatch.setitem(sys.modules, "rewind_cluster.fast._fast", built)
+
+    assert fast._load() is (None if changed else built)

@@ -1,0 +1,115 @@
+"""Arguments for the functions that have a native twin, by their names: one `USUAL` call each, and any `CALLS`."""
+
+from array import array
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+from hypothesis import strategies as st
+
+import rewind_node.node  # noqa: F401 - with it all of a node's pairs are known
+from rewind import NewEvent
+from rewind_cluster.columns import ID_BYTES, Events, pack_events
+from rewind_cluster.names import DATA_BYTES_MAX
+from rewind_cluster.ranges import EventRow
+from rewind_node.storage.stream_blocks import ROW
+
+STRANGERS = (None, True, -1, 0, 1 << 63, (1 << 63) + 1, 1 << 70, 1.0, "", "\0", "é" * 128, b"", [], {}, (), array("Q"))
+
+
+@dataclass
+class Filter:
+    words: "array[int]"
+
+
+@dataclass
+class Ids:
+    taken: int = 0
+
+    def take(self) -> bytes:
+        self.taken += 1
+        return self.taken.to_bytes(ID_BYTES)
+
+
+def some(items: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[list[Any]]:
+    return st.lists(items, min_size=1, max_size=most)
+
+
+def exactly(count: int, items: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
+    return st.lists(items, min_size=count, max_size=count)
+
+
+PLAIN = st.text("ab ~", min_size=1, max_size=3)
+NAMES = PLAIN | st.sampled_from(["", "{a}", "\x1f", "\x7f", "\0", "é", "😀", "a" * 32, "a" * 255, "a" * 256])
+KEYS = NAMES.map(str.encode)
+CHECKSUMS = st.integers(0, (1 << 32) - 1)
+NUMBERS = st.integers(0, (1 << 64) - 1)
+WORDS = some(NUMBERS | NUMBERS.map(lambda word: word ^ (1 << 64) - 1), 7).map(lambda words: array("Q", words))
+ROWS = st.binary(min_size=ROW.size, max_size=ROW.size)
+TABLES = st.dictionaries(PLAIN, st.just(b"held"))
+DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16, DATA_BYTES_MAX, DATA_BYTES_MAX + 1]).map(b"d".__mul__)
+ODD = st.sampled_from(STRANGERS)
+NEW_EVENTS = st.builds(NewEvent, NAMES, DATAS, st.none(), st.none()) | st.builds(
+    NewEvent, PLAIN | ODD, st.just(b"d") | ODD, st.sampled_from([None, UUID(int=7)]), st.sampled_from([None, {"a": 1}])
+)
+
+
+def events(count: int, datas: st.SearchStrategy[bytes]) -> st.SearchStrategy[Events]:
+    ids = st.just(bytes(range(count * ID_BYTES)))
+    metadatas = st.none() | exactly(count, st.sampled_from([None, b"\x81\xa1a\x01"]))
+    return st.builds(Events, ids, exactly(count, NAMES), exactly(count, datas), metadatas)
+
+
+def with_one_each(firsts: st.SearchStrategy[list[Any]], items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return firsts.flatmap(lambda drawn: st.tuples(st.just(drawn), exactly(len(drawn), items)))
+
+
+@st.composite
+def runs(draw: st.DrawFn) -> list[Any]:
+    streams, versions = draw(with_one_each(some(NAMES, 2), NUMBERS))
+    counts = st.none() | exactly(len(streams), st.integers(0, 3))
+    return [*draw(exactly(4, NUMBERS)), streams, versions, draw(counts), draw(counts)]
+
+
+@st.composite
+def rows_with_events(draw: st.DrawFn) -> tuple[int, EventRow, Events]:
+    streams, versions = draw(with_one_each(some(NAMES), NUMBERS))
+    counts = draw(st.none() | exactly(len(streams), st.integers(1, 3)))
+    offsets = None if counts else draw(st.none() | exactly(len(streams), NUMBERS))
+    row = EventRow(draw(NUMBERS), draw(NUMBERS), offsets, streams, versions, counts, b"")
+    return 3, row, draw(events(row.event_count, KEYS))
+
+
+CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
+    "checked_ids": st.integers(0, 2).flatmap(lambda n: st.tuples(events(n, DATAS).map(pack_events), st.just(n))),
+    "_set_bits": st.tuples(WORDS, some(st.binary())),
+    "suspects": st.tuples(some(st.builds(Filter, WORDS)), some(CHECKSUMS, 20)),
+    "_put_first_rows": st.builds(lambda a, b, c: (a, b, *c), TABLES, TABLES, with_one_each(some(PLAIN, 9), KEYS)),
+    "_deal": st.tuples(some(NAMES, 9), st.lists(NAMES, max_size=4).map(sorted), st.just([[], [], [], [], []])),
+    "_fill_blocks": st.tuples(st.lists(st.binary(max_size=2)), st.integers(0, 5).map(lambda rows: 30 * rows)),
+    "_join_items": with_one_each(some(KEYS), ROWS).map(lambda drawn: (drawn[0], b"".join(drawn[1]))),
+    "split_items": st.tuples(some(st.binary() | st.binary(min_size=ROW.size))),
+    "_set_fields": st.tuples(st.just(NewEvent("T", b"")), ODD, ODD, ODD, ODD),
+    "_are_all": st.tuples(some(st.sampled_from([1, True, None])), st.sampled_from([int, type(None)])),
+    "_types_and_datas": st.tuples(some(NEW_EVENTS, 2).map(tuple)),
+    "only_event": st.tuples(NEW_EVENTS | some(NEW_EVENTS, 2) | ODD, st.just(Ids())),
+    "_make_events": rows_with_events(),
+}
+
+_EVENTS = Events(bytes(range(2 * ID_BYTES)), ["Placed", "P" * 32], [b"{}", b""], None)
+_RUN = [5, 300, 1, 0, ["a", "b"], [1, 7], [2, 1], None]
+USUAL: dict[str, tuple[Any, ...]] = {
+    "checked_ids": (pack_events(_EVENTS), 2),
+    "_set_bits": (array("Q", [0, 0, 0]), [b"a", b"b"]),
+    "suspects": ([Filter(array("Q", [0, (1 << 64) - 1]))], [1, 2, 3, 4]),
+    "_put_first_rows": ({"a": b"1"}, {"b": b"2"}, ["a", "b", "c", "c"], [b"3", b"4", b"5", b"6"]),
+    "_deal": (["a", "b", "c"], ["b"], [[], []]),
+    "_fill_blocks": ([b"a", b"b", b"c"], 61),
+    "_join_items": ([b"a", b"b"], bytes(range(2 * ROW.size))),
+    "split_items": ([b"a\0" + bytes(range(ROW.size))],),
+    "_set_fields": (NewEvent("T", b""), "U", b"d", UUID(int=1), {}),
+    "_are_all": ([1, 2], int),
+    "_types_and_datas": ((NewEvent("T", b"d"), NewEvent("U", b"")),),
+    "only_event": ([NewEvent("T", b"d")], Ids()),
+    "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+}

@@ -1,7 +1,7 @@
 """The client library of Rewind, a replicated event store. `client/README.md` is the guide; begin with `connect`.
 
 `expected` of an append is a version, `NO_STREAM` (0) where the append must be the stream's first, or `ANY`. `after` of
-a subscription is a checkpoint, None for the start, or `NOW`.
+a subscription is a checkpoint, a `datetime`, a position in an ordered context, None for the start, or `NOW`.
 """
 
 from rewind.aio import (
@@ -34,6 +34,7 @@ from rewind.errors import (
     Overloaded,
     ProtocolError,
     RewindError,
+    StaleMark,
     StorageFull,
     TooLarge,
     Unavailable,
@@ -69,6 +70,7 @@ __all__ = [
     "Overloaded",
     "ProtocolError",
     "RewindError",
+    "StaleMark",
     "StorageFull",
     "Store",
     "Subscription",

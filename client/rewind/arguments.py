@@ -2,11 +2,14 @@
 
 import math
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime, timedelta
 from typing import Literal, ParamSpec, TypeVar
 
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.tracing import Tracing
+from rewind_cluster import names
 from rewind_cluster.client_messages import ANY_VERSION
+from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
 from rewind_cluster.group_messages import ATTEMPTS_MAX, REASON_CHARACTERS_MAX, check_group_name
 from rewind_cluster.names import STREAM_BYTES_MAX, TYPES_MAX, check_context_name, check_stream_name, check_type_name
@@ -41,6 +44,8 @@ _check_stream = in_own_errors(check_stream_name)
 check_type = in_own_errors(check_type_name)
 check_context = in_own_errors(check_context_name)
 check_group = in_own_errors(check_group_name)
+check_mark = in_own_errors(names.check_mark_name)
+check_marks = in_own_errors(names.check_marks)
 
 
 def check_stream(stream: object) -> str:
@@ -71,6 +76,14 @@ def check_after(after: object) -> int:
     if type(after) is not int or not 0 <= after <= VERSION_MAX:
         raise InvalidArgument(f"after {after!r} is not a version: give 0 or more")
     return after
+
+
+def check_time(after: datetime) -> int:
+    """Return the last timestamp that is not after a time."""
+    if after.utcoffset() is None:
+        raise InvalidArgument(f"after {after} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
+    time_us = (after - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    return min(max(0, ((time_us + 1) << COUNTER_BITS) - 1), TIMESTAMP_MAX)
 
 
 def check_limit(limit: object) -> int | None:

@@ -5,6 +5,7 @@
     ├── TooLarge               over a named limit
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
     ├── WrongExpectedVersion   the stream has another version; nothing was written, nor ever will be
+    ├── StaleMark              a mark is as far already; nothing was written, nor ever will be
     ├── ContextNotFound        the cluster has no context of this name
     ├── AccessDenied           the credentials do not allow it
     ├── Unavailable            not done in time, surely not written: try again     ┐
@@ -60,6 +61,22 @@ class WrongExpectedVersion(RewindError):  # noqa: N818
         )
 
 
+class StaleMark(RewindError):  # noqa: N818
+    """The mark `name` stands at `actual`, so `value` would not raise it. Nothing was written, and it never will be."""
+
+    def __init__(self, name: str, value: int, actual: int) -> None:
+        super().__init__(name, value, actual)
+        self.name = name
+        self.value = value
+        self.actual = actual
+
+    def __str__(self) -> str:
+        return (
+            f"mark {self.name!r} cannot rise to {self.value}, for it is at {self.actual}: "
+            f"nothing was written; go on after {self.actual}"
+        )
+
+
 class ContextNotFound(RewindError):  # noqa: N818
     """The cluster has no context of this name."""
 
@@ -93,7 +110,8 @@ class OutcomeUnknown(RewindError):  # noqa: N818
     with the same `expected`, are the same append: it takes effect once and gives its first answer. Whoever means
     another event makes another `NewEvent`.
 
-    From anywhere else, and later, `store.append_many(error.parts)` makes the same append again.
+    From anywhere else, and later, `store.append_many(error.parts)` makes the same append again. Give it the same
+    `marks`, if it had any.
     """
 
     def __init__(self, text: str, parts: Sequence[tuple[str, int, Events]] = ()) -> None:

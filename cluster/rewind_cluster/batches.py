@@ -3,6 +3,9 @@
 A run is two frames. The first is a msgpack array `[first sequence, opens, streams, expected, counts, parts]`, the
 second the events of all, packed; see `rewind_cluster.columns` for the shape. Numbers within a run are consecutive, so
 what is sent again around appends that were answered meanwhile makes several runs.
+
+An append that sets marks is a run of its own, with a map of them behind `parts`. It need have no part, and then has no
+events. Nodes below level 4 would pass the marks over, so it is never sent to them.
 """
 
 from collections.abc import Sequence
@@ -33,6 +36,7 @@ class _Head(msgspec.Struct, array_like=True):
     expected: Column[Annotated[int, msgspec.Meta(ge=ANY_VERSION)]]
     counts: Column[Positive] | None
     parts: Column[Positive] | None
+    marks: Annotated[dict[str, int], msgspec.Meta(min_length=1, max_length=COLUMN_ITEMS_MAX)] | None = None
 
 
 _DECODER = msgspec.msgpack.Decoder(_Head)
@@ -53,12 +57,13 @@ class AppendRun(msgspec.Struct):
     counts: Counts
     parts: Counts
     events: bytes
+    marks: dict[str, int] | None = None
     append_count: int = 0
     event_count: int = 0
     last_sequence: int = 0
 
     def __post_init__(self) -> None:
-        self.append_count = len(self.streams if self.parts is None else self.parts)
+        self.append_count = len(self.streams if self.parts is None else self.parts) or 1  # of marks alone
         self.event_count = len(self.streams) if self.counts is None else sum(self.counts)
         self.last_sequence = self.first_sequence + self.append_count - 1
 
@@ -101,7 +106,7 @@ def pack_runs(runs: Sequence[AppendRun]) -> list[Frame]:
     frames: list[Frame] = []
     for run in runs:
         head = (run.first_sequence, run.opens, run.streams, run.expected, run.counts, run.parts)
-        frames += (_ENCODER.encode(head), run.events)
+        frames += (_ENCODER.encode(head if run.marks is None else (*head, run.marks)), run.events)
     return frames
 
 
@@ -131,11 +136,14 @@ def _unpack_run(packed_head: Frame, events: Frame) -> AppendRun:
         head = _DECODER.decode(packed_head)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise ProtocolError(f"a run of appends cannot be read: {error}") from error
-    run = AppendRun(head.first_sequence, head.opens, head.streams, head.expected, head.counts, head.parts, events)
+    run = AppendRun(
+        head.first_sequence, head.opens, head.streams, head.expected, head.counts, head.parts, events, head.marks
+    )
     length, counts, parts = len(run.streams), run.counts, run.parts
     if (
-        not len(run.expected) == length > 0
-        or run.first_sequence > UINT_MAX - length
+        len(run.expected) != length
+        or (not length if run.marks is None else run.append_count > 1)
+        or run.first_sequence > UINT_MAX - (length or 1)
         or (counts is not None and len(counts) != length)
         or (parts is not None and sum(parts) != length)
         or len(run.opens) not in (0, run.append_count)

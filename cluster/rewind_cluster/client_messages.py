@@ -49,6 +49,7 @@ class Code(IntEnum):
     FENCED = 20  # the claim on a partition of a group is over: another epoch holds, or none; nothing was taken
     HELD = 21  # another member holds the partition and is alive: ask again later
     GROUP_NOT_FOUND = 22  # the group has no state in this partition
+    STALE_MARK = 23  # final: a mark has this value already, or a higher one
 
 
 @message(CLIENT_CODEC, 1)
@@ -232,7 +233,7 @@ class AppendsDone:
     `[sequence, code, …]` for one that did not: after WRONG_VERSION stream, expected, actual, logged; after NOT_LEADER
     the leader's node ID or "" and the term; after any other a text. A WRONG_VERSION that is `logged` stands under the
     append's number for every copy of it; one that is not speaks for its own copy alone, so it is final only where no
-    other copy is unanswered.
+    other copy is unanswered. STALE_MARK is told alike: mark, value, actual, logged.
     """
 
     partition: int

@@ -5,7 +5,7 @@ Every limit of the protocol stands here with the reason for its size.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from zlib import crc32
 
@@ -27,6 +27,9 @@ CLIENT_ID_MAX = 64  # characters: each session's record in the log holds one
 CLUSTER_ID_SHOWN_MAX = 64  # characters of a stranger's that a text repeats: ours have 32, and texts are short
 TYPES_MAX = 256  # that one filter names: with the longest names 64 KiB, and a context rarely has more
 CONTEXTS_MAX = 10_000  # all of them are in every node's memory and in the map
+MARKS_MAX = 4096  # of a context in one partition: they are in each replica's memory, and one answer lists them
+APPEND_MARKS_MAX = 256  # an append has one for each source of what it is made of
+MARK_VALUE_MAX = (1 << 63) - 1  # what any database can hold beside it
 
 SLOTS = 1 << 16
 NO_STREAM = 0
@@ -44,6 +47,24 @@ def check_context_name(name: object) -> str:
 def check_stream_name(name: object) -> str:
     """Return `name` if it may name a stream, else raise `InvalidArgumentError`."""
     return _check_text("stream name", name, STREAM_BYTES_MAX)
+
+
+def check_mark_name(name: object) -> str:
+    """Return `name` if it may name a mark, else raise `InvalidArgumentError`."""
+    return _check_text("mark name", name, STREAM_BYTES_MAX)
+
+
+def check_marks(marks: object) -> dict[str, int]:
+    """Return a copy of the marks that an append sets, or raise `InvalidArgumentError`."""
+    if not isinstance(marks, Mapping):
+        raise InvalidArgumentError(f"marks is of type {type(marks).__name__}, not a mapping of names to numbers")
+    if len(marks) > APPEND_MARKS_MAX:
+        raise TooLargeError(f"an append with {len(marks)} marks is over the limit of {APPEND_MARKS_MAX}")
+    for name, value in marks.items():
+        check_mark_name(name)
+        if type(value) is not int or not 1 <= value <= MARK_VALUE_MAX:
+            raise InvalidArgumentError(f"the value of mark {name!r} is not a whole number from 1 to {MARK_VALUE_MAX}")
+    return dict(marks)
 
 
 def are_plain_names(names: Sequence[str]) -> bool:

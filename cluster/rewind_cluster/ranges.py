@@ -142,6 +142,51 @@ class PositionIs:
     clock: int = 0
 
 
+@message(CLIENT_CODEC, 80)
+class FindTime:
+    """Asks for the position of a context's last event in one partition that is stamped `timestamp` or earlier."""
+
+    request: int
+    partition: int
+    context: int
+    timestamp: int
+    fresh: bool
+    at_least: int
+    deadline_us: int
+
+
+@message(CLIENT_CODEC, 81)
+class TimeIs:
+    """The position `after` which all events are stamped later than was asked, and the context's newest `position`."""
+
+    request: int
+    after: int
+    position: int
+    clock: int = 0
+
+
+@message(CLIENT_CODEC, 82)
+class GetMarks:
+    """Asks for the positions that a context's marks track in one partition: that of `name`, or with None of all."""
+
+    request: int
+    partition: int
+    context: int
+    name: str | None
+    fresh: bool
+    at_least: int
+    deadline_us: int
+
+
+@message(CLIENT_CODEC, 83)
+class MarksAre:
+    """Values by name. A mark that was never set is left out."""
+
+    request: int
+    marks: dict[str, Any]
+    clock: int = 0
+
+
 class EventRow(NamedTuple):
     """Events of one run. `position` and `timestamp` are those of the run's first event and rise by one with each.
 

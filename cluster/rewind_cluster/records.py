@@ -16,8 +16,8 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from rewind_cluster.columns import Counts, are_counts
-from rewind_cluster.errors import DamagedError
-from rewind_cluster.names import STREAM_BYTES_MAX
+from rewind_cluster.errors import DamagedError, InvalidArgumentError
+from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
 NUMBERS = 4  # of a run's fields, before its columns
@@ -25,6 +25,8 @@ VERSION_MAX = 1 << 63  # no stream gets there, and what follows it in a run stil
 _INTEGERS_ONLY = {int}
 _TEXTS_ONLY = {str}
 REFUSAL_FIELDS = 6
+MARKING_FIELDS = 4
+NO_SESSION = 0  # a session's ID is the index of an entry
 
 
 class RecordKind(IntEnum):
@@ -34,7 +36,7 @@ class RecordKind(IntEnum):
     SESSION = 2  # a session was opened; the entry's index is its ID; holds that of its client, if it named one
     REFUSAL = 3  # an append was refused for good under its number
     GROUP = 4  # kept for the state of consumer groups
-    MARK = 5  # kept for tracking marks
+    MARK = 5  # an append has set marks; from level 4 on
     CONTEXT = 16  # partition 0: a context was created
     NODE = 17  # partition 0: a node joined, or its names, addresses or level changed
     LEVEL = 18  # partition 0, as all that follow: see `rewind_cluster.control_records`
@@ -90,7 +92,10 @@ class Run(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """The session's append `sequence` was refused: `stream` had version `actual`, not `expected`."""
+    """The session's append `sequence` was refused: `stream` had version `actual`, not `expected`.
+
+    `of_mark`, from level 4 on: `stream` names a mark, which was to be set to `expected` and stood at `actual`.
+    """
 
     session: int
     sequence: int
@@ -98,6 +103,19 @@ class Refusal(NamedTuple):
     stream: str
     expected: int
     actual: int
+    of_mark: bool = False
+
+
+class Marking(NamedTuple):
+    """The session's append `sequence` has set marks of the entry's context.
+
+    Where it has events too, their run stands right before and has the number; this then names `NO_SESSION`.
+    """
+
+    session: int
+    sequence: int
+    low: int
+    marks: dict[str, int]
 
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -125,7 +143,7 @@ def pack_run(run: Run, events: bytes) -> bytes:
 
 def pack_refusal(refusal: Refusal) -> bytes:
     """Return the bytes of a refusal's record."""
-    return pack_record(RecordKind.REFUSAL, refusal)
+    return pack_record(RecordKind.REFUSAL, refusal if refusal.of_mark else refusal[:REFUSAL_FIELDS])
 
 
 def unpack_record(record: bytes | memoryview) -> Record:
@@ -179,12 +197,27 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
         raise DamagedError(f"a refusal's record is no array of {REFUSAL_FIELDS} or more")
-    refusal = Refusal(*payload[:REFUSAL_FIELDS])
-    if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:]))) != _INTEGERS_ONLY:
+    of_mark = len(payload) > REFUSAL_FIELDS and payload[REFUSAL_FIELDS] is True
+    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark))
+    if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
         raise DamagedError("a refusal's record holds other things than numbers and a stream")
     if min(refusal.session, refusal.sequence, refusal.low) < 0:
         raise DamagedError("a refusal's record names a session or an append by a number below 0")
     return refusal
+
+
+def unpack_marking(payload: Sequence[Any]) -> Marking:
+    """Return the marks that an append has set from their record's payload, or raise `DamagedError`."""
+    if not isinstance(payload, list | tuple) or len(payload) < MARKING_FIELDS:
+        raise DamagedError(f"a record of marks is no array of {MARKING_FIELDS} or more")
+    marking = Marking(*payload[:MARKING_FIELDS])
+    if set(map(type, marking[:3])) != _INTEGERS_ONLY or min(marking[:3]) < 0:
+        raise DamagedError("a record of marks names a session or an append by something that is no number")
+    try:
+        check_marks(marking.marks)
+    except InvalidArgumentError as error:
+        raise DamagedError(f"a record of marks cannot be read: {error}") from error
+    return marking
 
 
 def unpack_session(payload: Sequence[Any]) -> str:

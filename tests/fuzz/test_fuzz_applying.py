@@ -37,7 +37,13 @@ def bodies(draw: st.DrawFn) -> tuple[bytes, int]:
     """Draw a body that fits its entry, and how many events it holds; in it a field may be anything at all."""
     packed, place = [], 0
     for _ in range(draw(st.integers(1, 3))):
-        match draw(st.sampled_from(["run", "odd run", "odd run", "refusal", "odd refusal", "session", "group"])):
+        match draw(
+            st.sampled_from(["run", "odd run", "odd run", "refusal", "odd refusal", "session", "group", "mark"])
+        ):
+            case "mark":
+                marks = st.dictionaries(NAMES, SMALL | NUMBERS, max_size=2)
+                odd = st.tuples(SESSIONS | BELOW_0, VALUES, VALUES, marks | VALUES)
+                packed.append(pack_record(RecordKind.MARK, draw(st.tuples(SESSIONS, NUMBERS, NUMBERS, marks) | odd)))
             case "group":
                 packed.append(draw(GROUP_RECORDS))
             case "session":
@@ -111,7 +117,7 @@ def keep(index: EventIndex, store: Store) -> None:
     while index.checkpointing:
         index.write_checkpoint(SLICE_ROWS)
     store.commit()
-    EventIndex(1, store, index.checkpointed)
+    assert EventIndex(1, store, index.checkpointed).marks.of(1) == index.marks.of(1)
 
 
 @search(600)

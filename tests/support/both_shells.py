@@ -6,6 +6,7 @@ A suite adds what it calls besides. `pause` lets a moment pass, in loops that en
 import asyncio
 import time
 from collections.abc import Coroutine
+from inspect import isawaitable
 from typing import Any
 
 import rewind
@@ -18,6 +19,9 @@ class BlockingShell:
 
     def __init__(self, addresses: list[str], **options: Any) -> None:
         self.store = rewind.connect(addresses, **options)
+
+    def call(self, name: str, *arguments: Any, **options: Any) -> Any:
+        return getattr(self.store, name)(*arguments, **options)
 
     def take(self, consumer: Any, count: int) -> list[Any]:
         return [next(consumer) for _ in range(count)]
@@ -51,6 +55,13 @@ class AsyncioShell:
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.runner.run(work)
+
+    def call(self, name: str, *arguments: Any, **options: Any) -> Any:
+        async def run() -> Any:
+            result = getattr(self.store, name)(*arguments, **options)
+            return await result if isawaitable(result) else result
+
+        return self.run(run())
 
     def take(self, consumer: Any, count: int) -> list[Any]:
         async def run() -> list[Any]:

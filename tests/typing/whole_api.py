@@ -90,6 +90,9 @@ def appending() -> None:
         assert_type(store.submit("order-1", NewEvent("OrderPaid", b""), ANY), Future[AppendResult])
         parts = [("{a}1", make_events(), 0), ("{a}2", make_events(), ANY)]
         assert_type(store.append_many(parts, timeout=1), list[AppendResult])
+        store.append_many([], marks={"orders": 17})
+        assert_type(store.mark("orders", timeout=1), int)
+        assert_type(store.marks(timeout=1), dict[str, int])
         assert_type(store.append_many((name, NewEvent("T", b""), ANY) for name in ("{a}1", "{a}2")), list[AppendResult])
 
         store.append("order-1", "OrderPaid")  # type: ignore[arg-type]
@@ -176,6 +179,9 @@ async def appending_async() -> None:
         assert_type(await future, AppendResult)
         parts = [("{a}1", make_events(), 0), ("{a}2", make_events(), ANY)]
         assert_type(await store.append_many(parts, timeout=1), list[AppendResult])
+        await store.append_many([], marks={"orders": 17})
+        assert_type(await store.mark("orders", timeout=1), int)
+        assert_type(await store.marks(timeout=1), dict[str, int])
 
         await store.append("order-1", "OrderPaid")  # type: ignore[arg-type]
     await store.close(timeout=1)
@@ -244,6 +250,8 @@ async def tracing(event: Event) -> None:
 def failing(store: Store) -> str:
     try:
         store.append("order-1", make_events())
+    except rewind.StaleMark as error:
+        assert_type((error.name, error.value, error.actual), tuple[str, int, int])
     except rewind.WrongExpectedVersion as error:
         assert_type(error.stream, str)
         assert_type(error.expected, int)

@@ -1,7 +1,7 @@
 """The asyncio store: the same names as the blocking store's, awaitable, on the event loop that connects."""
 
 import asyncio
-from collections.abc import AsyncIterator, Generator, Iterable
+from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Self
 
@@ -13,7 +13,7 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
 from rewind.core.requests import Request
-from rewind.engine.calls import Calls, EventsArgument, PartArgument
+from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import PROGRAM, now_us
 from rewind.errors import RewindError
@@ -181,11 +181,15 @@ class AsyncStore:
         appends: Iterable[PartArgument],
         *,
         timeout: float | None = None,  # noqa: ASYNC109 - the same
+        marks: Mapping[str, int] | None = None,
     ) -> list[AppendResult]:
         """Append to several streams of one partition atomically: `(stream, events, expected)` each.
 
         Returns a result for each, in order. Raises `CrossPartition` if the streams live in several partitions; for
         the rest see `append`.
+
+        `marks`: names and the numbers that they rise to, atomically with the events, of which there need be none.
+        Raises `StaleMark` where one is as far already. A mark lives in the partition of a stream of its name.
 
         >>> added = NewEvent("Added", b"{}")
         >>> parts = [("{cart-7}items", [added, added], NO_STREAM), ("{cart-7}totals", added, ANY)]
@@ -193,7 +197,7 @@ class AsyncStore:
         [2, 1]
         """
         self._engine.check_open()
-        return await self._append(self._calls.append_many(appends, timeout))  # type: ignore[no-any-return]
+        return await self._append(self._calls.append_many(appends, timeout, marks))  # type: ignore[no-any-return]
 
     async def _append(self, append: Append) -> Any:
         """Make an append and return its result."""
@@ -244,7 +248,7 @@ class AsyncStore:
     def read_all(
         self,
         *,
-        after: str | None = None,
+        after: After = None,
         limit: int | None = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
@@ -255,6 +259,7 @@ class AsyncStore:
     ) -> AsyncContextReader:
         """Return an async iterator over the context's events after a checkpoint, None for all.
 
+        `after` may also be a `datetime` with a time zone or, in an ordered context, an event's `position`.
         Events of one partition come in order, those of several in turn. It ends where the context ended when it began.
         `types`: only events of these; `prefix`: only of streams whose names begin so; what is left out does not travel.
         `limit`: that many at most. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
@@ -277,7 +282,7 @@ class AsyncStore:
     def subscribe(
         self,
         *,
-        after: str | Now | None = None,
+        after: After | Now = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
         from_leaders: bool = False,
@@ -291,6 +296,8 @@ class AsyncStore:
         send its events, the moment it acknowledges them; any replica does otherwise, some milliseconds later, and many
         subscribers then cost the leaders nothing. `timeout`: seconds to find out where to begin, if need be; after that
         there is none.
+
+        `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
 
         Raises `InvalidArgument`, when it begins for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
 
@@ -313,7 +320,7 @@ class AsyncStore:
         name: str,
         *,
         max_attempts: int = 5,
-        after: str | Now | None = None,
+        after: After | Now = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
         timeout: float | None = None,
@@ -353,6 +360,29 @@ class AsyncStore:
         """
         self._engine.check_open()
         return await self._ask(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+
+    async def mark(self, name: str, *, timeout: float | None = None) -> int:  # noqa: ASYNC109 - the same
+        """Return where `append_many` has left a mark, 0 where it was never set. Raises `DeadlineExceeded`.
+
+        >>> billed = ("{billing}invoice-1", NewEvent("Billed", b""), NO_STREAM)
+        >>> results = await store.append_many([billed], marks={"{billing}orders": 17})
+        >>> await store.mark("{billing}orders")
+        17
+        """
+        self._engine.check_open()
+        found: dict[str, int] = await self._ask(self._calls.mark(name, timeout))
+        return found.get(name, 0)
+
+    async def marks(self, *, timeout: float | None = None) -> dict[str, int]:  # noqa: ASYNC109 - the same
+        """Return all marks of the context, in the order of their names. Raises `DeadlineExceeded`.
+
+        >>> results = await store.append_many([], marks={"orders": 17})
+        >>> await store.marks()
+        {'orders': 17}
+        """
+        self._engine.check_open()
+        answers = await self._engine.ask_all(self._calls.marks(timeout))
+        return dict(sorted(mark for _, found in answers for mark in found.items()))
 
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[str]:
         """Return an async iterator over the names of the context's streams, in bytewise order.

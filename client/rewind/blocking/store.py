@@ -1,6 +1,6 @@
 """The blocking store: a thin shell that hands calls to the engine's thread and waits. Safe to share between threads."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from types import TracebackType
 from typing import Any, Self
@@ -11,7 +11,7 @@ from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
 from rewind.core import request_types
 from rewind.core.feed import Now
-from rewind.engine.calls import Calls, EventsArgument, PartArgument
+from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.repeats import this_caller
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
@@ -143,11 +143,16 @@ class Store:
             del append  # which the error's traceback would keep, and it the error
             raise
 
-    def append_many(self, appends: Iterable[PartArgument], *, timeout: float | None = None) -> list[AppendResult]:
+    def append_many(
+        self, appends: Iterable[PartArgument], *, timeout: float | None = None, marks: Mapping[str, int] | None = None
+    ) -> list[AppendResult]:
         """Append to several streams of one partition atomically: `(stream, events, expected)` each.
 
         Returns a result for each, in order. Raises `CrossPartition` if the streams live in several partitions; for
         the rest see `append`.
+
+        `marks`: names and the numbers that they rise to, atomically with the events, of which there need be none.
+        Raises `StaleMark` where one is as far already. A mark lives in the partition of a stream of its name.
 
         >>> added = NewEvent("Added", b"{}")
         >>> results = store.append_many([("{cart-7}items", [added, added], NO_STREAM), ("{cart-7}totals", added, ANY)])
@@ -155,7 +160,7 @@ class Store:
         [2, 1]
         """
         self._engine.check_open()
-        append = self._calls.append_many(appends, timeout)
+        append = self._calls.append_many(appends, timeout, marks)
         try:
             return self._engine.ask(append)  # type: ignore[no-any-return]
         except RewindError as error:
@@ -200,7 +205,7 @@ class Store:
     def read_all(
         self,
         *,
-        after: str | None = None,
+        after: After = None,
         limit: int | None = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
@@ -211,6 +216,7 @@ class Store:
     ) -> ContextReader:
         """Return an iterator over the context's events after a checkpoint, None for all.
 
+        `after` may also be a `datetime` with a time zone or, in an ordered context, an event's `position`.
         Events of one partition come in order, those of several in turn. It ends where the context ended when it began.
         `types`: only events of these; `prefix`: only of streams whose names begin so; what is left out does not travel.
         `limit`: that many at most. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
@@ -233,7 +239,7 @@ class Store:
     def subscribe(
         self,
         *,
-        after: str | Now | None = None,
+        after: After | Now = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
         from_leaders: bool = False,
@@ -246,6 +252,8 @@ class Store:
         leave out. `from_leaders`: have each partition's leader send its events, the moment it acknowledges them; any
         replica does otherwise, some milliseconds later, and many subscribers then cost the leaders nothing. `timeout`:
         seconds to find out where to begin, if need be; after that there is none.
+
+        `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
 
         Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
 
@@ -270,7 +278,7 @@ class Store:
         name: str,
         *,
         max_attempts: int = 5,
-        after: str | Now | None = None,
+        after: After | Now = None,
         types: Iterable[str] | None = None,
         prefix: str = "",
         timeout: float | None = None,
@@ -314,6 +322,29 @@ class Store:
         """
         self._engine.check_open()
         return self._engine.ask(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+
+    def mark(self, name: str, *, timeout: float | None = None) -> int:
+        """Return where `append_many` has left a mark, 0 where it was never set. Raises `DeadlineExceeded`.
+
+        >>> billed = ("{billing}invoice-1", NewEvent("Billed", b""), NO_STREAM)
+        >>> results = store.append_many([billed], marks={"{billing}orders": 17})
+        >>> store.mark("{billing}orders")
+        17
+        """
+        self._engine.check_open()
+        found: dict[str, int] = self._engine.ask(self._calls.mark(name, timeout))
+        return found.get(name, 0)
+
+    def marks(self, *, timeout: float | None = None) -> dict[str, int]:
+        """Return all marks of the context, in the order of their names. Raises `DeadlineExceeded`.
+
+        >>> results = store.append_many([], marks={"orders": 17})
+        >>> store.marks()
+        {'orders': 17}
+        """
+        self._engine.check_open()
+        answers = self._engine.ask_all(self._calls.marks(timeout))
+        return dict(sorted(mark for _, found in answers for mark in found.items()))
 
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[str]:
         """Return an iterator over the names of the context's streams, in bytewise order.

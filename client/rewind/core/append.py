@@ -20,7 +20,7 @@ from rewind_cluster.columns import Events, pack_events
 RUN_BYTES_TARGET = 64 * 1024  # a run past this is closed: a node that reads one event of it opens it all
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
-_SIZE, _OPEN, _SINGLE = map(attrgetter, ("size", "open", "single"))
+_SIZE, _OPEN, _SINGLE, _MARKS = map(attrgetter, ("size", "open", "single", "marks"))
 
 Part = tuple[str, int, Events]  # stream, expected version, events
 Given = NewEvent | tuple[NewEvent, ...]  # the caller's own objects
@@ -61,6 +61,7 @@ class Append(Call):
         "asker",
         "given",
         "many",
+        "marks",
         "open",
         "origin",
         "partition",
@@ -94,6 +95,7 @@ class Append(Call):
         self.single = single
         self._parts = parts
         self.many = many
+        self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given
         self.repeats: Attempt | None = None  # the one before, whose outcome its caller was told is unknown
@@ -132,13 +134,17 @@ class Append(Call):
 
     def what(self) -> str:
         """Return what was asked for, for people."""
-        return "append to " + ", ".join(f"stream {stream!r}" for stream, _, _ in self.parts)
+        streams = [f"stream {stream!r}" for stream, _, _ in self.parts]
+        return "append to " + ", ".join([*streams, *(f"mark {name!r}" for name in self.marks or ())])
 
 
 def runs_of(appends: Sequence[Append]) -> list[AppendRun]:
-    """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`."""
+    """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`.
+
+    One with marks is a run of its own.
+    """
     are_consecutive = appends[-1].sequence - appends[0].sequence == len(appends) - 1
-    if are_consecutive and sum(map(_SIZE, appends)) < RUN_BYTES_TARGET:
+    if are_consecutive and sum(map(_SIZE, appends)) < RUN_BYTES_TARGET and not any(map(_MARKS, appends)):
         return [_run(appends)]
     return list(_split(appends))
 
@@ -147,7 +153,13 @@ def _split(appends: Sequence[Append]) -> Iterator[AppendRun]:
     start = size = 0
     for stop, append in enumerate(appends, 1):
         size += append.size
-        if stop == len(appends) or appends[stop].sequence != append.sequence + 1 or size >= RUN_BYTES_TARGET:
+        if (
+            stop == len(appends)
+            or appends[stop].sequence != append.sequence + 1
+            or size >= RUN_BYTES_TARGET
+            or append.marks
+            or appends[stop].marks
+        ):
             yield _run(appends[start:stop])
             start, size = stop, 0
 
@@ -181,6 +193,7 @@ def _run_of_parts(appends: Sequence[Append], opens: bytes) -> AppendRun:
         [part[0] for part in parts],
         [part[1] for part in parts],
         None if len(events.types) == len(parts) else counts,
-        None if len(parts) == len(appends) else [len(append.parts) for append in appends],
+        None if len(parts) <= len(appends) else [len(append.parts) for append in appends],
         pack_events(events),
+        appends[0].marks,
     )

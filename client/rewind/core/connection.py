@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from rewind.core.requests import Request
+from rewind_cluster import levels
 from rewind_cluster.client_messages import CLIENT_CODEC, PING_INTERVAL_US, PINGS_MISSED_MAX, Hello, Ping, Pong, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
 
@@ -55,6 +56,7 @@ class Connection:
         self.phase = Phase.DOWN
         self.node_id = ""
         self.name = ""
+        self.level = levels.FIRST  # that the node's program knows
         self.refusal = ""
         self.obstacle = ""  # why it cannot be made, as far as is known
         self.outbox: list[tuple[Frame, ...]] = []
@@ -111,6 +113,7 @@ class Connection:
         self.refusal = ""
         self.node_id = welcome.node_id
         self.name = welcome.name
+        self.level = welcome.level
         self._time_ahead_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
         self._pings_unanswered = 0

@@ -3,6 +3,7 @@
 It begins at the start, at a checkpoint, or now. Now is when the partitions' leaders were asked, which is before
 `subscribe` returns: whatever is appended after that is seen. A checkpoint is held against the leaders' positions, for
 one that is beyond them is a mistake that would otherwise look like a context in which nothing happens.
+It may also begin at a time or a position, see `rewind.core.starts`; a position that is yet to come is waited for.
 
 A feed keeps the one promise that matters: what it hands on joins what it handed on before. It believes no range that
 leaves a hole or overlaps, holds something else than was asked for, or cannot be read; then it begins anew after
@@ -22,6 +23,7 @@ from rewind.core.request_types import View, get_position
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
 from rewind.core.rows import Filter, Rows, accept_rows
+from rewind.core.starts import Seek, Start
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.client_messages import CLIENT_CODEC
@@ -87,6 +89,7 @@ class Tail:
         self.error: RewindError | None = None
         self.consumer: Consumer | None = None
         self.positions = dict(positions)
+        self.ahead: dict[int, int] = {}  # the newest position of partitions that had not got to where it begins
         self._sharing = sharing or len(positions)
 
     def feeds(self, random: Callable[[], float]) -> list["Feed"]:
@@ -127,6 +130,13 @@ class Feed:
     def what(self) -> str:
         """What the feed is, for people."""
         return f"subscription to partition {self.partition}"
+
+    @property
+    def known(self) -> int:
+        """The highest position that is known to exist: a replica that has less is behind."""
+        if self.through == self.tail.positions[self.partition]:
+            return self.tail.ahead.get(self.partition, self.through)
+        return self.through
 
     @property
     def has_room(self) -> bool:
@@ -225,7 +235,7 @@ NOW: Final = Now.NOW
 class Beginning:
     """The beginning of a subscription: answer what `wanted` returns through `accept`, then use `tail`.
 
-    `positions`: after which to begin in each partition, None for now.
+    `positions`: after which to begin in each partition, None for now. `seek` finds them instead.
     """
 
     def __init__(
@@ -236,8 +246,11 @@ class Beginning:
         timeout_us: int,
         *,
         from_leaders: bool = False,
+        seek: Seek | None = None,
     ) -> None:
         self._origin = origin
+        self._seek = seek
+        self._ahead: dict[int, int] = {}
         self._positions = dict(positions)
         self._filter = filtered
         self._timeout_us = timeout_us
@@ -245,16 +258,21 @@ class Beginning:
 
     def wanted(self) -> list[tuple[int, Request]]:
         """Return the requests that must be answered before it is known where to begin, by partition."""
+        ask = self._seek or get_position
         return [
-            (partition, get_position(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
+            (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
             for partition, position in self._positions.items()
-            if position != 0
+            if position != 0 or self._seek
         ]
 
-    def accept(self, partition: int, newest: int) -> None:
-        """Take in a partition's newest position. Raises `InvalidArgument` if the checkpoint is beyond it."""
+    def accept(self, partition: int, newest: int | Start) -> None:
+        """Take in a partition's newest position, or its start. Raises `InvalidArgument` for a checkpoint beyond."""
         position = self._positions[partition]
-        if position is None:
+        if isinstance(newest, Start):
+            self._positions[partition] = newest.after
+            if newest.after > newest.newest:
+                self._ahead[partition] = newest.newest
+        elif position is None:
             self._positions[partition] = newest
         elif position > newest:
             raise InvalidArgument(
@@ -264,7 +282,9 @@ class Beginning:
 
     def tail(self) -> Tail:
         """Return the subscription."""
-        return Tail(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
+        tail = Tail(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
+        tail.ahead = self._ahead
+        return tail
 
     def positions(self) -> dict[int, int]:
         """Return after which position to begin, by partition."""

@@ -21,7 +21,8 @@ from collections.abc import Iterator
 from rewind.core.request_types import Chunk, Names, Range, StoredAppend, View, list_streams, read_chunk, read_range
 from rewind.core.requests import Request
 from rewind.core.rows import Cursor, Filter
-from rewind.errors import ProtocolError
+from rewind.core.starts import Seek, Start
+from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster.columns import ID_BYTES
@@ -147,7 +148,10 @@ CHUNKS_AHEAD = 4  # on their way at a time: as many nodes as a cluster commonly 
 
 
 class ContextRead:
-    """One read of a context. Take what is asked for in the order it was asked for, and pop until None in between."""
+    """One read of a context. Take what is asked for in the order it was asked for, and pop until None in between.
+
+    With `seek`, all partitions are asked where to start before any is read: a checkpoint has to name them all.
+    """
 
     def __init__(
         self,
@@ -159,8 +163,11 @@ class ContextRead:
         wanted: Filter,
         limit: int | None,
         reverse: bool,
+        seek: Seek | None = None,
     ) -> None:
         self._origin = origin
+        self._seek = seek
+        self._starts: dict[int, Start] = {}
         self._cursor = Cursor(origin, positions)
         self._lowest = dict(positions)  # what is wanted lies beyond
         self._through: dict[int, int | None] = dict.fromkeys(positions) if reverse else dict(positions)
@@ -176,19 +183,23 @@ class ContextRead:
     @property
     def checkpoint(self) -> str:
         """What was read so far, the event that was popped last included."""
+        if self._seek is not None:
+            raise InvalidArgument("the read does not know yet where it starts: ask it for an event first")
         return self._cursor.checkpoint
 
     @property
     def full(self) -> bool:
         """Whether as many events were popped as were wanted; what is still on its way is not."""
-        return self._left == 0 and self._cursor.at_end
+        return self._left == 0 and self._cursor.at_end and self._seek is None
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None while enough is under way, or at the end."""
-        if not self._turns or self._left == 0 or self._under_way == CHUNKS_AHEAD:
+        if not self._turns or (self._left == 0 and self._seek is None) or self._under_way == CHUNKS_AHEAD:
             return None
         self._under_way += 1
         partition = self._turns.popleft()
+        if self._seek is not None:
+            return partition, self._seek(self._origin, partition, self._views[partition], self._timeout_us)
         return partition, read_range(
             self._origin,
             partition,
@@ -201,8 +212,11 @@ class ContextRead:
             reverse=self._reverse,
         )
 
-    def accept(self, partition: int, chunk: Range) -> None:
+    def accept(self, partition: int, chunk: Range | Start) -> None:
         """Take in a chunk. After a `ProtocolError` it is as if none came: put it back, or take another."""
+        if isinstance(chunk, Start):
+            self._start(partition, chunk)
+            return
         asked = self._through[partition]
         if asked is not None and chunk.after != asked:
             raise ProtocolError(
@@ -225,6 +239,17 @@ class ContextRead:
         """Take in that a chunk will not come: it is to be asked for again, before others."""
         self._under_way -= 1
         self._turns.appendleft(partition)
+
+    def _start(self, partition: int, start: Start) -> None:
+        """Note where a partition is read from; once that is known of all, let those be read that have something."""
+        self._under_way -= 1
+        self._starts[partition] = start
+        self._lowest[partition] = self._cursor.positions[partition] = start.after
+        self._through[partition] = None if self._reverse else start.after
+        self._views[partition] = self._views[partition].from_here(start.newest)
+        if len(self._starts) == len(self._lowest):
+            self._seek = None
+            self._turns.extend(number for number, each in self._starts.items() if each.after < each.newest)
 
     def _begin(self, partition: int, chunk: Range) -> None:
         """Note where the read ends, and that whoever answers from now on must have got there."""

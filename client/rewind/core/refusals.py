@@ -10,9 +10,11 @@ from rewind.errors import (
     InvalidArgument,
     Overloaded,
     RewindError,
+    StaleMark,
     StorageFull,
     TooLarge,
     Unavailable,
+    WrongExpectedVersion,
 )
 from rewind_cluster.client_messages import Code
 
@@ -23,6 +25,7 @@ FINAL: dict[int, type[RewindError]] = {
     Code.ACCESS_DENIED: AccessDenied,
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
 }
+CONFLICTS: dict[int, type[RewindError]] = {Code.WRONG_VERSION: WrongExpectedVersion, Code.STALE_MARK: StaleMark}
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 KNOWN_CODES = frozenset(map(int, Code))
 

@@ -50,6 +50,11 @@ class RequestQueue:
             if connection is None:
                 self.leaderless = True
                 self._waiting.append(request)
+            elif connection.level < request.level:  # it would end the connection, and all else that is under way
+                text = f"node {connection.name} runs a release that cannot do this: upgrade all nodes"
+                request.sent(connection.node_id, now_us)
+                request.refused(Failed(0, Code.INVALID, text, "", 0))
+                self._done(request)
             else:
                 until_us = now_us + ELSEWHERE_US if request.place is Place.REPLICA else request.deadline_us
                 connection.ask(request, now_us, min(until_us, request.deadline_us))

@@ -8,6 +8,7 @@ from rewind.core.requests import Kind, Place, Request
 from rewind.core.rows import Filter, Rows, accept_rows
 from rewind.events import Context
 from rewind.tokens import Origin
+from rewind_cluster import levels
 from rewind_cluster.client_messages import (
     ContextIs,
     ContextsAre,
@@ -30,7 +31,7 @@ from rewind_cluster.client_messages import (
 )
 from rewind_cluster.columns import Events, unpack_events
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.ranges import AllIs, GetPosition, PositionIs, ReadAll
+from rewind_cluster.ranges import AllIs, GetMarks, GetPosition, MarksAre, PositionIs, ReadAll
 from rewind_cluster.wire import Frame, check_shape
 
 Frames = Sequence[Frame]
@@ -342,5 +343,25 @@ def get_position(origin: Origin, partition: int, view: View, timeout_us: int) ->
         PositionIs,
         accept,
         place=view.place,
+        partition=partition,
+    )
+
+
+def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int) -> Request:
+    """Return a request for a mark, or with None for all of one partition. Its result is their values by name."""
+
+    def accept(message: MarksAre, _: Frames) -> dict[str, int]:
+        if not all(type(value) is int for value in message.marks.values()):
+            raise ProtocolError("a mark's value is not a number")
+        return message.marks
+
+    return Request(
+        f"asking for {'all marks' if name is None else f'mark {name!r}'} (partition {partition})",
+        timeout_us,
+        lambda number, deadline_us: GetMarks(number, partition, origin.context, name, True, 0, deadline_us),
+        MarksAre,
+        accept,
+        level=levels.MARKS,
+        place=Place.LEADER,
         partition=partition,
     )

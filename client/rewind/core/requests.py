@@ -20,6 +20,7 @@ from rewind.errors import (
     TooLarge,
     Unavailable,
 )
+from rewind_cluster import levels
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.errors import ProtocolError as FrameError
@@ -96,6 +97,7 @@ class Request(Call):
     """One request. `make` makes its message from a number and a deadline in the node's time, `accept` reads the answer.
 
     `answer` is the class of the message that answers it. `patient_with`: codes that are worth a repeat here.
+    `level`: what a node must know to understand it.
     """
 
     __slots__ = (
@@ -107,6 +109,7 @@ class Request(Call):
         "damaged_attempts",
         "kind",
         "last_refusal",
+        "level",
         "make",
         "node_id",
         "not_before_us",
@@ -129,6 +132,7 @@ class Request(Call):
         partition: int = CONTROL,
         kind: Kind = Kind.READ,
         patient_with: frozenset[int] = frozenset(),
+        level: int = levels.FIRST,
     ) -> None:
         super().__init__(timeout_us)
         self._text = text
@@ -138,6 +142,7 @@ class Request(Call):
         self.place = place
         self.partition = partition
         self.kind = kind
+        self.level = level
         self.patient_with = patient_with
         self.node_id = ""  # the only node that may answer, whatever `place` says
         self.not_before_us = 0

@@ -188,7 +188,7 @@ class Feeds:
             return
         if batch is not None:
             self._batches.append(batch)
-        if message.position >= feed.through:
+        if message.position >= feed.known:
             feed.behind_us = 0
         elif not feed.behind_us:
             feed.behind_us = now_us

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, Any
 from rewind.core.append import ANSWER_US, Append, runs_of
 from rewind.core.connection import Connection
 from rewind.core.doubts import Doubts, Question, outcome_unknown
-from rewind.core.refusals import FINAL, KNOWN_CODES, SESSION_LOST, Rejection, not_taken
+from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, not_taken
 from rewind.core.requests import Call, Request
-from rewind.errors import AccessDenied, RewindError, WrongExpectedVersion
+from rewind.errors import AccessDenied, RewindError
 from rewind.events import AppendResult
 from rewind.tokens import Origin
+from rewind_cluster import levels
 from rewind_cluster.batches import BATCH_APPENDS_MAX, pack_runs
 from rewind_cluster.client_messages import CLIENT_CODEC, SESSION_WINDOW, AppendBatch, Code, elsewhere
 from rewind_cluster.columns import starts
@@ -138,7 +139,7 @@ class Writer:
         self._gathered_us = self._gathered_us or now_us + GATHER_US
         return self._gathered_us
 
-    def batches(self, now_us: int, clock: int) -> list[tuple[Frame, ...]]:
+    def batches(self, now_us: int, clock: int, completed: list[Call]) -> list[tuple[Frame, ...]]:
         """Return the frames of each batch that is due. `clock`: the newest timestamp that the client has seen.
 
         A batch's deadline is the earliest of its appends': a copy that arrives after its append was given up must not
@@ -156,6 +157,8 @@ class Writer:
             taken = self._take_due(now_us, end)
             if not taken:
                 break
+            if self.target.level < levels.MARKS and not (taken := self._without_marked(taken, completed)):
+                continue
             self._in_flight.append(taken[-1].sequence)
             self._last_count = len(taken)
             self._gathered_us = self._behind_us = 0
@@ -167,6 +170,12 @@ class Writer:
             for append in taken:
                 append.open += copy
         return batches
+
+    def _without_marked(self, taken: list[Append], completed: list[Call]) -> list[Append]:
+        """End the appends with marks, and return the others: an older node would write their events alone."""
+        text = "the partition's leader runs a release without marks: upgrade all nodes"
+        self.answered(self.epoch, [[each.sequence, Code.INVALID, text] for each in taken if each.marks], completed)
+        return [each for each in taken if not each.marks]
 
     def _take_due(self, now_us: int, sequence_end: int) -> list[Append]:
         """Return one batch's appends in order: what is to be repeated, then what waits, each numbered as it is taken.
@@ -251,12 +260,12 @@ class Writer:
 
     def _refused(self, append: Append, epoch: int, code: int, answer: list[Any]) -> Rejection | None:
         """Settle one refused copy; return a rejection where the append is to be sent again."""
-        if code == Code.WRONG_VERSION:
+        if code in CONFLICTS:
             _, _, stream, expected, actual, logged = answer[:6]
             self._close_copy(append, epoch)
             # Refused under its number, no other copy can be taken. Else that is known only of this one.
             if logged or not append.open:
-                append.error = WrongExpectedVersion(stream, expected, actual)
+                append.error = CONFLICTS[code](stream, expected, actual)
             return None
         if code in FINAL:
             self._close_copy(append, epoch)

@@ -95,7 +95,7 @@ class Writers:
             self._gathering[writer] = due_us
             self.stirred = True
             return
-        for frames in writer.batches(now_us, self._clock.latest):
+        for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
 
     def _begin_burst(self, writer: Writer, now_us: int) -> Connection | None:

@@ -4,8 +4,10 @@ Nothing here waits. What depends on the map reads it without a lock: it is repla
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from os import getpid, urandom
 from socket import gethostname
 
@@ -19,19 +21,23 @@ from rewind.core.request_types import View
 from rewind.core.requests import Request
 from rewind.core.routing import Routing
 from rewind.core.rows import Filter
+from rewind.core.starts import Seek, seek_position, seek_time
 from rewind.engine.repeats import Repeats, this_caller
 from rewind.errors import CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
 from rewind.events import Context, NewEvent
 from rewind.packing import RandomIds, given_events, new_events, only_event, with_metadata
-from rewind.tokens import Origin, read_checkpoint, read_token
+from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, slot
 
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
+MARK_BYTES = 12  # what it adds to a mark's name, the value included
+CLOCKS_APART_MAX = timedelta(minutes=1)  # a time that is further ahead is not another machine's present
 
 EventsArgument = NewEvent | Iterable[NewEvent]
 PartArgument = tuple[str, EventsArgument, int]
+After = str | int | datetime | None  # a checkpoint, a position, a time, or the start
 
 
 class Calls:
@@ -90,7 +96,9 @@ class Calls:
             self.repeats.recognise(append)
         return append
 
-    def append_many(self, appends: Iterable[PartArgument], timeout: float | None) -> Append:
+    def append_many(
+        self, appends: Iterable[PartArgument], timeout: float | None, marks: Mapping[str, int] | None = None
+    ) -> Append:
         """Return an append to several streams of one partition. Raises `CrossPartition`."""
         parts: list[Part] = []
         given: list[Given] = []
@@ -105,15 +113,18 @@ class Calls:
             parts.append((arguments.check_stream(stream), arguments.check_expected(expected), columns))
             event_count += columns.event_count
             size += part_size + len(stream)
-        if not parts:
+        checked = {} if marks is None else arguments.check_marks(marks)
+        size += sum(len(name.encode()) + MARK_BYTES for name in checked)
+        if not parts and not checked:
             raise InvalidArgument("append_many without a stream; give (stream, events, expected) once at least")
-        partition = self._common_partition(parts)
+        partition = self._common_partition([*(stream for stream, _, _ in parts), *checked])
         if event_count > APPEND_EVENTS_MAX:
             raise TooLarge(f"{event_count} events are over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
         if size > APPEND_BYTES_MAX:
             raise TooLarge(f"{size} bytes are over the limit of {APPEND_BYTES_MAX}; nothing was sent")
         timeout_us = self.timeout(timeout)
         append = Append(tuple(parts), size, partition, self.origin, timeout_us, many=True, given=tuple(given))
+        append.marks = checked or None
         if self._tracing is not None:
             self._trace(append, self._tracing)
         if self.repeats.any:
@@ -145,13 +156,13 @@ class Calls:
                 (stream, expected, with_metadata(events, more)) for stream, expected, events in append.parts
             )
 
-    def _common_partition(self, parts: list[Part]) -> int:
-        places = {stream: self.partition_of(stream) for stream, _, _ in parts}
+    def _common_partition(self, names: list[str]) -> int:
+        places = {name: self.partition_of(name) for name in names}
         if len(set(places.values())) > 1:
             listed = ", ".join(f"{stream!r} in {partition}" for stream, partition in places.items())
             raise CrossPartition(
-                f"streams of one append live in several partitions ({listed}); nothing was written: give their names a "
-                "common {tag}, or use an ordered context"
+                f"streams or marks of one append live in several partitions ({listed}); nothing was written: give "
+                "their names a common {tag}, or use an ordered context"
             )
         return next(iter(places.values()))
 
@@ -187,7 +198,7 @@ class Calls:
 
     def read_all(
         self,
-        after: str | None,
+        after: After,
         limit: int | None,
         types: Iterable[str] | None,
         prefix: str,
@@ -200,7 +211,8 @@ class Calls:
         partitions = self.partitions
         if arguments.check_flag("reverse", reverse) and len(partitions) > 1:
             raise InvalidArgument("reverse: this context has no one order to reverse; only an ordered context has")
-        positions = self._positions(after)
+        seek = self._seek(after)
+        positions = self._positions(None if seek else after)
         views = {partition: self._view(partition, consistency, at_least) for partition in partitions}
         return ContextRead(
             self.origin,
@@ -213,11 +225,12 @@ class Calls:
             wanted=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
             limit=arguments.check_limit(limit),
             reverse=reverse,
+            seek=seek,
         )
 
     def subscribe(
         self,
-        after: str | Now | None,
+        after: After | Now,
         types: Iterable[str] | None,
         prefix: str,
         timeout: float | None,
@@ -228,14 +241,17 @@ class Calls:
         wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
         leaders = arguments.check_flag("from_leaders", from_leaders)
-        positions = dict.fromkeys(self.partitions) if after is NOW else self._positions(after)
-        return Beginning(self.origin, positions, wanted, timeout_us, from_leaders=leaders)
+        seek = self._seek(after)
+        if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCKS_APART_MAX:
+            raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
+        positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
+        return Beginning(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
 
     def group(
         self,
         name: str,
         max_attempts: int,
-        after: str | Now | None,
+        after: After | Now,
         types: Iterable[str] | None,
         prefix: str,
         timeout: float | None,
@@ -244,17 +260,36 @@ class Calls:
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
         wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
+        if type(after) is int:  # nodes keep no group beyond the newest event
+            after = make_token(self.origin, self._positions(after))
         beginning = self.subscribe(after, types, prefix, timeout)
         coordinator = self.partition_of(group)
         member, label = urandom(MEMBER_BYTES), f"{gethostname()}:{getpid()}"[:LABEL_CHARACTERS_MAX]
         who = Membership(self.origin, group, member, label, coordinator, {}, wanted, attempts)
         return Joining(who, beginning)
 
+    def _seek(self, after: object) -> Seek | None:
+        """Return how to find where to start, None where `after` says it."""
+        if isinstance(after, datetime):
+            return partial(seek_time, arguments.check_time(after))
+        if type(after) is int and any(self._positions(after).values()):
+            return partial(seek_position, after)
+        return None
+
     def _positions(self, after: object) -> dict[int, int]:
         if after is None:
             return dict.fromkeys(self.partitions, 0)
+        if type(after) is int:
+            if self._own_partition is None:
+                raise InvalidArgument(
+                    f"after {after} is no checkpoint, and only an ordered context has one number for a position; "
+                    "give a checkpoint's text, a time, or None for the start"
+                )
+            if not 0 <= after <= arguments.VERSION_MAX:
+                raise InvalidArgument(f"after {after} is not a position: give 0 or more")
+            return {self._own_partition: after}
         if not isinstance(after, str):
-            raise InvalidArgument(f"after {after!r} is no checkpoint; give None for the start, or a checkpoint's text")
+            raise InvalidArgument(f"after {after!r} is no checkpoint; give its text, a datetime, or None for the start")
         return read_checkpoint(after, self.origin, self.partitions)
 
     @property
@@ -269,6 +304,16 @@ class Calls:
         partition = self.partition_of(name)
         view = self._view(partition, consistency, at_least)
         return request_types.get_version(self.origin, partition, name, view, self.timeout(timeout))
+
+    def mark(self, name: str, timeout: float | None) -> Request:
+        """Return a request for a mark."""
+        partition = self.partition_of(arguments.check_mark(name))
+        return request_types.get_marks(self.origin, partition, name, self.timeout(timeout))
+
+    def marks(self, timeout: float | None) -> list[tuple[int, Request]]:
+        """Return the requests for all marks, by partition."""
+        timeout_us = self.timeout(timeout)
+        return [(each, request_types.get_marks(self.origin, each, None, timeout_us)) for each in self.partitions]
 
     def streams(self, prefix: str, timeout: float | None) -> StreamList:
         """Return a listing of the context's streams."""

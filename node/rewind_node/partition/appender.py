@@ -12,23 +12,28 @@ from operator import attrgetter
 
 import msgspec
 
+from rewind_cluster import levels
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION, SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
 from rewind_cluster.columns import ID_BYTES, check_events, starts, unpack_columns
 from rewind_cluster.entry import Entry
-from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError, TooLargeError
+from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
 from rewind_cluster.names import (
     APPEND_BYTES_MAX,
     APPEND_EVENTS_MAX,
     are_plain_names,
+    check_marks,
     check_stream_name,
     checksums_of,
     slot,
 )
+from rewind_cluster.obstacles import level_obstacle
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.records import (
+    NO_SESSION,
+    Marking,
     RecordKind,
     Run,
     iterate_body,
@@ -42,7 +47,7 @@ from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.overlay import Draft, Ended, Overlay, Pending, TailSession, Waiters
 from rewind_node.partition.sessions import answer_of
 from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
-from rewind_node.partition.version_conflicts import Conflict, Conflicts, Mismatch
+from rewind_node.partition.version_conflicts import Conflict, Conflicts, Mismatch, stale_mark
 
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted at one leader; beyond it appends are refused as `OVERLOADED`
@@ -139,6 +144,9 @@ class Appender:
             for number, run in enumerate(runs, 1):
                 if self._take_whole(burst, run, context, tail):
                     continue
+                if run.marks and self._map.level < levels.MARKS and self._map.first_changes():
+                    self.refuse(burst, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is being founded")
+                    return
                 left = self._take_singles(burst, self._split(burst, run), context, tail)
                 if left:
                     text = f"more than {SESSION_WINDOW} appends of the session are unsettled"
@@ -179,7 +187,7 @@ class Appender:
         first = run.first_sequence
         if first <= max(tail.pending.last, self._conflicts.highest.get(burst.session, 0)) or first < tail.low:
             return False
-        if run.last_sequence >= tail.low + SESSION_WINDOW:
+        if run.last_sequence >= tail.low + SESSION_WINDOW or run.marks:
             return False
         try:
             judged = self._judge(context, run)
@@ -238,7 +246,7 @@ class Appender:
     def _take_single(self, burst: Burst, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
         sequence = single.first_sequence
         try:
-            judged = self._judge(context, single)
+            judged = self._judge_marked(context, single) if single.marks else self._judge(context, single)
         except DamagedError:
             raise  # of this replica, not of the append
         except TooLargeError as error:
@@ -259,9 +267,28 @@ class Appender:
             waiters = [(burst, sequence, sequence)]
             self._conflicts.add(
                 Conflict(
-                    context.number, burst.session, sequence, tail.low, single.open, parts, judged.mismatch, waiters
+                    context.number,
+                    burst.session,
+                    sequence,
+                    tail.low,
+                    single.open,
+                    parts,
+                    judged.mismatch,
+                    waiters,
+                    single.marks or {},
                 )
             )
+
+    def _judge_marked(self, context: ContextInfo, single: AppendRun) -> Judged:
+        """Judge an append that sets marks. A stale one is told before a wrong version: the work has been done."""
+        if obstacle := level_obstacle(self._map, levels.MARKS):
+            raise InvalidArgumentError(f"marks need level {levels.MARKS}: {obstacle}")
+        marks = check_marks(single.marks)
+        for name in marks:
+            self._check_owner(context, name)
+        judged = self._judge(context, single) if single.streams else Judged([], {}, b"", None)
+        stale = stale_mark(marks, self._overlay.marks(context.number))
+        return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
 
     def _judge(self, context: ContextInfo, run: AppendRun) -> Judged:
         """Judge a run against the tail. Raises `ClusterError` where an append is outside the rules."""
@@ -326,13 +353,22 @@ class Appender:
             self._close(self._drafts.pop(context))
             draft = self._draft(context)
         first, last = run.first_sequence, run.last_sequence
-        stored = Run(
-            burst.session, first, tail.low, draft.event_count, run.streams, judged.first_versions, run.counts, run.parts
-        )
-        pending = Pending(burst.session, first, last, [(burst, first, last)])
-        draft.add(pack_run(stored, run.events), run.event_count, RecordKind.RUN, stored, pending)
-        tail.pending.add(pending)
-        self._overlay.heads[context].update(judged.heads)
+        waiters = [(burst, first, last)]
+        if run.streams:
+            place = draft.event_count
+            stored = Run(
+                burst.session, first, tail.low, place, run.streams, judged.first_versions, run.counts, run.parts
+            )
+            pending = Pending(burst.session, first, last, waiters)
+            draft.add(pack_run(stored, run.events), run.event_count, RecordKind.RUN, stored, pending)
+            tail.pending.add(pending)
+            self._overlay.heads[context].update(judged.heads)
+        if run.marks:  # in the entry of its events: both are committed, or neither
+            self._overlay.marks(context).update(run.marks)
+            if run.streams:
+                draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
+            else:
+                tail.pending.add(draft.add_marks(Marking(burst.session, first, tail.low, run.marks), waiters))
         if draft.body_bytes >= ENTRY_BODY_BYTES_TARGET:
             self._close(self._drafts.pop(context))
 
@@ -419,10 +455,10 @@ class Appender:
             return
         runs = StoredRuns()  # an import that is repeated asks for one after the other
         for conflict in self._conflicts.ready(applied):
-            answer = conflict.answer(self._reader, runs)
+            answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
             self._conflicts.end(conflict)  # only now: damage that an answer meets leaves it and the rest to `resign`
             tail = self._overlay.session(conflict.session)
-            refused = answer[1] == Code.WRONG_VERSION
+            refused = answer[1] != Code.OK
             if refused and conflict.open and tail is not None and not self._raft.transferring:
                 refusal = conflict.refusal
                 pending = Pending(conflict.session, conflict.sequence, conflict.sequence, conflict.waiters)

@@ -1,6 +1,6 @@
 """Applying committed entries: from a partition's log to what reads and retries need.
 
-The state of a data partition is a function of its log up to `applied`: rows of streams, positions, sessions, groups.
+The state of a data partition is a function of its log up to `applied`: streams, positions, sessions, groups, marks.
 What an entry holds of appends was judged by its leader before it was logged, so it is not judged here; but that
 versions and positions continue this replica's own is checked, and a mismatch is damage, never skipped. Operations on
 consumer groups are judged here, by every replica alike.
@@ -18,12 +18,13 @@ import msgspec
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.records import Record, RecordKind, Run, iterate_body, unpack_refusal, unpack_run
+from rewind_cluster.records import Record, RecordKind, Run, iterate_body, unpack_marking, unpack_refusal, unpack_run
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
+from rewind_node.partition.marks import MarkTable
 from rewind_node.partition.position_index import PositionIndex
-from rewind_node.partition.sessions import SessionKey, SessionTable, done, wrong_version
+from rewind_node.partition.sessions import SessionKey, SessionTable, done, marked, wrong_version
 from rewind_node.partition.stream_index import StreamIndex
-from rewind_node.storage.store import GroupRow, PositionRow, SessionRun, Store
+from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
 CHECKPOINT_ROWS = 262_144  # gathered rows of a node, all partitions together, that make checkpoints due early: some
 # 50 MB, twice that while they are written. The more rows a checkpoint has, the more of them share a page.
@@ -56,6 +57,7 @@ class Checkpoint:
     deleted_runs: list[SessionKey]
     groups: list[GroupRow]
     deleted_groups: list[GroupKey]
+    marks: list[MarkRow]
 
 
 class EventIndex:
@@ -69,6 +71,7 @@ class EventIndex:
         self.streams = StreamIndex(partition, store, applied)
         self.sessions = SessionTable(store.session_runs(partition))
         self.groups = GroupTable(store.groups(partition))
+        self.marks = MarkTable(store.marks(partition))
         self.positions = PositionIndex(partition, store)
         self._store = store
         self._checkpoint: Checkpoint | None = None
@@ -110,7 +113,9 @@ class EventIndex:
         if self._checkpoint is None and self.applied > self.checkpointed:
             self.positions.freeze()
             self.streams.freeze()
-            self._checkpoint = Checkpoint(self.applied, *self.sessions.take_rows(), *self.groups.take_rows())
+            self._checkpoint = Checkpoint(
+                self.applied, *self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows()
+            )
 
     def keep_house(self) -> None:
         """Write a slice of the checkpoint under way, and bring what is stored into order.
@@ -140,6 +145,8 @@ class EventIndex:
             self._store.put_groups(self.partition, checkpoint.groups)
         if checkpoint.deleted_groups:
             self._store.delete_groups(self.partition, checkpoint.deleted_groups)
+        if checkpoint.marks:
+            self._store.put_marks(self.partition, checkpoint.marks)
         self.streams.thaw(checkpoint.index)
         self.checkpointed = checkpoint.index
         self._checkpoint = None
@@ -165,11 +172,15 @@ class _Applying:
             elif record.kind == RecordKind.SESSION:
                 self._index.sessions.opened(entry.index)
             elif record.kind == RecordKind.REFUSAL:
-                session, sequence, low, stream, expected, actual = unpack_refusal(record.payload)
-                answer = wrong_version(stream, expected, actual, logged=True)
+                session, sequence, low, stream, expected, actual, of_mark = unpack_refusal(record.payload)
+                answer = wrong_version(stream, expected, actual, of_mark, logged=True)
                 self._settle(SessionRun(session, sequence, 1, entry.index, record.offset, low, answer))
             elif record.kind == RecordKind.GROUP:
                 self.groups.append(self._index.groups.apply(entry.index, record.payload, self._index.position))
+            elif record.kind == RecordKind.MARK:
+                marking = unpack_marking(record.payload)
+                self._index.marks.apply(entry.context, marking.marks)
+                self._settle(marked(marking, entry, record.offset))
             else:
                 raise DamagedError(
                     f"entry {entry.index} of partition {self._index.partition} holds a record of the unknown kind "

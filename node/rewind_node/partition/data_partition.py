@@ -27,13 +27,23 @@ from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry
 from rewind_cluster.raft.options import RaftOptions
-from rewind_cluster.ranges import AllIs, GetPosition, PositionIs, ReadAll, pack_rows
+from rewind_cluster.ranges import (
+    AllIs,
+    FindTime,
+    GetMarks,
+    GetPosition,
+    MarksAre,
+    PositionIs,
+    ReadAll,
+    TimeIs,
+    pack_rows,
+)
 from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.clients import Burst, Client, Outbox
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.group_requests import GroupDesk
-from rewind_node.partition.range_reader import Limits, Range, RangeReader
+from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.partition.selection import Selection
 from rewind_node.partition.stream_reader import StreamReader
@@ -48,7 +58,7 @@ CHECKPOINT_INTERVAL_US = 10_000_000  # with little to do: what a restart has to 
 NAMES_MAX = 1000  # streams in one answer
 LISTEN_US = 10_000_000  # how long a follower wants to know of commits at once after it was last read or subscribed to
 
-Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition
+Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition | FindTime | GetMarks
 
 
 class DataPartition(Replica):
@@ -268,6 +278,13 @@ class DataPartition(Replica):
         elif isinstance(message, GetPosition):
             position = self.index.position(message.context)
             self._outbox.send(client, PositionIs(message.request, position, self._clock.latest))
+        elif isinstance(message, FindTime):
+            after = self._ranges.position_at(self.index, message.context, message.timestamp)
+            position = self.index.position(message.context)
+            self._outbox.send(client, TimeIs(message.request, after, position, self._clock.latest))
+            self._outbox.charge(ENTRY_COST_BYTES * position.bit_length())
+        elif isinstance(message, GetMarks):
+            self._serve_marks(client, message)
         else:
             self._serve_names(client, message)
 
@@ -315,6 +332,13 @@ class DataPartition(Replica):
         position = self.index.position(message.context)
         more = len(names) > count
         self._outbox.send(client, StreamsAre(message.request, names[:count], position, more, self._clock.latest))
+
+    def _serve_marks(self, client: Client, message: GetMarks) -> None:
+        marks = self.index.marks.of(message.context)
+        names = marks if message.name is None else (message.name,)
+        found = {name: marks[name] for name in names if name in marks}
+        self._outbox.send(client, MarksAre(message.request, found, self._clock.latest))
+        self._outbox.charge(sum(map(len, found)))
 
     def _fail(self, client: Client, request: int, code: Code, text: str) -> None:
         self._outbox.send(client, Failed(request, code, text, "", 0))

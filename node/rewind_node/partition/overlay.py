@@ -14,7 +14,16 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.entry import Entry, EntryKind
-from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_refusal, unpack_run
+from rewind_cluster.records import (
+    Marking,
+    Record,
+    RecordKind,
+    iterate_body,
+    pack_record,
+    unpack_marking,
+    unpack_refusal,
+    unpack_run,
+)
 from rewind_node.clients.clients import Burst, Client
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.sessions import SESSIONS_MAX, Numbered, done
@@ -70,6 +79,7 @@ class Overlay:
         self.positions: dict[int, int] = {}
         self.answered = index.applied  # up to this entry, appends have been answered that were committed
         self._sessions: dict[int, TailSession] = {}
+        self._marks: dict[int, dict[str, int]] = {}  # all of each context that was asked for
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # by the entry's index
         for entry in tail:
@@ -92,6 +102,10 @@ class Overlay:
                 self._restore_numbers(waiters, refusal.low, Pending(refusal.session, sequence, sequence, []))
             elif record.kind == RecordKind.SESSION:
                 self._opened.add(entry.index)
+            elif record.kind == RecordKind.MARK:
+                session, sequence, low, marks = unpack_marking(record.payload)
+                self.marks(entry.context).update(marks)
+                self._restore_numbers(waiters, low, Pending(session, sequence, sequence, []))
         if entry.event_count:
             self.positions[entry.context] = entry.first_position + entry.event_count - 1
 
@@ -116,6 +130,12 @@ class Overlay:
         """Return the newest position of a context at the tail."""
         position = self.positions.get(context)
         return self._index.position(context) if position is None else position
+
+    def marks(self, context: int) -> dict[str, int]:
+        """Return a context's marks as the tail leaves them. Who logs a mark sets it there."""
+        if context not in self._marks:
+            self._marks[context] = dict(self._index.marks.of(context))
+        return self._marks[context]
 
     def session(self, number: int) -> TailSession | None:
         """Return a session as the tail leaves it, or None if it is not known."""
@@ -194,3 +214,9 @@ class Draft(msgspec.Struct, eq=False):
         self.waiters.pending.append(pending)
         self.event_count += count
         self.body_bytes += len(record)
+
+    def add_marks(self, marking: Marking, waiters: list[Waiter]) -> Pending:
+        """Put a record of marks at the end, and return what it will settle."""
+        pending = Pending(marking.session, marking.sequence, marking.sequence, waiters)
+        self.add(pack_record(RecordKind.MARK, marking), 0, RecordKind.MARK, marking, pending)
+        return pending

@@ -87,6 +87,28 @@ class RangeReader:
                     break
         return found
 
+    def position_at(self, index: EventIndex, context: int, timestamp: int) -> int:
+        """Return the position of a context's last event that is stamped `timestamp` or earlier, 0 for none.
+
+        Timestamps rise with positions, so it takes a binary search over the headers of entries, and no index.
+        """
+        low, high = 0, index.position(context)
+        while low < high:
+            middle = (low + high + 1) // 2
+            row = next(index.positions.rows(context, middle, reverse=True), None)
+            if row is None or not row.first_position <= middle <= row.last_position:
+                raise DamagedError(f"context {context} has a hole at position {middle} of partition {index.partition}")
+            position, stamped = self._store.entry_place(index.partition, row.index)
+            if position != row.first_position:
+                raise DamagedError(f"the index of position {middle} leads to another entry than {row.index}")
+            if timestamp < stamped:
+                high = position - 1
+            elif timestamp < stamped + row.count:
+                return position + timestamp - stamped
+            else:
+                low = row.last_position
+        return low
+
     def _entries(
         self, index: EventIndex, context: int, after: int, *, reverse: bool
     ) -> Iterator[tuple[list[LoggedRun], int]]:

@@ -13,7 +13,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.entry import Entry
-from rewind_cluster.records import Run
+from rewind_cluster.records import Marking, Run
 from rewind_node.clients.clients import Answer
 from rewind_node.storage.store import SessionRun
 
@@ -175,9 +175,15 @@ def done(run: Run, entry: Entry, offset: int) -> SessionRun:
     return SessionRun(run.session, run.first_sequence, run.append_count, entry.index, offset, run.low, answer)
 
 
-def wrong_version(stream: str, expected: int, actual: int, *, logged: bool) -> list[Any]:
+def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
+    """Return how an append of marks alone ends: as one of no part."""
+    answer = [int(Code.OK), [], 0, entry.timestamp, None, [0]]
+    return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
+
+
+def wrong_version(stream: str, expected: int, actual: int, of_mark: bool, *, logged: bool) -> list[Any]:
     """Return how an append ended that was refused. `logged`: under its number, for every copy."""
-    return [int(Code.WRONG_VERSION), stream, expected, actual, logged]
+    return [int(Code.STALE_MARK if of_mark else Code.WRONG_VERSION), stream, expected, actual, logged]
 
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:

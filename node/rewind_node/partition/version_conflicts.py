@@ -1,4 +1,4 @@
-"""Refusing an append for its version, and being right about it.
+"""Refusing an append for its version or for a mark, and being right about it.
 
 A leader that finds another version than expected may have judged on a tail that will vanish, or may lead no more
 without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
@@ -9,9 +9,12 @@ A request of which an earlier copy is unanswered could be refused here and taken
 under the request's number, so that no copy of it can ever take effect. Meanwhile copies of the request join it.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rewind_cluster.errors import TooLargeError
+from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
 from rewind_node.clients.clients import Answer
 from rewind_node.partition.overlay import Waiter
@@ -20,11 +23,22 @@ from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
 
 
 class Mismatch(NamedTuple):
-    """A stream that is not at the version it was expected at."""
+    """A stream that is not at the version it was expected at, or a mark that is not below its new value."""
 
     stream: str
     expected: int
     actual: int
+    of_mark: bool = False
+
+
+def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
+    """Return the first of the `wanted` that would not rise, if any. Raises `TooLargeError` where too many are new."""
+    if len(marks) + sum(name not in marks for name in wanted) > MARKS_MAX:
+        raise TooLargeError(f"{MARKS_MAX} marks are the limit of a context in one partition; use those that there are")
+    for name, value in wanted.items():
+        if value <= marks.get(name, 0):
+            return Mismatch(name, value, marks[name], of_mark=True)
+    return None
 
 
 @dataclass(slots=True)
@@ -39,6 +53,7 @@ class Conflict:
     parts: list[Part]
     mismatch: Mismatch
     waiters: list[Waiter]
+    marks: Mapping[str, int]
     round: int = 0
     after: int = 0
 
@@ -52,9 +67,10 @@ class Conflict:
         """The record that refuses every copy of the request."""
         return Refusal(self.session, self.sequence, self.low, *self.mismatch)
 
-    def answer(self, reader: StreamReader, runs: StoredRuns) -> Answer:
-        """Return the first answer, where the events stand already, or the refusal."""
-        earlier = reader.earlier_answer(self.context, self.parts, runs)
+    def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
+        """Return the first answer, where the events stand already and `marks` are as far, or the refusal."""
+        may_stand = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
+        earlier = reader.earlier_answer(self.context, self.parts, runs) if may_stand else None
         return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
 
 

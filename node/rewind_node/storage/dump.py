@@ -9,6 +9,8 @@ changes nothing, refuses a directory in use and goes on past damage: what cannot
 where. Checked are every checksum, that the log has no hole and its terms never go back, and that each entry names the
 digest of the one before.
 
+The line of an entry that sets tracking marks has `marks` too: the values that it leaves them at, by name.
+
 LMDB is left to a process of its own, which a damaged page may end. What tells of that is the last line: `partition`,
 `table` and `where` are null, as it is not known what the page belongs to.
 """
@@ -24,7 +26,7 @@ from uuid import UUID
 from rewind_cluster.columns import ID_BYTES, starts, unpack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.records import RecordKind, iterate_body, unpack_run
+from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
 from rewind_node.storage import dropping, layout
 from rewind_node.storage.apart import run_apart
 from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_database, read_format
@@ -44,6 +46,7 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # how the rows of each 
     layout.POSITIONS: layout.unpack_position,
     layout.SESSIONS: layout.unpack_session_run,
     layout.GROUPS: layout.unpack_group,
+    layout.MARKS: layout.unpack_mark,
 }
 
 
@@ -98,7 +101,8 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
     for partition in sorted(partitions):
         yield from _Replica(reader, partition).lines()
         for table in layout.INDEX_TABLES:
-            yield from _index_damage(reader, partition, table)
+            if table != layout.MARKS or table in reader.tables():  # the first release has none
+                yield from _index_damage(reader, partition, table)
 
 
 class _Replica:
@@ -181,6 +185,7 @@ class _Replica:
         yield line
 
     def _entry_line(self, entry: Entry) -> Line:
+        marks = dict(_marks(entry)) if entry.kind is EntryKind.RECORDS else {}
         return {
             "partition": self._partition,
             "kind": "entry",
@@ -189,6 +194,7 @@ class _Replica:
             "context": entry.context,
             "digest": entry.digest.hex(),
             "appends": list(_appends(entry)) if entry.kind is EntryKind.RECORDS else [],
+            **({"marks": marks} if marks else {}),
         }
 
     def _damage(self, index: int | None, error: DamagedError) -> Line:
@@ -209,6 +215,12 @@ def _appends(entry: Entry) -> Iterator[Line]:
                 "version": version,
                 "ids": [str(UUID(bytes=ids[at * ID_BYTES : (at + 1) * ID_BYTES])) for at in range(start, stop)],
             }
+
+
+def _marks(entry: Entry) -> Iterator[tuple[str, int]]:
+    for record in iterate_body(entry.body):
+        if record.kind == RecordKind.MARK:
+            yield from unpack_marking(record.payload).marks.items()
 
 
 def _index_damage(reader: LmdbReader, partition: int, table: str) -> Iterator[Line]:

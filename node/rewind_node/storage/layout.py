@@ -15,6 +15,7 @@
     positions  partition 2, context 4, first position 8  index 8, count 4
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
     groups     partition 2, context 4, group in ASCII    the group's state, see `rewind_node.partition.group_state`
+    marks      partition 2, context 4, mark in UTF-8     value 8
 
 Numbers are sizes in bytes; integers are big-endian, so that keys sort as numbers do. The 0x00 cannot occur in a
 stream's name, so a segment's streams sort bytewise and no stream's rows lie between another's. An entry has a checksum
@@ -44,7 +45,8 @@ SEGMENTS = "segments"
 POSITIONS = "positions"
 SESSIONS = "sessions"
 GROUPS = "groups"
-INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS)
+MARKS = "marks"
+INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS)
 SHARED_TABLES = (NODE, RAFT, *INDEX_TABLES)
 LOG_PREFIX = "log:"
 PIECES = "pieces"  # there only where entries may be stored in pieces
@@ -142,6 +144,14 @@ class GroupRow(NamedTuple):
     context: int
     group: str
     state: bytes
+
+
+class MarkRow(NamedTuple):
+    """Where a tracking mark stands."""
+
+    context: int
+    name: str
+    value: int
 
 
 @cache  # asked with each write to a log; there are no more partitions than 16 bits can name
@@ -293,6 +303,21 @@ def unpack_group(key: bytes, value: bytes) -> GroupRow:
         return GroupRow(SPACE.unpack_from(key)[1], key[SPACE.size :].decode(), state)
     except (StructError, UnicodeDecodeError):
         raise DamagedError(f"the key {key.hex()} of table {GROUPS} names no group") from None
+
+
+def pack_mark(partition: int, row: MarkRow) -> tuple[bytes, bytes]:
+    """Return key and value of a mark's row."""
+    key = SPACE.pack(partition, row.context) + row.name.encode()
+    return key, seal(key, U64.pack(row.value))
+
+
+def unpack_mark(key: bytes, value: bytes) -> MarkRow:
+    """Return a mark's row, or raise `DamagedError`."""
+    (number,) = _unpack(U64, MARKS, key, unseal(MARKS, key, value))
+    try:
+        return MarkRow(SPACE.unpack_from(key)[1], key[SPACE.size :].decode(), number)
+    except (StructError, UnicodeDecodeError):
+        raise DamagedError(f"the key {key.hex()} of table {MARKS} names no mark") from None
 
 
 def _unpack(shape: Struct, table: str, key: bytes, payload: bytes) -> tuple[Any, ...]:

@@ -16,11 +16,11 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, read_place
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import dropping, layout
 from rewind_node.storage.damaged_keys import delete_strays
-from rewind_node.storage.layout import U16, U64, GroupRow, PositionRow, ReplicaState, SessionRun, StreamRow
+from rewind_node.storage.layout import U16, U64, GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, StreamRow
 from rewind_node.storage.log_end import index_of, log_end, log_ends
 from rewind_node.storage.log_pieces import (
     PIECE_BYTES,
@@ -32,7 +32,7 @@ from rewind_node.storage.log_pieces import (
 )
 from rewind_node.storage.tables import Pair, Tables
 
-__all__ = ["GroupRow", "LogStore", "PositionRow", "ReplicaState", "SessionRun", "Store", "StreamRow"]
+__all__ = ["GroupRow", "LogStore", "MarkRow", "PositionRow", "ReplicaState", "SessionRun", "Store", "StreamRow"]
 
 
 REORDERED_ROWS = 512  # of a log, put in order at once: a page holds some 150 of them at most
@@ -153,6 +153,10 @@ class Store:
         if data is None:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
         return whole(self.engine, partition, index, data)
+
+    def entry_place(self, partition: int, index: int) -> tuple[int, int]:
+        """Return position and timestamp of an entry's first event, without gathering its pieces."""
+        return read_place(self.engine.get(layout.log_table(partition), U64.pack(index)) or b"")
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         """Return entries `first` to `last`, at least one and then as many as `bytes_max` allows; a hole is damage."""
@@ -297,6 +301,17 @@ class Store:
         """Yield a partition's groups, by context and name."""
         for key, value in self.engine.scan(layout.GROUPS, *layout.partition_range(partition)):
             yield layout.unpack_group(key, value)
+
+    # Tracking marks
+
+    def put_marks(self, partition: int, rows: Iterable[MarkRow]) -> None:
+        """Keep where marks stand."""
+        self.engine.put(layout.MARKS, [layout.pack_mark(partition, row) for row in rows])
+
+    def marks(self, partition: int) -> Iterator[MarkRow]:
+        """Yield a partition's marks, by context and name."""
+        for key, value in self.engine.scan(layout.MARKS, *layout.partition_range(partition)):
+            yield layout.unpack_mark(key, value)
 
     # Repair and removal, in slices
 

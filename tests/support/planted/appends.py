@@ -54,7 +54,7 @@ PLANTS = (
             Change(
                 Appender.answer_conflicts,
                 """
-                  refused = answer[1] == Code.WRONG_VERSION
+                  refused = answer[1] != Code.OK
                 + if refused and conflict.open:
                 +     answer[-1] = True
                 +     conflict.open = False

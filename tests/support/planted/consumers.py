@@ -171,8 +171,8 @@ PLANTS = (
             Change(
                 Beginning.wanted,
                 """
-                - (partition, get_position(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
-                + (partition, get_position(self._origin, partition, View(fresh=False, at_least=0), self._timeout_us))
+                - (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
+                + (partition, ask(self._origin, partition, View(fresh=False, at_least=0), self._timeout_us))
                 """,
             ),
         ),

@@ -1,0 +1,43 @@
+"""Where a read or a subscription starts that was given no checkpoint: a node is asked, partition by partition."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from rewind.core.request_types import View, get_position
+from rewind.core.requests import Request
+from rewind.tokens import Origin
+from rewind_cluster import levels
+from rewind_cluster.ranges import FindTime, TimeIs
+
+
+class Start(NamedTuple):
+    """The position after which to start in a partition, and the context's newest there, which may be lower."""
+
+    after: int
+    newest: int
+
+
+Seek = Callable[[Origin, int, View, int], Request]  # given partition, view and timeout; the result is a `Start`
+
+
+def seek_position(position: int, origin: Origin, partition: int, view: View, timeout_us: int) -> Request:
+    """Return a request for the start at a position, which the context need not have reached."""
+    request = get_position(origin, partition, view, timeout_us)
+    request.accept = lambda message, _: Start(position, message.position)
+    return request
+
+
+def seek_time(timestamp: int, origin: Origin, partition: int, view: View, timeout_us: int) -> Request:
+    """Return a request for the start of what is stamped later than `timestamp`."""
+    return Request(
+        f"finding the position of a time (partition {partition})",
+        timeout_us,
+        lambda number, deadline_us: FindTime(
+            number, partition, origin.context, timestamp, view.confirmed, view.at_least, deadline_us
+        ),
+        TimeIs,
+        lambda message, _: Start(message.after, message.position),
+        place=view.place,
+        partition=partition,
+        level=levels.MARKS,
+    )

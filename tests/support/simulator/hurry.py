@@ -23,7 +23,7 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (leads, "STEADY_US", 3_000_000),
 )
 MINIATURE_LAG_MAX = 4
-MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256)
+MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256, inflight_appends_max=8)
 MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
     *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (readiness, situation, space)),
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),

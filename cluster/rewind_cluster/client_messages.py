@@ -187,6 +187,23 @@ class ContextsAre:
     contexts: list[Any]
 
 
+@message(CLIENT_CODEC, 18)
+class DeleteContext:
+    """Asks partition 0's leader to delete a context. By its `number` a late copy spares a new one of that name."""
+
+    request: int
+    name: str
+    number: int
+    deadline_us: int
+
+
+@message(CLIENT_CODEC, 19)
+class ContextDeleted:
+    """The context is gone, by this request or an earlier one."""
+
+    request: int
+
+
 @message(CLIENT_CODEC, 20)
 class OpenSession:
     """Asks a partition's leader for a session."""

@@ -15,6 +15,7 @@ from rewind_cluster import levels
 from rewind_cluster.control_records import (
     KINDS,
     Change,
+    ContextDeletion,
     LevelRise,
     NodeState,
     Place,
@@ -25,7 +26,15 @@ from rewind_cluster.control_records import (
     unpack_change,
 )
 from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError
-from rewind_cluster.names import CONTEXTS_MAX, CONTROL, DEFAULT_CONTEXT, PARTITIONS_MAX, SLOTS, check_context_name
+from rewind_cluster.names import (
+    CONTEXT_NUMBER_MAX,
+    CONTEXTS_MAX,
+    CONTROL,
+    DEFAULT_CONTEXT,
+    PARTITIONS_MAX,
+    SLOTS,
+    check_context_name,
+)
 from rewind_cluster.placements import IDS_PER_RECORD, PartitionPlaces, Placement
 from rewind_cluster.raft.membership import NODE_BYTES_MAX, Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -183,6 +192,7 @@ class ClusterMap:
         default = ContextInfo(1, DEFAULT_CONTEXT, None)
         self.contexts = {default.number: default}
         self.context_numbers = {default.name: default.number}
+        self.last_context = default.number  # the highest number that was given
         self.level = levels.FIRST
         self.removed: dict[str, str] = {}  # the names of nodes that are out for ever, by ID
         self.settings = Settings(replicas=odd(founding.replication_factor))
@@ -221,12 +231,13 @@ class ClusterMap:
     def _apply_context(self, payload: Sequence[Any]) -> None:
         number, name = check_shape("a context", payload, int, str)[:2]
         partition = payload[2]
-        if not 1 <= number <= CONTEXTS_MAX:
-            raise DamagedError(f"a context has the number {number}, beyond the limit of {CONTEXTS_MAX}")
+        if not 1 <= number <= CONTEXT_NUMBER_MAX:
+            raise DamagedError(f"a context has the number {number}, beyond the limit of {CONTEXT_NUMBER_MAX}")
         if partition is not None and (type(partition) is not int or partition not in self.partitions):
             raise DamagedError(f"context {number} is in a partition that there is not")
         self.contexts[number] = ContextInfo(number, name, partition)
         self.context_numbers[name] = number
+        self.last_context = max(self.last_context, number)
 
     def _apply_node(self, index: int, node: NodeInfo) -> None:
         if node.id in self.removed:
@@ -256,6 +267,8 @@ class ClusterMap:
                 self._places[change.partition].settle(change)
             case SettingChange():
                 self._set(change.name, change.value)
+            case ContextDeletion():
+                del self.context_numbers[self.contexts.pop(change.number).name]
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -393,6 +406,10 @@ class ClusterMap:
         # A partition's slots lie next to each other.
         return self._first_slots[partition - 1] <= min(slots) and max(slots) < self._first_slots[partition]
 
+    def is_deleted(self, context: int) -> bool:
+        """Return whether a context's number is that of one that there was."""
+        return 0 < context <= self.last_context and context not in self.contexts
+
     def partition_for_ordered(self) -> int:
         """Return the partition that should take the next ordered context: the one with the fewest."""
         load = dict.fromkeys(self.partitions, 0)
@@ -407,12 +424,12 @@ class ClusterMap:
         return min(named, key=lambda node: self.state(node.id) is NodeState.LEAVING, default=None)
 
 
-def context_record(number: int, name: str, partition: int | None) -> bytes:
+def context_record(cluster_map: ClusterMap, name: str, partition: int | None) -> bytes:
     """Return the record that creates a context, or raise `InvalidArgumentError`."""
     check_context_name(name)
-    if number > CONTEXTS_MAX:
-        raise InvalidArgumentError(f"there are {CONTEXTS_MAX} contexts already, which is the limit")
-    return pack_record(RecordKind.CONTEXT, (number, name, partition))
+    if len(cluster_map.contexts) >= CONTEXTS_MAX:
+        raise InvalidArgumentError(f"there are {CONTEXTS_MAX} contexts already, which is the limit: delete one")
+    return pack_record(RecordKind.CONTEXT, (cluster_map.last_context + 1, name, partition))
 
 
 def node_record(node: NodeInfo) -> bytes:

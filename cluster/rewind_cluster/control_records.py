@@ -1,4 +1,4 @@
-"""What partition 0's records of level 2 hold: the changes that a controller or an operator makes to the cluster.
+"""What partition 0's records hold from level 2 on: the changes that a controller or an operator makes.
 
 A change is a record's payload. `ClusterMap.body` makes records of changes, and `ClusterMap.apply` takes them in; what a
 change means never changes, a new meaning is a new record. Readers accept longer payloads than they know.
@@ -63,7 +63,13 @@ class SettingChange(NamedTuple):
     value: str
 
 
-Change = LevelRise | StateChange | Place | Settled | SettingChange
+class ContextDeletion(NamedTuple):
+    """A context is gone: its name is free, its number never. From level 4 on."""
+
+    number: int
+
+
+Change = LevelRise | StateChange | Place | Settled | SettingChange | ContextDeletion
 
 KINDS: dict[type[Any], RecordKind] = {
     LevelRise: RecordKind.LEVEL,
@@ -71,6 +77,7 @@ KINDS: dict[type[Any], RecordKind] = {
     Place: RecordKind.PLACE,
     Settled: RecordKind.SETTLED,
     SettingChange: RecordKind.SETTING,
+    ContextDeletion: RecordKind.CONTEXT_DELETION,
 }
 
 
@@ -79,7 +86,7 @@ def holds_level(changes: Sequence[Change]) -> bool:
     return len(changes) == 1 and isinstance(changes[0], SettingChange) and changes[0].name == "hold-level"
 
 
-def unpack_change(kind: int, payload: Any) -> Change | None:
+def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - one for each kind
     """Return the change in a record's payload, None for a record of another kind, or raise `ProtocolError`."""
     if kind == RecordKind.LEVEL:
         return LevelRise(*check_shape("a level", payload, int)[:1])
@@ -97,4 +104,6 @@ def unpack_change(kind: int, payload: Any) -> Change | None:
         return Settled(*check_shape("what is settled", payload, int, int)[:2])
     if kind == RecordKind.SETTING:
         return SettingChange(*check_shape("a setting", payload, str, str)[:2])
+    if kind == RecordKind.CONTEXT_DELETION:
+        return ContextDeletion(*check_shape("a context's deletion", payload, int)[:1])
     return None

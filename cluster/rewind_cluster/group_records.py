@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
 from rewind_cluster.group_messages import Attempt, Park, check_group_name, unpack_numbers, unpack_ranges, unpack_rows_of
-from rewind_cluster.names import CONTEXTS_MAX
+from rewind_cluster.names import CONTEXT_NUMBER_MAX
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.wire import UINT_MAX, check_shape
 
@@ -111,8 +111,10 @@ def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) ->
     fields = check_shape(made.__name__, payload, *kinds)[: len(kinds)]
     if any(type(field) is int and not 0 <= field <= UINT_MAX for field in fields):
         raise ProtocolError(f"{made.__name__} holds a number below 0")
-    if not 1 <= fields[0] <= CONTEXTS_MAX:
-        raise ProtocolError(f"{made.__name__} is about the context {fields[0]}, beyond the limit of {CONTEXTS_MAX}")
+    if not 1 <= fields[0] <= CONTEXT_NUMBER_MAX:
+        raise ProtocolError(
+            f"{made.__name__} is about the context {fields[0]}, beyond the limit of {CONTEXT_NUMBER_MAX}"
+        )
     check_group_name(fields[1])
     if made is Settle:
         context, group, epoch, settled, attempts, parks, replayed, release = fields

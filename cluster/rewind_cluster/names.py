@@ -27,6 +27,7 @@ CLIENT_ID_MAX = 64  # characters: each session's record in the log holds one
 CLUSTER_ID_SHOWN_MAX = 64  # characters of a stranger's that a text repeats: ours have 32, and texts are short
 TYPES_MAX = 256  # that one filter names: with the longest names 64 KiB, and a context rarely has more
 CONTEXTS_MAX = 10_000  # all of them are in every node's memory and in the map
+CONTEXT_NUMBER_MAX = (1 << 32) - 1  # as entries and keys hold it; that of a deleted context is never used again
 MARKS_MAX = 4096  # of a context in one partition: they are in each replica's memory, and one answer lists them
 APPEND_MARKS_MAX = 256  # an append has one for each source of what it is made of
 MARK_VALUE_MAX = (1 << 63) - 1  # what any database can hold beside it

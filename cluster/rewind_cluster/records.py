@@ -44,6 +44,7 @@ class RecordKind(IntEnum):
     PLACE = 20
     SETTLED = 21
     SETTING = 22
+    CONTEXT_DELETION = 27
 
 
 class Record(msgspec.Struct, frozen=True):

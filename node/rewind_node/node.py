@@ -23,6 +23,7 @@ from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.client_protocol import ClientProtocol
 from rewind_node.clients.clients import Outbox
 from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record, contradiction
 from rewind_node.peers.peer_protocol import PeerProtocol
@@ -255,12 +256,19 @@ class Node:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             if state.map is not None and state.map.level >= levels.PLACES:
                 state.store.begin_pieces()  # older programs, which the cluster has none of any more, cannot read them
+            self._end_deleted_groups()
             state.clocks.look()
             self.peer_protocol.copies.maintain()
             self._want_links()
             self.peer_protocol.repeat_hellos()
             self.peer_protocol.report(with_places(state, report(state)))
             state.pace.look(copied_bytes(state), state.now_us)
+
+    def _end_deleted_groups(self) -> None:
+        state = self.state
+        for replica in state.replicas.values():
+            if isinstance(replica, DataPartition) and replica.end_deleted_groups(state.wall_us):
+                state.touch(replica)
 
     def _try_founding(self) -> None:
         state = self.state

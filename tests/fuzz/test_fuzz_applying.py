@@ -174,7 +174,7 @@ def test_any_entry_can_be_laid_over_the_applied_state_or_is_damage(entry: Entry)
     assert overlay.tail_bytes == 0
 
 
-@pytest.mark.parametrize("number", [0, -1, 10_001, 1 << 32, UINT_MAX])
+@pytest.mark.parametrize("number", [0, -1, 1 << 32, UINT_MAX])
 def test_a_context_whose_number_no_key_could_hold_is_damage(number: int) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
 

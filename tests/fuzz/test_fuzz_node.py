@@ -36,6 +36,7 @@ from rewind_cluster.client_messages import (
     AppendBatch,
     Code,
     CreateContext,
+    DeleteContext,
     FindContext,
     GetMap,
     GetStatus,
@@ -73,6 +74,7 @@ from rewind_cluster.raft.messages import (
     VoteReply,
     pack_envelope,
 )
+from rewind_cluster.ranges import FindTime, GetMarks
 from rewind_node.clients.client_protocol import DEADLINE_AHEAD_MAX_US
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.partition.replica import SENDERS_MAX
@@ -175,6 +177,9 @@ def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
         messages(GetStatus),
         messages(FindContext, deadline_us=deadlines),
         messages(CreateContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1", "", "a b"])),
+        messages(DeleteContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1"]), number=MOSTLY_SMALL),
+        messages(FindTime, **reads),
+        messages(GetMarks, **reads, name=st.none() | STREAM_NAMES),
         messages(ListContexts, deadline_us=deadlines),
         messages(OpenSession, **common),
         messages(ReadStream, **reads, stream=STREAM_NAMES, after=st.none() | MOSTLY_SMALL),

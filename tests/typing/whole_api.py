@@ -166,6 +166,7 @@ def sharing(store: Store) -> None:
 
 def the_cluster(store: Store) -> None:
     assert_type(store.create_context("ledger", ordered=True, timeout=1), Context)
+    store.delete_context("ledger", timeout=1)
     assert_type(store.contexts(timeout=1), list[Context])
     assert_type(store.status(timeout=1), dict[str, Any])
 
@@ -233,6 +234,7 @@ async def sharing_async(store: AsyncStore) -> None:
 
 async def the_cluster_async(store: AsyncStore) -> None:
     assert_type(await store.create_context("ledger", ordered=True, timeout=1), Context)
+    await store.delete_context("ledger", timeout=1)
     assert_type(await store.contexts(timeout=1), list[Context])
     assert_type(await store.status(timeout=1), dict[str, Any])
 

@@ -425,6 +425,21 @@ class AsyncStore:
         """
         return await self._ask(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
+    async def delete_context(self, name: str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109 - the same
+        """Delete a context for good. Its name is free again; its bytes stay on the nodes' disks.
+
+        Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
+        `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
+
+        >>> scratch = await store.create_context("scratch")
+        >>> await store.delete_context("scratch")
+        >>> scratch in await store.contexts()
+        False
+        """
+        listing = self._calls.contexts(timeout)
+        await self._ask(listing)
+        await self._ask(self._calls.delete_context(name, listing, now_us()))
+
     async def contexts(self, *, timeout: float | None = None) -> list[Context]:  # noqa: ASYNC109 - the same
         """Return all contexts of the cluster. Raises `DeadlineExceeded`.
 

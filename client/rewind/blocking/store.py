@@ -381,6 +381,21 @@ class Store:
         """
         return self._engine.ask(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
+    def delete_context(self, name: str, *, timeout: float | None = None) -> None:
+        """Delete a context for good. Its name is free again; its bytes stay on the nodes' disks.
+
+        Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
+        `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
+
+        >>> scratch = store.create_context("scratch")
+        >>> store.delete_context("scratch")
+        >>> scratch in store.contexts()
+        False
+        """
+        listing = self._calls.contexts(timeout)
+        self._engine.ask(listing)
+        self._engine.ask(self._calls.delete_context(name, listing, now_us()))
+
     def contexts(self, *, timeout: float | None = None) -> list[Context]:
         """Return all contexts of the cluster. Raises `DeadlineExceeded`.
 

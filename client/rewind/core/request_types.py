@@ -10,9 +10,11 @@ from rewind.events import Context
 from rewind.tokens import Origin
 from rewind_cluster import levels
 from rewind_cluster.client_messages import (
+    ContextDeleted,
     ContextIs,
     ContextsAre,
     CreateContext,
+    DeleteContext,
     FindContext,
     GetMap,
     GetStatus,
@@ -145,6 +147,19 @@ def create_context(name: str, timeout_us: int, *, ordered: bool) -> Request:
         ContextIs,
         _accept_context,
         kind=Kind.WRITE,
+    )
+
+
+def delete_context(context: Context, timeout_us: int) -> Request:
+    """Return a request to delete a context."""
+    return Request(
+        f"deleting context {context.name!r}",
+        timeout_us,
+        lambda number, deadline_us: DeleteContext(number, context.name, context.number, deadline_us),
+        ContextDeleted,
+        lambda _, __: None,
+        kind=Kind.WRITE,
+        level=levels.MARKS,
     )
 
 

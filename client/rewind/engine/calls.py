@@ -23,7 +23,7 @@ from rewind.core.routing import Routing
 from rewind.core.rows import Filter
 from rewind.core.starts import Seek, seek_position, seek_time
 from rewind.engine.repeats import Repeats, this_caller
-from rewind.errors import CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
+from rewind.errors import ContextNotFound, CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
 from rewind.events import Context, NewEvent
 from rewind.packing import RandomIds, given_events, new_events, only_event, with_metadata
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
@@ -327,6 +327,13 @@ class Calls:
         """Return a request to create a context."""
         flag = arguments.check_flag("ordered", ordered)
         return request_types.create_context(arguments.check_context(name), self.timeout(timeout), ordered=flag)
+
+    def delete_context(self, name: str, listing: Request, now_us: int) -> Request:
+        """Return a request to delete a context of an answered `listing`, in the time that this has left."""
+        found = next((context for context in listing.result if context.name == name), None)
+        if found is None:
+            raise ContextNotFound(f"there is no context {arguments.check_context(name)!r}: see `rewind context list`")
+        return request_types.delete_context(found, max(1, listing.deadline_us - now_us))
 
     def contexts(self, timeout: float | None) -> Request:
         """Return a request for all contexts."""

@@ -17,8 +17,10 @@ from rewind_cluster.client_messages import (
     PING_INTERVAL_US,
     AppendBatch,
     Code,
+    ContextDeleted,
     ContextIs,
     CreateContext,
+    DeleteContext,
     Failed,
     FindContext,
     GetMap,
@@ -52,6 +54,7 @@ from rewind_node.clients.clients import DRAWN_ROUTE, Burst, Client, Frames
 from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.clients.operating import operate
 from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.partition.contexts import absence, deletion
 from rewind_node.partition.data_partition import DataPartition, Read
 from rewind_node.partition.selection import Selection
 from rewind_node.state import State
@@ -80,6 +83,7 @@ class ClientProtocol:
             GetStatus: self._get_status,
             FindContext: self._in_time(self._find_context),
             CreateContext: self._in_time(self._create_context),
+            DeleteContext: self._in_time(self._delete_context),
             ListContexts: self._in_time(self._list_contexts),
             Operate: self._in_time(self._operate),
             OpenSession: self._in_time(self._open_session),
@@ -271,6 +275,22 @@ class ClientProtocol:
         else:
             state.touch(state.control)
 
+    def _delete_context(self, client: Client, message: DeleteContext, _frames: Frames) -> None:
+        def tell(code: Code, text: str) -> None:
+            if code is Code.OK:
+                self._state.outbox.send(client, ContextDeleted(message.request))
+            else:
+                self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL)
+
+        control = self._state.control
+        if control is None:
+            tell(Code.NOT_LEADER, "ask the leader of partition 0")
+        elif control.leading and control.map.first_changes():
+            tell(Code.NOT_READY, "the cluster is being founded")
+        else:
+            self._state.touch(control)
+            control.change(lambda: deletion(control.map, message.name, message.number), tell)
+
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
         state = self._state
         if state.control is None or not state.control.leading:
@@ -355,7 +375,7 @@ class ClientProtocol:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif state.map is None or message.context not in state.map.contexts:
-            self._fail(client, message.request, Code.CONTEXT_LAGGING, "this node has not heard of the context yet")
+            self._fail(client, message.request, *absence(state.map, message.context))
         else:
             state.touch(replica)
             replica.read(client, message)

@@ -31,6 +31,7 @@ from rewind_cluster.group_messages import (
 )
 from rewind_cluster.names import PARTITIONS_MAX, slot
 from rewind_node.clients.clients import Client
+from rewind_node.partition.contexts import absence
 from rewind_node.partition.group_requests import GroupDesk
 from rewind_node.partition.replica import PendingRead
 from rewind_node.state import State
@@ -65,8 +66,7 @@ class GroupProtocol:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif context is None:
-            text = "this node has not heard of the context yet"
-            self._fail(client, message.request, Code.CONTEXT_LAGGING, text, message.partition)
+            self._fail(client, message.request, *absence(state.map, message.context), message.partition)
         elif message.partition not in self._partitions(message, context):
             text = f"partition {message.partition} has no part in it, or does not coordinate group {message.group}"
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)

@@ -26,6 +26,7 @@ from rewind_cluster.ranges import (
 )
 from rewind_node.clients.clients import Client
 from rewind_node.clients.subscription import Subscription
+from rewind_node.partition.contexts import DELETED, absence
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
@@ -95,7 +96,7 @@ class Subscriptions:
             code = Code.DAMAGED if partition in state.repairs else Code.NOT_READY
             return code, f"no sound replica of partition {partition} is here; ask another node"
         if state.map is None or message.context not in state.map.contexts:
-            return Code.CONTEXT_LAGGING, "this node has not heard of the context yet; ask again"
+            return absence(state.map, message.context)
         if state.draining or self._is_leaderless(partition):
             return Code.NOT_READY, f"this node stops, or sees no leader of partition {partition}; ask another"
         if count >= CLIENT_SUBSCRIPTIONS_MAX:
@@ -249,7 +250,10 @@ class Subscriptions:
         for partition in self._by_partition:
             self._listen(partition)
         for subscription in [each for own in self._by_partition.values() for each in own]:
-            if self._needs_sign(subscription):
+            if self._state.map is not None and self._state.map.is_deleted(subscription.context):
+                self._remove(subscription)
+                self._say_ended(subscription.client, subscription.number, *DELETED)
+            elif self._needs_sign(subscription):
                 self._send_sign(subscription)
 
     def _listen(self, partition: int) -> None:

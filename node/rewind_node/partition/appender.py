@@ -44,6 +44,7 @@ from rewind_cluster.records import (
 )
 from rewind_node.clients.clients import Burst, Client, Outbox
 from rewind_node.partition.applying import Applied, EventIndex
+from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.overlay import Draft, Ended, Overlay, Pending, TailSession, Waiters
 from rewind_node.partition.sessions import answer_of
 from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
@@ -131,6 +132,8 @@ class Appender:
         tail = self._overlay.session(batch.session)
         if obstacle is not None:
             self.refuse(burst, runs, *obstacle)
+        elif context is None and self._map.is_deleted(batch.context):
+            self._outbox.refuse(burst, runs, DELETED, DELETED)
         elif context is None:
             self.refuse(burst, runs, Code.CONTEXT_LAGGING, f"context {batch.context} is not known here yet")
         elif tail is None:

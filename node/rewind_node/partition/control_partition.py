@@ -208,7 +208,7 @@ class ControlPartition(Replica):
         client, message = self._creating[0]
         partition = self.map.partition_for_ordered() if message.ordered else None
         try:
-            record = context_record(max(self.map.contexts) + 1, message.name, partition)
+            record = context_record(self.map, message.name, partition)
         except ClusterError as error:
             del self._creating[0]
             self._outbox.send(client, Failed(message.request, Code.INVALID, str(error), "", 0))

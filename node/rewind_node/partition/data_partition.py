@@ -42,6 +42,7 @@ from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.clients import Burst, Client, Outbox
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.partition.contexts import ends_of_groups
 from rewind_node.partition.group_requests import GroupDesk
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
@@ -194,6 +195,15 @@ class DataPartition(Replica):
         appender.close_turn(wall_us)
         if desk.gathered and not self.raft.transferring:
             desk.close_turn(lambda body: appender.log_records(body, wall_us))
+
+    def end_deleted_groups(self, wall_us: int) -> bool:
+        """Log, as a leader, the end of deleted contexts' groups; return whether there were some."""
+        appender = self._appender
+        if appender is None or not self.leading or appender.obstacle() is not None:
+            return False
+        if body := ends_of_groups(self._map, self.index.groups):
+            self.guard(appender.log_records, body, wall_us)
+        return bool(body)
 
     def reads_ready(self, number: int) -> None:
         """Let refusals that waited for a read-index round go on."""

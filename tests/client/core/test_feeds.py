@@ -12,7 +12,7 @@ from rewind.core.feed import NOW
 from rewind.core.retrying import PATIENCE_US
 from rewind.core.subscriptions import DOUBT_US, SILENT_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
-from rewind.events import ANY, NewEvent
+from rewind.events import ANY, Context, NewEvent
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Refused
 from rewind_cluster.ranges import Consumed, EventsAre, GetPosition, Subscribe, SubscriptionEnded, Unsubscribe, pack_rows
 
@@ -329,6 +329,19 @@ def test_a_replica_that_says_it_is_behind_is_left_for_another(one: Any) -> None:
 
     assert positions(watcher) == [6]
     assert serving(one) == [nodes[2]]
+
+
+def test_no_replica_is_behind_a_position_that_is_yet_to_come(one: Any, caplog: pytest.LogCaptureFixture) -> None:
+    one.calls.open_context(Context("default", 1, 1), "cluster-1")
+    add(one, 1)
+    watcher = one.subscribe(after=3)
+
+    one.advance(3 * DOUBT_US)
+    add(one, 3)
+    one.settle()
+
+    assert positions(watcher) == [4]
+    assert "behind" not in caplog.text
 
 
 def test_a_replica_that_stands_still_is_found_out(one: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""Marks, and reads that start at a position or a time: both stores against the real node."""
+"""Marks, reads that start at a position or a time, and deleted contexts: both stores against the real node."""
 
 from datetime import UTC, datetime, timedelta, timezone
 from uuid import uuid4
@@ -168,3 +168,26 @@ def test_subscriptions_and_groups_start_after_a_time_of_any_zone(connect):
 def test_a_start_that_cannot_be_meant_is_refused(connect, ordered, after, why):
     with pytest.raises(rewind.InvalidArgument, match=why):
         connect(ordered=ordered).call("subscribe", after=after)
+
+
+def test_all_that_uses_a_deleted_context_ends_though_its_name_is_taken_again(connect, memory):
+    shell = connect(ordered=True)
+    old = shell.call("contexts")[-1]
+    shell.call("append_many", [("s", EVENT, 0)], marks={"m": 1})
+    consumers = [shell.call("subscribe"), shell.call("group", "g")]
+    for consumer in consumers:
+        shell.take(consumer, 1)
+
+    shell.call("delete_context", old.name)
+    with pytest.raises(rewind.ContextNotFound, match="there is no context"):
+        shell.call("delete_context", old.name)
+    shell.call("create_context", old.name)
+
+    for consumer in consumers:
+        with pytest.raises(rewind.ContextNotFound, match="was deleted"):
+            shell.take(consumer, 1)
+    for call in [("append", "s", EVENT), ("append", "s", EVENT), ("version", "s"), ("mark", "m")]:
+        with pytest.raises(rewind.ContextNotFound, match="was deleted"):
+            shell.call(*call)
+    with rewind.connect(memory.url, context=old.name) as new:
+        assert (list(new.read_all()), new.marks()) == ([], {})

@@ -14,7 +14,7 @@ from segments_by_hand import put_segment, segments_of
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
-from rewind_cluster.records import Refusal, Run, pack_refusal, pack_run
+from rewind_cluster.records import Marking, RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
 from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, bring_to_format
 from rewind_node.storage.dump import dump
 from rewind_node.storage.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
@@ -115,6 +115,17 @@ def test_a_dump_tells_state_and_entries(directory: Path, entries: list[Entry]) -
             ],
         ),
     ]
+
+
+def test_a_dump_tells_marks_and_their_damaged_rows(directory: Path, log: Any) -> None:
+    entry = log.entry(pack_record(RecordKind.MARK, Marking(1, 3, 1, {"ö": 17})), term=2, context=4)
+    change(directory, "log:1", entry.index.to_bytes(8), entry.data)
+    change(directory, "marks", b"\0\1\0\0\0\4m", bytes(12))
+
+    lines = lines_of(directory)
+
+    assert [line["marks"] for line in lines if "marks" in line] == [{"ö": 17}]
+    assert damage_in(lines) == [(1, "marks", "0001000000046d")]
 
 
 def test_a_dump_changes_nothing(directory: Path) -> None:

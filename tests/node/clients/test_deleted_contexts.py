@@ -1,0 +1,79 @@
+"""Deleting a context: its name and its place among the living are free, its number never, and its groups end."""
+
+import pytest
+
+from rewind_cluster import cluster_map, levels
+from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext
+from rewind_cluster.group_messages import ClaimGroup, ClaimIs
+from rewind_cluster.names import CONTEXTS_MAX, CONTROL
+
+
+@pytest.fixture
+def client(make_cluster, request):
+    cluster = make_cluster(3, partitions=1, level=getattr(request, "param", levels.MARKS)).start()
+    cluster.until(lambda: all(host.state.map.level == cluster.level for host in cluster.hosts))
+    return cluster.client()
+
+
+def ask(client, kind, *fields, partition=CONTROL):
+    leader = client.cluster.await_leader(partition)
+    client.hello(leader)
+    return client.ask(leader, kind, *fields, client.deadline_us)[0]
+
+
+def test_a_number_is_never_used_again_and_a_late_copy_spares_the_new_context(client):
+    old = ask(client, CreateContext, "c", False)
+    ask(client, DeleteContext, "c", old.number)
+    for host in client.cluster.hosts:
+        host.crash()
+        host.start()
+
+    new = ask(client, CreateContext, "c", True)
+    late = ask(client, DeleteContext, "c", old.number)
+
+    assert isinstance(late, ContextDeleted)
+    assert client.cluster.leader(CONTROL).state.map.context_numbers["c"] == new.number > old.number
+
+
+def test_the_limit_counts_the_living(client, monkeypatch):
+    monkeypatch.setattr(cluster_map, "CONTEXTS_MAX", 2)
+    first = ask(client, CreateContext, "a", False)
+    refused = ask(client, CreateContext, "b", False)
+
+    ask(client, DeleteContext, "a", first.number)
+
+    assert refused.code == Code.INVALID
+    assert ask(client, CreateContext, "b", False).number == 3
+
+
+def test_its_groups_end_on_each_replica_and_others_stay(client):
+    cluster = client.cluster
+    cluster.leader(CONTROL).state.map.last_context = CONTEXTS_MAX  # as many have come and gone
+    number = ask(client, CreateContext, "c", False).number
+    claims = [ask(client, ClaimGroup, 1, context, "g", b"m" * 16, 0, 5, partition=1) for context in (1, number)]
+
+    ask(client, DeleteContext, "c", number)
+    cluster.leader(1).crash()
+    cluster.turns(3000)
+
+    assert [type(claim) for claim in claims] == [ClaimIs, ClaimIs]
+    left = [[*dict(host.state.replicas[1].index.groups.items())] for host in cluster.hosts if host.node]
+    assert left == [[(1, "g")]] * 2
+
+
+@pytest.mark.parametrize(
+    ("client", "name", "number", "why"),
+    [
+        (levels.MARKS, "default", 1, "cannot be deleted"),
+        (levels.MARKS, "other", 2, "no context of this name"),
+        (levels.PLACES, "c", 2, "upgrade first"),
+    ],
+    indirect=["client"],
+)
+def test_what_cannot_be_deleted_stays(client, name, number, why):
+    ask(client, CreateContext, "c", False)
+
+    refusal = ask(client, DeleteContext, name, number)
+
+    assert (refusal.code, why in refusal.text) == (Code.INVALID, True)
+    assert number in client.cluster.leader(CONTROL).state.map.contexts

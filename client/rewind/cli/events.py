@@ -1,6 +1,9 @@
-"""`rewind append`, `read`, `tail`, `streams` and `context`: one event, one stream, one name at a time."""
+"""`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: one event, one stream, one name at a time."""
 
 import json
+import sys
+from contextlib import suppress
+from datetime import datetime
 from typing import IO, Any
 from uuid import UUID
 
@@ -8,12 +11,17 @@ import click
 
 from rewind.arguments import Consistency
 from rewind.blocking.subscription import Subscription
+from rewind.cli.lines import time_text
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import event_fields, iso, notes, shown, shown_text
 from rewind.core.feed import NOW, Now
+from rewind.engine.calls import After
+from rewind.errors import InvalidArgument
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
 from rewind_cluster.names import DATA_BYTES_MAX
 from rewind_cluster.wire import UINT_MAX
+
+AFTER_FORMS = "now, start, a checkpoint, a time like 2025-03-01T12:00 (UTC), or a position in an ordered context"
 
 
 class ExpectedType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
@@ -145,9 +153,21 @@ def streams(options: Options, prefix: str) -> None:
                 click.echo(name)
 
 
+@click.command()
+@pass_options
+def marks(options: Options) -> None:
+    """Print the context's tracking marks."""
+    with options.store() as store:
+        for name, value in store.marks().items():
+            if options.as_json:
+                print_json({"mark": name, "value": value})
+            else:
+                click.echo(f"{shown_text(name)}  {value}")
+
+
 @click.group()
 def context() -> None:
-    """Create and list contexts."""
+    """Create, list and delete contexts."""
 
 
 @context.command("create")
@@ -169,6 +189,29 @@ def list_contexts(options: Options) -> None:
             _print_context(options, found)
 
 
+@context.command("delete")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@pass_options
+def delete_context(options: Options, name: str, yes: bool) -> None:
+    """Delete the context NAME for good.
+
+    Its events, marks and groups can no longer be reached, and its name is free. Its bytes stay on the nodes' disks.
+    """
+    if not yes:
+        if not sys.stdin.isatty():
+            raise click.UsageError("deleting a context cannot be undone: say --yes")
+        click.confirm(f"Delete the context {name!r} with all its events?", abort=True, err=True)
+    with options.cluster() as store:
+        store.delete_context(name)
+    if options.as_json:
+        print_json({"name": name, "deleted": True})
+    else:
+        click.echo(
+            f"context {name} is deleted\nits bytes stay in the nodes' logs: nothing is erased, no space is freed"
+        )
+
+
 def _print_context(options: Options, found: Context) -> None:
     if options.as_json:
         print_json({"name": found.name, "number": found.number, "ordered": found.ordered, "partition": found.partition})
@@ -183,16 +226,17 @@ def _print_context(options: Options, found: Context) -> None:
     "--after",
     default="now",
     show_default=True,
-    metavar="now|start|CHECKPOINT",
-    help="Where to begin; a checkpoint stands on each line of --json.",
+    metavar="WHERE",
+    help=f"Where to begin: {AFTER_FORMS}. Each line of --json has its checkpoint.",
 )
 @click.option("--types", metavar="T,…", help="Only events of these types.")
 @click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
 @pass_options
 def tail(options: Options, after: str, types: str | None, prefix: str) -> None:
     """Print events as they are appended, until interrupted."""
+    start = parse_after(after)
     wanted = None if types is None else types.split(",")
-    with options.store() as store, store.subscribe(after=_after(after), types=wanted, prefix=prefix) as subscription:
+    with options.store() as store, store.subscribe(after=start, types=wanted, prefix=prefix) as subscription:
         try:
             for event in subscription:
                 _print_live(options, event, subscription)
@@ -201,8 +245,17 @@ def tail(options: Options, after: str, types: str | None, prefix: str) -> None:
             raise
 
 
-def _after(given: str) -> str | Now | None:
-    return {"now": NOW, "start": None}.get(given, given)
+def parse_after(given: str) -> After | Now:
+    """Return where to begin, given in one of `AFTER_FORMS`."""
+    if given in ("now", "start"):
+        return NOW if given == "now" else None
+    if given.isascii() and given.isdigit() and len(given) <= len(str(UINT_MAX)):
+        return int(given)
+    with suppress(InvalidArgument):
+        return datetime.fromisoformat(time_text(given))
+    if "/" not in given:
+        raise InvalidArgument(f"{given!r} cannot be read; give {AFTER_FORMS}")
+    return given
 
 
 def _print_live(options: Options, event: Event, subscription: Subscription) -> None:

@@ -13,6 +13,7 @@ from rewind.blocking.store import Store
 from rewind.core.feed import Now
 from rewind.core.group_requests import read_event
 from rewind.core.requests import Kind, Place, Request
+from rewind.engine.calls import After
 from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind.tokens import Origin
@@ -197,7 +198,7 @@ class GroupOperator(Store):
             raise InvalidArgument(f"the context has no group {name!r}: look at `rewind group list`")
         return GroupState(name, rows, members)
 
-    def reset_group(self, name: str, after: str | Now | None) -> bool:
+    def reset_group(self, name: str, after: After | Now) -> bool:
         """Put a group's checkpoint elsewhere, in all partitions; make the group, and return True, if there is none.
 
         Its members go on from there. Parked events up to there stay parked.

@@ -7,10 +7,10 @@ import click
 from rich.table import Table
 from rich.text import Text
 
+from rewind.cli.events import AFTER_FORMS, parse_after
 from rewind.cli.group_operator import GroupState, ParkedEvent
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import event_fields, result_console, result_table, shown_text
-from rewind.core.feed import NOW, Now
 from rewind_cluster.group_messages import GroupRow, MemberRow
 from rewind_cluster.wire import UINT_MAX
 
@@ -113,16 +113,15 @@ def _member_fields(row: MemberRow) -> dict[str, Any]:
 
 @group.command("reset")
 @click.argument("name")
-@click.option("--to", "where", required=True, metavar="start|now|CHECKPOINT", help="Where the group continues.")
+@click.option("--to", "where", required=True, metavar="WHERE", help=f"Where the group continues: {AFTER_FORMS}.")
 @pass_options
 def reset(options: Options, name: str, where: str) -> None:
     """Put the checkpoint of the group NAME elsewhere.
 
     What is beyond it is delivered, again if need be. A group that is not there yet is made.
     """
-    named: dict[str, str | Now | None] = {"now": NOW, "start": None}
     with options.operator() as operator:
-        is_new = operator.reset_group(name, named.get(where, where))
+        is_new = operator.reset_group(name, parse_after(where))
     text = (
         f"there was no group {name}: it is made, and begins at {where}"
         if is_new

@@ -12,6 +12,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
 
@@ -20,7 +21,7 @@ from rewind.cli.input_files import read_text
 from rewind.cli.json_objects import BadLineError, JsonObjects
 from rewind.cli.lines import Line, is_stored, parse_line
 from rewind.cli.stored_events import StoredEvents
-from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, WrongExpectedVersion
+from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, StaleMark, WrongExpectedVersion
 from rewind.events import ANY, NewEvent
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
@@ -42,6 +43,7 @@ class Counts:
     appended: int = 0
     already_present: int = 0
     streams: int = 0
+    marks: dict[str, int] = field(default_factory=dict)  # that the files have
     conflicts: list[tuple[str, int]] = field(default_factory=list)
     write_gap_s: float = 0.0
 
@@ -132,12 +134,22 @@ class Importer:
         if bad is not None:
             raise bad
 
+    async def set_marks(self) -> None:
+        """Raise the marks that the files have. They say that work is done, so all events must be in."""
+        for name, value in self.counts.marks.items():
+            with suppress(StaleMark):
+                await self._store.append_many([], marks={name: value}, timeout=APPEND_TIMEOUT_S)
+
     async def _read(self, descriptor: int, tasks: asyncio.TaskGroup) -> None:
         objects = JsonObjects()
         async for chunk in read_text(descriptor):
             for text in objects.accept(chunk):
                 try:
                     line = parse_line(text)
+                    if isinstance(line, dict):
+                        marks = self.counts.marks
+                        marks.update({name: value for name, value in line.items() if value > marks.get(name, 0)})
+                        continue
                     stream = self._stream(line, tasks)
                 except RewindError as error:
                     raise BadLineError(f"line {objects.line}: {error}") from None

@@ -10,6 +10,8 @@ exported is imported again to the same bytes. Nothing is stored that would mean 
 offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is derived
 from stream, ordinal in the stream and content, so that the same line of the same file always has the same ID. `null` is
 as good as absent, but for `data`.
+
+A line `{"mark", "value"}` is no event, but a tracking mark.
 """
 
 import base64
@@ -26,7 +28,7 @@ from uuid import UUID
 
 import msgpack
 
-from rewind.arguments import check_stream, check_type
+from rewind.arguments import check_mark, check_marks, check_stream, check_type
 from rewind.cli.json_values import compact, is_compact, is_same, load, load_typed
 from rewind.errors import InvalidArgument
 from rewind.events import Event, NewEvent
@@ -73,12 +75,14 @@ class Line:
 # ── in ──────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def parse_line(text: bytes) -> Line:
-    """Return the event in one line, or raise a `RewindError` that says what is wrong with it."""
+def parse_line(text: bytes) -> Line | dict[str, int]:
+    """Return the event or the mark in one line, or raise a `RewindError` that says what is wrong with it."""
     fields = load_typed(text)
     if not isinstance(fields, dict):
         raise InvalidArgument("it is not a JSON object")
     fields = {name: value for name, value in fields.items() if value is not None or name == "data"}
+    if fields.keys() - {"data"} == {"mark", "value"} and fields.get("data") is None:
+        return check_marks({check_mark(fields["mark"]): fields["value"]})
     is_printed = fields.keys() >= PLACE_FIELDS
     _check_fields(fields, PRINTED_FIELDS if is_printed else frozenset(FIELDS))
     if is_printed and type(fields["version"]) is not int:

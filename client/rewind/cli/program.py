@@ -13,7 +13,7 @@ from io import TextIOWrapper
 import click
 
 from rewind.cli.bench import bench
-from rewind.cli.events import append, context, read, streams, tail
+from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.groups import group
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
@@ -76,6 +76,7 @@ for command in (
     read,
     tail,
     streams,
+    marks,
     import_events,
     export,
     context,

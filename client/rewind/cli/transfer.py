@@ -19,7 +19,7 @@ from rewind.cli.input_files import READ_BYTES
 from rewind.cli.json_objects import BadLineError
 from rewind.cli.lines import export_line
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.errors import RewindError
+from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event
 
 PROGRESS_S = 0.2  # five times a second
@@ -83,6 +83,8 @@ async def _import_files(importer: Importer, files: Sequence[str]) -> None:
                 await importer.run(descriptor)
             except BadLineError as error:
                 raise BadLineError(f"{file}: {error}" if len(files) > 1 else str(error)) from None
+    if not importer.counts.conflicts:
+        await importer.set_marks()
 
 
 def _end(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int:
@@ -97,7 +99,7 @@ def _end(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int
         raise IncompleteError(
             f"{len(counts.conflicts)} of {counts.streams} streams hold other events and were left alone from there on; "
             "import into another context, or remove them from the file; a file that goes on where another ends is "
-            "imported with it: rewind import FIRST SECOND"
+            "imported with it: rewind import FIRST SECOND" + ("; no mark was set" if counts.marks else "")
         )
     return 0
 
@@ -148,7 +150,7 @@ def _count_lines(descriptor: int) -> int | None:
     start = os.lseek(descriptor, 0, os.SEEK_CUR)
     count, last = 0, b"\n"
     while chunk := os.read(descriptor, READ_BYTES):
-        count += (last + chunk).count(b"\n{")
+        count += (last + chunk).count(b"\n{") - chunk.count(b'\n{"mark":')
         last = chunk[-1:]
         if not count:  # an array, or something packed
             break
@@ -187,15 +189,33 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
 def export(options: Options, stream: str | None, prefix: str) -> None:
     """Print the events of the context, or of STREAM, as JSON lines.
 
-    `import` takes them: the copy has the same events, with their order and times.
+    `import` takes them: the copy has the same events, with their order and times. The tracking marks of a whole
+    context follow its events.
     """
     if stream is not None and prefix:
         raise click.UsageError("name a stream or give --prefix, not both")
     output = sys.stdout.buffer  # JSON is UTF-8, whatever the terminal speaks
     with options.store() as store:
+        is_whole = stream is None and not prefix
+        marks = _marks(store) if is_whole else {}  # first: a mark ahead of the events would have work skipped
         for event in _events(store, stream, prefix):
             output.write(export_line(event))
         output.flush()
+        for name, value in marks.items():
+            print_json({"mark": name, "value": value})
+        if is_whole and _marks(store) != marks:
+            click.echo(
+                "rewind: marks rose during the export, so a copy may do some work twice;\n"
+                "for an exact one, stop their writers and export again",
+                err=True,
+            )
+
+
+def _marks(store: Store) -> dict[str, int]:
+    try:
+        return store.marks()
+    except InvalidArgument:  # a node runs a release without marks, so there are none
+        return {}
 
 
 def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:

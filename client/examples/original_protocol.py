@@ -56,7 +56,7 @@ def answer(store: rewind.Store, request: list[bytes]) -> list[bytes]:
 def broadcast(subscription: rewind.Subscription, news: zmq.Socket[bytes]) -> None:
     """Send each new event to whoever listens, until the subscription is closed."""
     for event in subscription:
-        news.send_multipart([id_of(event.version), id_of(event.version - 1), event.data])  # pyright: ignore[reportUnknownMemberType]
+        news.send_multipart([id_of(event.version), id_of(event.version - 1), event.data])
 
 
 def serve(store: rewind.Store, requests: zmq.Socket[bytes], news: zmq.Socket[bytes]) -> None:
@@ -69,7 +69,7 @@ def serve(store: rewind.Store, requests: zmq.Socket[bytes], news: zmq.Socket[byt
                     frames = answer(store, requests.recv_multipart())
                 except (ValueError, rewind.RewindError) as error:
                     frames = [f"ERROR {error}".encode("ascii", "replace")]
-                requests.send_multipart(frames)  # pyright: ignore[reportUnknownMemberType]
+                requests.send_multipart(frames)
         broadcasting.result()
 
 

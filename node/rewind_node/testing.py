@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
-from typing import Any, Self
+from typing import Any, Self, cast
 from uuid import uuid4
 
 import structlog
@@ -37,6 +37,7 @@ from rewind_node.transport import Transport
 
 __all__ = ["MemoryCluster"]
 
+PARTITIONS = cast("int", DEFAULTS["partitions"])
 ANY_PORT = "127.0.0.1:0"
 POLL_US = 10_000  # so long at most it takes to see that the cluster is closed, or a failure is over
 FOUNDING_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
@@ -57,7 +58,7 @@ class MemoryCluster:
     A failure lasts for a `with` block. Clients try again until their `timeout`, so give those calls a short one.
     """
 
-    def __init__(self, *, partitions: int = DEFAULTS["partitions"]) -> None:
+    def __init__(self, *, partitions: int = PARTITIONS) -> None:
         if type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX:
             raise ValueError(f"partitions must be a number from 1 to {PARTITIONS_MAX}, not {partitions!r}")
         self._transport = _FailingTransport()

@@ -1,0 +1,103 @@
+"""A recorder's context: the connection to it in each process, and its errors as the library's programs expect them."""
+
+import weakref
+from collections.abc import Callable
+
+from eventsourcing.persistence import (
+    DataError,
+    IntegrityError,
+    InterfaceError,
+    OperationalError,
+    PersistenceError,
+    ProgrammingError,
+)
+
+from rewind import errors
+from rewind.blocking.store import Store
+from rewind.engine import forks
+from rewind_cluster.names import DEFAULT_CONTEXT
+
+ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
+    errors.WrongExpectedVersion: IntegrityError,
+    errors.StaleMark: IntegrityError,
+    errors.TooLarge: DataError,
+    errors.Closed: InterfaceError,
+    errors.ProtocolError: InterfaceError,
+}
+
+
+def translated(error: errors.RewindError) -> PersistenceError:
+    """Return the library's error for one of the store's."""
+    if isinstance(error, errors.OutcomeUnknown):  # whose advice is for those who call the store themselves
+        return OperationalError("the cluster did not answer in time, and may have recorded it: read before you go on")
+    return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
+
+
+class RewindDatastore:
+    """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
+
+    `connect` takes a context's name. `create`: whether the context is made where it is missing.
+    """
+
+    def __init__(self, connect: Callable[[str], Store], context: str, *, ordered: bool, create: bool) -> None:
+        self._connect = connect
+        self._context = context
+        self._ordered = ordered
+        self._stores: dict[int, Store] = {}  # by process: servers fork their workers after the application is made
+        # Also once nobody holds it: the library never closes the factory of a view.
+        self._close = weakref.finalize(self, _close_all, self._stores)
+        self._close.atexit = False
+        self._open(create=create)
+
+    def __enter__(self) -> Store:
+        return self._stores.get(forks.process_id) or self._open(create=False)
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        if isinstance(error, errors.RewindError):
+            raise translated(error) from error
+
+    def close(self) -> None:
+        """Close the connection for good."""
+        self._close()
+
+    def _open(self, *, create: bool) -> Store:
+        if not self._close.alive:
+            raise InterfaceError("the application is closed; make a new one")
+        try:
+            store = self._find(create=create)
+        except errors.RewindError as error:
+            raise translated(error) from error
+        if self._ordered and not _is_ordered(store):
+            store.close()
+            raise ProgrammingError(
+                f"context {self._context!r} is not ordered; delete it, or set another REWIND_CONTEXT_PREFIX"
+            )
+        # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
+        first = self._stores.setdefault(forks.process_id, store)
+        if first is not store:
+            store.close()
+        return first
+
+    def _find(self, *, create: bool) -> Store:
+        """Connect first: to create a context takes a right that an application need not have."""
+        try:
+            return self._connect(self._context)
+        except errors.ContextNotFound:
+            if not create:
+                raise
+        with self._connect(DEFAULT_CONTEXT) as store:
+            store.create_context(self._context, self._ordered)
+        return self._connect(self._context)
+
+
+def _is_ordered(store: Store) -> bool:
+    try:
+        store.read_all(reverse=True, limit=0)  # asks no node
+    except errors.InvalidArgument:
+        return False
+    return True
+
+
+def _close_all(stores: dict[int, Store]) -> None:
+    for store in list(stores.values()):
+        store.close()

@@ -1,0 +1,106 @@
+"""From an application's environment to its recorders. A wrong setting is an `OSError`, as in the library's modules."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from eventsourcing.persistence import AggregateRecorder, ApplicationRecorder, InfrastructureFactory, ProcessRecorder
+from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
+
+from rewind.arguments import check_context, check_timeout
+from rewind.blocking.store import Store, connect
+from rewind.errors import InvalidArgument
+from rewind.eventsourcing.datastore import RewindDatastore
+from rewind.eventsourcing.recorders import (
+    RewindAggregateRecorder,
+    RewindApplicationRecorder,
+    RewindProcessRecorder,
+    RewindRecorder,
+    RewindTrackingRecorder,
+)
+from rewind.eventsourcing.snapshots import RewindSnapshotRecorder
+from rewind.urls import parse_target
+from rewind_cluster.names import DEFAULT_CONTEXT
+
+T = TypeVar("T")
+R = TypeVar("R", bound=RewindRecorder)
+
+
+class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
+    """Makes an application's recorders. Each variable may have the application's name before it, in capitals."""
+
+    def __init__(self, env: Environment | EnvType | None) -> None:
+        super().__init__(env)
+        servers = self._setting("REWIND_SERVERS", "", _servers)
+        timeout = self._setting("REWIND_TIMEOUT", "", _timeout)
+        self._connect: Callable[[str], Store] = lambda name: connect(servers, context=name, timeout=timeout)
+        self._prefix = self._setting("REWIND_CONTEXT_PREFIX", "eventsourcing", check_context)
+        self._text_ids = self._setting("ORIGINATOR_ID_TYPE", "uuid", _is_text)
+        self._create = self._setting("CREATE_TABLE", "yes", strtobool)
+        self._datastores: dict[str, RewindDatastore] = {}
+
+    def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
+        """Return a recorder in a context that is named after its purpose."""
+        if purpose == "snapshots":
+            return self._make(RewindSnapshotRecorder, purpose, ordered=False)
+        return self._make(RewindAggregateRecorder, purpose)
+
+    def application_recorder(self) -> ApplicationRecorder:
+        """Return the recorder of an application."""
+        return self._make(self._chosen(self.APPLICATION_RECORDER_TOPIC, RewindApplicationRecorder))
+
+    def tracking_recorder(
+        self, tracking_recorder_class: type[RewindTrackingRecorder] | None = None
+    ) -> RewindTrackingRecorder:
+        """Return a view, which is of a class derived from `RewindTrackingRecorder`."""
+        return self._make(self._chosen(self.TRACKING_RECORDER_TOPIC, RewindTrackingRecorder, tracking_recorder_class))
+
+    def process_recorder(self) -> ProcessRecorder:
+        """Return the recorder of an application that follows others."""
+        return self._make(self._chosen(self.PROCESS_RECORDER_TOPIC, RewindProcessRecorder))
+
+    def close(self) -> None:
+        """Close the connections of all recorders."""
+        for datastore in self._datastores.values():
+            datastore.close()
+
+    def _setting(self, key: str, default: str, parse: Callable[[str], T]) -> T:
+        try:
+            return parse(self.env.get(key, "").strip() or default)
+        except (InvalidArgument, ValueError) as error:
+            raise OSError(f"{' or '.join(self.env.create_keys(key))}: {error}") from None
+
+    def _chosen(self, key: str, base: type[R], given: type[R] | None = None) -> type[R]:
+        topic = self.env.get(key)
+        chosen: type[R] = given or (resolve_topic(topic) if topic else base)
+        if not issubclass(chosen, base):
+            module = self.env.create_keys(self.PERSISTENCE_MODULE)[0]
+            raise OSError(f"{chosen.__name__} is no {base.__name__}; derive it from that, or set {module} to its store")
+        return chosen
+
+    def _make(self, recorder: type[R], purpose: str = "", *, ordered: bool = True) -> R:
+        context = ".".join(filter(None, (self._prefix, self.env.name, purpose)))
+        try:
+            check_context(context)
+        except InvalidArgument as error:
+            raise OSError(f"{error}; change REWIND_CONTEXT_PREFIX, or the `name` of the application's class") from None
+        if context not in self._datastores:
+            self._datastores[context] = RewindDatastore(self._connect, context, ordered=ordered, create=self._create)
+        return recorder(self._datastores[context], text_ids=self._text_ids)
+
+
+def _servers(text: str) -> str:
+    if not text:
+        raise ValueError("not set; name the cluster's nodes, as in db1:7070,db2:7070,db3:7070")
+    if parse_target(text).context != DEFAULT_CONTEXT:
+        raise ValueError("each application has a context of its own; leave it out, and see REWIND_CONTEXT_PREFIX")
+    return text
+
+
+def _timeout(text: str) -> float | None:
+    return check_timeout(float(text)) / 1e6 if text else None
+
+
+def _is_text(text: str) -> bool:
+    if text.lower() not in ("uuid", "text"):
+        raise ValueError(f"{text!r} is neither uuid nor text")
+    return text.lower() == "text"

@@ -1,0 +1,240 @@
+"""The library's recorders on an ordered context. Whatever one call records is one append: all of it or nothing."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import islice, takewhile
+from typing import Any
+from uuid import UUID
+
+from eventsourcing.persistence import (
+    AggregateRecorder,
+    ApplicationRecorder,
+    DataError,
+    Notification,
+    ProcessRecorder,
+    StoredEvent,
+    Subscription,
+    Tracking,
+    TrackingRecorder,
+)
+
+from rewind.blocking.store import Store
+from rewind.engine.calls import PartArgument
+from rewind.errors import WrongExpectedVersion
+from rewind.events import AppendResult, Event
+from rewind.eventsourcing.datastore import RewindDatastore
+from rewind.eventsourcing.versions import Part, originator_version, parts_of
+from rewind_cluster.names import TYPES_MAX
+
+AHEAD_MAX = 10_000  # streams remembered to be ahead, a megabyte; one that is forgotten costs a save two more trips
+UUIDS_MAX = 1024  # parsed ones that are kept: an aggregate's events tend to stand near each other
+
+
+class RewindRecorder:
+    """What all recorders have: a context. `text_ids`: whether aggregates' IDs are texts, not UUIDs."""
+
+    def __init__(self, datastore: RewindDatastore, *, text_ids: bool = False) -> None:
+        self.datastore = datastore
+        self.text_ids = text_ids
+
+
+class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
+    """Keeps each aggregate's events in a stream that is named by its ID."""
+
+    def __init__(self, datastore: RewindDatastore, *, text_ids: bool = False) -> None:
+        super().__init__(datastore, text_ids=text_ids)
+        self._ahead: set[str] = set()  # see `rewind.eventsourcing.versions`
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
+        """Record events, or raise `IntegrityError` if one does not follow the last of its aggregate."""
+        self._insert(stored_events, None)
+        return None
+
+    def _insert(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
+        """Return the events' positions."""
+        ahead: set[str] = set()
+        with self.datastore as store:
+            while True:
+                parts = parts_of(stored_events, self._ahead, ahead)
+                try:
+                    results = _append(store, parts, tracking)
+                    break
+                except WrongExpectedVersion as error:
+                    if error.stream in ahead or not _is_only_ahead(store, error):
+                        raise
+                    ahead.add(error.stream)
+        for stream in ahead:
+            self._remember(stream)
+        positions: list[int] = []
+        for (_, events, _), result in zip(parts, results, strict=True):
+            positions += range(result.position - len(events) + 1, result.position + 1)
+        return positions
+
+    def _remember(self, stream: str) -> None:
+        if len(self._ahead) >= AHEAD_MAX:
+            self._ahead.clear()
+        self._ahead.add(stream)
+
+    def select_events(
+        self,
+        originator_id: UUID | str,
+        *,
+        gt: int | None = None,
+        lte: int | None = None,
+        desc: bool = False,
+        limit: int | None = None,
+    ) -> Sequence[StoredEvent]:
+        """Return an aggregate's events with versions above `gt` and up to `lte`."""
+        stream, after = str(originator_id), max(0, gt or 0)
+        with self.datastore as store:
+            events = (_read_down if desc else _read_up)(store, stream, after, lte, limit)
+        if events and originator_version(events[0]) != events[0].version:
+            self._remember(stream)
+        return [
+            StoredEvent(originator_id, version, event.type, event.data)
+            for event, version in zip(events, map(originator_version, events), strict=True)
+            if (gt is None or version > gt) and (lte is None or version <= lte)
+        ][:limit]
+
+
+class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
+    """Also numbers all events from 1, without holes, in the order in which they were committed."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
+        """Record events and return their notifications' IDs."""
+        return self._insert(stored_events, None)
+
+    def select_notifications(
+        self,
+        start: int | None,
+        limit: int,
+        stop: int | None = None,
+        topics: Sequence[str] = (),
+        *,
+        inclusive_of_start: bool = True,
+    ) -> Sequence[Notification]:
+        """Return `limit` notifications at most, with IDs from `start` to `stop`."""
+        after = 0 if start is None else max(0, start - 1 if inclusive_of_start else start)
+        if stop is not None:
+            limit = max(0, min(limit, stop - after))
+        types = _types(topics)
+        with self.datastore as store:
+            events: Iterable[Event] = store.read_all(
+                after=after, limit=limit if types or not topics else None, types=types
+            )
+            if stop is not None:
+                events = takewhile(lambda event: event.position <= stop, events)
+            return list(islice(_notifications(events, topics, text_ids=self.text_ids), limit))
+
+    def max_notification_id(self) -> int | None:
+        """Return the newest notification's ID."""
+        with self.datastore as store:
+            return next((event.position for event in store.read_all(reverse=True, limit=1)), None)
+
+    def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> Subscription[ApplicationRecorder]:
+        """Return an iterator over notifications after `gt`: past ones, then each as it is recorded."""
+        return RewindSubscription(self, gt, topics)
+
+
+class RewindSubscription(Subscription[RewindApplicationRecorder]):
+    """Notifications as the leader sends them. It goes on when nodes fail."""
+
+    def __init__(self, recorder: RewindApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
+        super().__init__(recorder, gt, topics)
+        with recorder.datastore as store:
+            self._events = store.subscribe(after=max(0, gt or 0), types=_types(topics), from_leaders=True)
+        self._notifications = _notifications(self._events, topics, text_ids=recorder.text_ids)
+
+    def stop(self) -> None:
+        """End the iteration, from any thread."""
+        super().stop()
+        self._events.close()
+
+    def __next__(self) -> Notification:
+        with self._recorder.datastore:
+            return next(self._notifications)
+
+
+class RewindTrackingRecorder(RewindRecorder, TrackingRecorder):
+    """Keeps how far each upstream application was processed, as a mark of its name. Views derive from it."""
+
+    def insert_tracking(self, tracking: Tracking, appends: Iterable[PartArgument] = ()) -> None:
+        """Record a position, or raise `IntegrityError` if it is not beyond the last.
+
+        `appends`: what a view writes atomically with it, as `Store.append_many` takes it.
+        """
+        with self.datastore as store:
+            store.append_many(appends, marks=_marks(tracking))
+
+    def max_tracking_id(self, application_name: str) -> int | None:
+        """Return the ID of the last notification of an application that was processed."""
+        with self.datastore as store:
+            return store.mark(application_name) or None
+
+
+class RewindProcessRecorder(RewindTrackingRecorder, RewindApplicationRecorder, ProcessRecorder):
+    """Records events together with the position of the notification that they came of."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
+        """Record events and `tracking`, and return the notifications' IDs."""
+        return self._insert(stored_events, kwargs.get("tracking"))
+
+
+def _marks(tracking: Tracking) -> dict[str, int]:
+    return {tracking.application_name: tracking.notification_id}
+
+
+def _append(store: Store, parts: list[Part], tracking: Tracking | None) -> list[AppendResult]:
+    if tracking is not None:
+        return store.append_many(parts, marks=_marks(tracking))
+    if len(parts) == 1:
+        return [store.append(*parts[0])]  # which costs less
+    return store.append_many(parts) if parts else []
+
+
+def _is_only_ahead(store: Store, error: WrongExpectedVersion) -> bool:
+    """Return whether a stream has refused an append for no other reason than that its aggregate begins with 0."""
+    if error.actual != error.expected + 1:
+        return False
+    return any(originator_version(first) == 0 for first in store.read(error.stream, limit=1))
+
+
+def _read_up(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
+    """Return the events asked for and perhaps one more, since the stream may be one ahead."""
+    if last is not None:
+        limit = last - after if limit is None else min(limit, last - after)
+    return list(store.read(stream, after=after, limit=None if limit is None else max(0, limit + 1)))
+
+
+def _read_down(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
+    """Return the same from the other end. The store reads in reverse only from a stream's newest event."""
+    if last is None:
+        return list(store.read(stream, after=after, limit=limit, reverse=True))
+    if limit is not None:
+        last = min(last, store.version(stream))
+        after = max(after, last - limit)
+    return _read_up(store, stream, after, last, None)[::-1]
+
+
+def _types(topics: Sequence[str]) -> Sequence[str] | None:
+    """Return what nodes are to filter by. More topics than they take are left to `_notifications`."""
+    return topics if 0 < len(topics) <= TYPES_MAX else None
+
+
+def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: bool) -> Iterator[Notification]:
+    """Return the notifications of these topics. No generator: after an error that would seem to be at its end."""
+    wanted = frozenset(topics)
+
+    def notification(event: Event) -> Notification:
+        originator_id = event.stream if text_ids else _uuid(event.stream)
+        return Notification(originator_id, originator_version(event), event.type, event.data, event.position)
+
+    return map(notification, filter(lambda event: event.type in wanted, events) if wanted else events)
+
+
+@lru_cache(UUIDS_MAX)
+def _uuid(stream: str) -> UUID:
+    try:
+        return UUID(stream)
+    except ValueError:
+        raise DataError(f"aggregate {stream!r} has no UUID for its ID; set ORIGINATOR_ID_TYPE=text") from None

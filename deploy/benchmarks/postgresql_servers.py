@@ -58,8 +58,8 @@ class PostgresqlServers(Servers):
         server = output_of(_program("postgres"), "--version").split()[2]
         return f"PostgreSQL {server}, asyncpg {version('asyncpg')}"
 
-    def start(self, directory: Path) -> None:
-        """Found the primary, copy the standbys from it, and have commits wait for them."""
+    def start_primary(self, directory: Path) -> None:
+        """Found one server, without tables."""
         if os.geteuid() == 0:
             shutil.chown(directory, OWNER, OWNER)
         log = directory / "setup.log"
@@ -67,6 +67,11 @@ class PostgresqlServers(Servers):
         primary = directory / "primary"
         run([_program("initdb"), "-D", str(primary), "-U", USER, "--auth", "trust", "-E", "UTF8"], log, OWNER)
         self._start_one(directory, "primary", self._ports[0])
+
+    def start(self, directory: Path) -> None:
+        """Found the primary, copy the standbys from it, and have commits wait for them."""
+        self.start_primary(directory)
+        log = directory / "setup.log"
         for name, port in zip(STANDBYS, self._ports[1:], strict=True):
             source = f"host={HOST} port={self._ports[0]} user={USER} application_name={name}"
             run([_program("pg_basebackup"), "-R", "-D", str(directory / name), "-d", source], log, OWNER)

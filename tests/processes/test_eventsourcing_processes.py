@@ -1,0 +1,55 @@
+"""The test cases of the library `eventsourcing` on three nodes, and one of its projections while a leader dies."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from eventsourcing.application import Application
+from eventsourcing.domain import Aggregate
+from eventsourcing.projection import EventSourcedProjectionRunner
+from eventsourcing.tests import projection
+from eventsourcing_cases import *  # noqa: F403 - for pytest to collect
+from real_cluster import RealCluster
+
+import rewind
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def url(served: RealCluster) -> str:
+    return served.url
+
+
+def test_each_save_is_recorded_and_followed_once_though_the_leader_is_killed(cluster: RealCluster) -> None:
+    env = {"PERSISTENCE_MODULE": "rewind.eventsourcing", "REWIND_SERVERS": cluster.url, "REWIND_TIMEOUT": "60"}
+    runner = EventSourcedProjectionRunner(application_class=Application, projection_class=projection.Counters, env=env)
+    with rewind.connect(cluster.url, context="eventsourcing.Application") as store:
+        leader = cluster.leader(store.partition_of("any"))
+
+    def save(number: int) -> int:
+        if number == 40:
+            cluster.kill(leader)
+        return runner.app.save(Aggregate())[0].notification.id
+
+    with runner, ThreadPoolExecutor(4) as threads:
+        ids = sorted(threads.map(save, range(100)))
+        runner.wait(100, timeout=60)
+
+        assert ids == list(range(1, 101))
+        assert runner.projection.get_count(Aggregate.Created) == 100
+
+
+def test_the_comparison_with_the_librarys_modules_writes_rates_and_their_ratios(tmp_path: Path) -> None:
+    program = Path(__file__).parents[2] / "deploy" / "benchmarks" / "persistence_modules.py"
+    output = tmp_path / "results.md"
+
+    subprocess.run(
+        [sys.executable, program, "--rounds=1", "--seconds=0.01", "--no-postgresql", "--output", output], check=True
+    )
+
+    rows = "".join(line for line in output.read_text().splitlines() if "one event, 16 threads" in line)
+    ours, theirs, ratio = (float(each.replace(",", "")) for each in rows.split("**")[1::2])
+    assert ratio == pytest.approx(ours / theirs, rel=0.05, abs=0.01)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import Entry, read_place
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage import dropping, layout
+from rewind_node.storage import dropping, layout, mark_rows
 from rewind_node.storage.damaged_keys import delete_strays
 from rewind_node.storage.layout import U16, U64, GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, StreamRow
 from rewind_node.storage.log_end import index_of, log_end, log_ends
@@ -306,12 +306,11 @@ class Store:
 
     def put_marks(self, partition: int, rows: Iterable[MarkRow]) -> None:
         """Keep where marks stand."""
-        self.engine.put(layout.MARKS, [layout.pack_mark(partition, row) for row in rows])
+        mark_rows.put(self.engine, partition, rows)
 
-    def marks(self, partition: int) -> Iterator[MarkRow]:
-        """Yield a partition's marks, by context and name."""
-        for key, value in self.engine.scan(layout.MARKS, *layout.partition_range(partition)):
-            yield layout.unpack_mark(key, value)
+    def marks(self, partition: int) -> list[MarkRow]:
+        """Return a partition's marks, by context and name; a missing one is damage."""
+        return mark_rows.read(self.engine, partition)
 
     # Repair and removal, in slices
 
@@ -335,6 +334,7 @@ class Store:
         word = dropping.marks(self.engine).get(partition)
         if word is None:
             self.engine.delete(layout.RAFT, [U16.pack(partition)])
+            mark_rows.forget_count(self.engine, partition)
             dropping.put_mark(self.engine, partition, dropping.GOING)
         if word == dropping.GONE:
             return True
@@ -345,6 +345,7 @@ class Store:
 
     def delete_index_rows(self, partition: int, count_max: int) -> bool:
         """Delete up to `count_max` index rows of a partition that is not applied, and return whether all are gone."""
+        mark_rows.forget_count(self.engine, partition)
         start, stop = layout.partition_range(partition)
         for table in layout.INDEX_TABLES:
             while deleted := (

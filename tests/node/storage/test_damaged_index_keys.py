@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.layout import U16
 from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.store import PositionRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.store import MarkRow, PositionRow, ReplicaState, SessionRun, Store
 
 PARTITIONS = (1, 2, 3)
 ROWS = 300  # of each partition, on several pages
@@ -132,3 +133,28 @@ def test_a_damaged_value_of_another_partition_stays_for_that_one_to_meet(filled:
     store.engine.close()
 
     assert found == bad
+
+
+@pytest.mark.parametrize("said", [0, 3, 258])
+@pytest.mark.parametrize("name", "abc")
+def test_a_mark_that_its_key_hides_is_missed_until_the_index_is_made_anew(tmp_path: Path, name: str, said: int) -> None:
+    marks = [MarkRow(1, each, 7) for each in "abc"]
+    store = Store(LmdbEngine.open(tmp_path))
+    store.put_marks(2, marks)
+    store.commit()
+    store.engine.close()
+    row, file = b"".join(layout.pack_mark(2, MarkRow(1, name, 7))), tmp_path / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(row, U16.pack(said) + row[U16.size :]))
+    store = Store(LmdbEngine.open(tmp_path))
+
+    with pytest.raises(DamagedError, match="has 3 marks"):
+        store.marks(2)
+    drop(store, 2)
+    store.put_marks(2, marks[:2])
+    store.put_marks(2, marks[1:])
+
+    assert store.marks(2) == marks
+    store.create_partition(2)
+    assert store.drop_partition(2, 1 << 20)
+    assert store.marks(2) == []
+    store.engine.close()

@@ -5,7 +5,7 @@ all that have applied the same index hold the same.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -33,6 +33,7 @@ from rewind_cluster.names import (
     DEFAULT_CONTEXT,
     PARTITIONS_MAX,
     SLOTS,
+    are_in_slots,
     check_context_name,
 )
 from rewind_cluster.placements import IDS_PER_RECORD, PartitionPlaces, Placement
@@ -400,11 +401,10 @@ class ClusterMap:
         """Return the partition that owns a slot."""
         return slot * self.founding.partitions // SLOTS + 1
 
-    def owns_all(self, partition: int, checksums: Iterable[int]) -> bool:
+    def owns_all(self, partition: int, checksums: Sequence[int]) -> bool:
         """Return whether a partition owns the slots of streams without tags, given the checksums of their names."""
-        slots = [checksum % SLOTS for checksum in checksums]
         # A partition's slots lie next to each other.
-        return self._first_slots[partition - 1] <= min(slots) and max(slots) < self._first_slots[partition]
+        return are_in_slots(checksums, self._first_slots[partition - 1], self._first_slots[partition])
 
     def is_deleted(self, context: int) -> bool:
         """Return whether a context's number is that of one that there was."""

@@ -10,6 +10,7 @@ from functools import lru_cache
 from zlib import crc32
 
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
+from rewind_cluster.fast import twinned
 
 CONTEXT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -68,6 +69,7 @@ def check_marks(marks: object) -> dict[str, int]:
     return dict(marks)
 
 
+@twinned(STREAM_BYTES_MAX)
 def are_plain_names(names: Sequence[str]) -> bool:
     """Return whether all may name streams and none has a tag, at the price of one look; False says nothing."""
     joined = "".join(names)
@@ -108,9 +110,17 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
     return text
 
 
+@twinned()
 def checksums_of(names: Sequence[str]) -> list[int]:
     """Return the CRC-32 of each name."""
     return list(map(crc32, map(str.encode, names)))
+
+
+@twinned(SLOTS)
+def are_in_slots(checksums: Sequence[int], start: int, stop: int) -> bool:
+    """Return whether streams without tags have slots from `start` to before `stop`, by their names' checksums."""
+    slots = [checksum % SLOTS for checksum in checksums]
+    return start <= min(slots) and max(slots) < stop
 
 
 def slot(stream: str) -> int:

@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 
 from rewind_cluster.columns import Counts, are_counts
 from rewind_cluster.errors import DamagedError, InvalidArgumentError
+from rewind_cluster.fast import shortcut
 from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
@@ -160,6 +161,7 @@ def unpack_record(record: bytes | memoryview) -> Record:
         raise DamagedError(f"a record cannot be read: {error}") from error
 
 
+@shortcut(Run, STREAM_BYTES_MAX, VERSION_MAX)
 def unpack_run(payload: Sequence[Any]) -> Run:
     """Return appends from their record's payload, or raise `DamagedError`."""
     if type(payload) is Run:
@@ -230,6 +232,7 @@ def unpack_session(payload: Sequence[Any]) -> str:
     return payload[0]
 
 
+@shortcut(Record)
 def iterate_body(body: bytes | memoryview) -> Iterator[Record]:
     """Yield each record of a body whose entry has been verified.
 

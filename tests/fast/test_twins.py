@@ -80,7 +80,7 @@ def test_a_twin_does_what_is_usual_without_its_reference(native: ModuleType, nam
     assert outcome(alone.twin(native), USUAL[name]) == outcome(reference, USUAL[name])
 
 
-@pytest.mark.parametrize("name", ["checked_ids"])
+@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "unpack_run"])
 def test_damage_is_judged_alike_wherever_it_is(native: ModuleType, name: str) -> None:
     pair, (sound, *others) = PAIRS[name], USUAL[name]
 

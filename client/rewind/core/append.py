@@ -5,22 +5,25 @@ A run is what a node decodes, judges, stores and answers as a whole, see `rewind
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
-from operator import attrgetter
-from typing import Protocol
+from functools import partial
+from itertools import accumulate, chain, repeat
+from operator import add, attrgetter
+from typing import Any, Protocol
 from weakref import ref
 
 from rewind.core.requests import Call
-from rewind.events import NewEvent
+from rewind.events import AppendResult, NewEvent
 from rewind.tokens import Origin
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION
-from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.columns import Counts, Events, pack_events
+from rewind_cluster.fast import shortcut
 
 RUN_BYTES_TARGET = 64 * 1024  # a run past this is closed: a node that reads one event of it opens it all
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
 _SIZE, _OPEN, _SINGLE, _MARKS = map(attrgetter, ("size", "open", "single", "marks"))
+_RESULT = partial(tuple.__new__, AppendResult)  # what `AppendResult._make` does, without a function of Python's
 
 Part = tuple[str, int, Events]  # stream, expected version, events
 Given = NewEvent | tuple[NewEvent, ...]  # the caller's own objects
@@ -138,6 +141,20 @@ class Append(Call):
         return "append to " + ", ".join([*streams, *(f"mark {name!r}" for name in self.marks or ())])
 
 
+@shortcut(AppendResult)
+def results_of(
+    versions: list[int], position: Any, timestamp: Any, counts: Counts, partition: int, origin: Origin
+) -> list[AppendResult]:
+    """Return where each part of a run stands, from a node's answer."""
+    count = len(versions)
+    if type(position) is not list:  # else of events that stood there already, in any places
+        ahead = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
+        position, timestamp = map(add, repeat(position), ahead), map(add, repeat(timestamp), ahead)
+    partitions, origins = repeat(partition, count), repeat(origin, count)
+    return [*map(_RESULT, zip(versions, position, partitions, timestamp, origins, strict=True))]
+
+
+@shortcut(AppendRun, pack_events, RUN_BYTES_TARGET)
 def runs_of(appends: Sequence[Append]) -> list[AppendRun]:
     """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`.
 

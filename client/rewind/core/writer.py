@@ -13,18 +13,15 @@ Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing lin
 
 from collections import deque
 from collections.abc import Iterator
-from functools import partial
-from itertools import accumulate, repeat
-from operator import add, attrgetter
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-from rewind.core.append import ANSWER_US, Append, runs_of
+from rewind.core.append import ANSWER_US, Append, results_of, runs_of
 from rewind.core.connection import Connection
 from rewind.core.doubts import Doubts, Question, outcome_unknown
 from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, not_taken
 from rewind.core.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
-from rewind.events import AppendResult
 from rewind.tokens import Origin
 from rewind_cluster import levels
 from rewind_cluster.batches import BATCH_APPENDS_MAX, pack_runs
@@ -44,7 +41,6 @@ BATCH_BYTES_TARGET = 1024 * 1024  # a batch past this is closed: a node works on
 assert SESSION_WINDOW <= BATCH_APPENDS_MAX  # so only a batch's bytes are counted
 
 _DEADLINE_US, _SEQUENCE = map(attrgetter, ("deadline_us", "sequence"))
-_RESULT = partial(tuple.__new__, AppendResult)  # what `AppendResult._make` does, without a function of Python's
 
 
 class Writer:
@@ -237,12 +233,7 @@ class Writer:
         """Take in that a run of appends has taken effect."""
         sequence, _, versions, position, timestamp, counts, parts = answer[:7]
         self.backoff = self.refusal = None
-        count = len(versions)
-        if type(position) is not list:  # else of events that stood there already, in any places
-            ahead = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
-            position, timestamp = map(add, repeat(position), ahead), map(add, repeat(timestamp), ahead)
-        partitions, origins = repeat(self.partition, count), repeat(self.origin, count)
-        results = [*map(_RESULT, zip(versions, position, partitions, timestamp, origins, strict=True))]
+        results = results_of(versions, position, timestamp, counts, self.partition, self.origin)
         shares = zip(results) if parts is None else (results[slice(*part)] for part in starts(parts, len(parts)))
         unsettled = self.unsettled
         for number, share in enumerate(shares, sequence):

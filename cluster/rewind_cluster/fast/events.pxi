@@ -1,4 +1,4 @@
-# Events as programs give and get them: twins for `new_events`, `packing`, `core.rows` and `core.append` of `rewind`.
+# Events as programs give and get them: twins for the client, `rewind`.
 
 from cpython.object cimport PyObject_GenericSetAttr as set_frozen  # `object.__setattr__`
 
@@ -34,6 +34,41 @@ def only_event(reference, NewEvent, Py_ssize_t type_max, Py_ssize_t data_max, Py
         if is_plain(kind, type_max) and type(data) is bytes and len(data) <= data_max:
             return event_bytes + len(kind) + len(data), ids.take(), kind, data, None, event
     return reference(events, ids)
+
+
+def check_stream(reference, Py_ssize_t bytes_max, stream):
+    return stream if is_plain(stream, bytes_max) else reference(stream)
+
+
+def runs_of(reference, AppendRun, pack_events, Py_ssize_t bytes_target, appends):
+    cdef Py_ssize_t size = 0
+    first = appends[0].sequence
+    streams, versions, ids, types, datas, metadatas = [], [], [], [], [], []
+    for append in appends:
+        single = append.single
+        size += <Py_ssize_t>append.size
+        if single is None or append.open or append.marks or size >= bytes_target:
+            return reference(appends)
+        stream, expected, event_id, kind, data, metadata = single
+        streams.append(stream)
+        versions.append(expected)
+        ids.append(event_id)
+        types.append(kind)
+        datas.append(data)
+        metadatas.append(metadata)
+    if appends[-1].sequence - first != len(appends) - 1:
+        return reference(appends)
+    events = pack_events((b"".join(ids), types, datas, metadatas if any(metadatas) else None))
+    return [AppendRun(first, b"", tuple(streams), tuple(versions), None, None, events)]
+
+
+def results_of(reference, AppendResult, versions, position, timestamp, counts, partition, origin):
+    if type(versions) is not list or type(position) is not int or type(timestamp) is not int or counts is not None:
+        return reference(versions, position, timestamp, counts, partition, origin)
+    return [
+        new_tuple(AppendResult, (version, position + ahead, partition, timestamp + ahead, origin))
+        for ahead, version in enumerate(versions)
+    ]
 
 
 def make_events(reference, Event, Py_ssize_t id_bytes, partition, row, events):

@@ -1,4 +1,4 @@
-# The index of streams: twins for `stream_index`, `sample_sort` and `stream_blocks` of `rewind_node`.
+# The index of streams: twins for `overlay`, `stream_index`, `sample_sort` and `stream_blocks` of `rewind_node`.
 
 from cpython.unicode cimport PyUnicode_Compare
 
@@ -46,6 +46,13 @@ def put_first_rows(dict fresh, dict frozen, streams, list rows):
         if len(fresh) == size:
             others.append((stream, rows[place]))
     return others
+
+
+def forget_heads(dict heads, streams, versions):
+    cdef Py_ssize_t place
+    for place, stream in enumerate(streams):
+        if heads.get(stream) == versions[place]:
+            del heads[stream]
 
 
 def deal(list names, list bounds, list buckets):

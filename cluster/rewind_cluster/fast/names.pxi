@@ -51,8 +51,8 @@ def checksums_of(names):
     return [crc32(name.encode()) for name in names]
 
 
-def are_in_slots(uint32_t slots, checksums, uint32_t start, uint32_t stop):
-    cdef uint32_t checksum
+def are_in_slots(int64_t slots, checksums, int64_t start, int64_t stop):
+    cdef int64_t checksum
     for checksum in checksums:
         if not start <= checksum % slots < stop:
             return False

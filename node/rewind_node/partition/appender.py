@@ -17,7 +17,7 @@ from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION, SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
-from rewind_cluster.columns import ID_BYTES, check_events, starts, unpack_columns
+from rewind_cluster.columns import ID_BYTES, checked_ids, starts, unpack_columns
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
 from rewind_cluster.names import (
@@ -301,7 +301,7 @@ class Appender:
             raise TooLargeError(f"an append of {run.largest_append} events is over the limit of {APPEND_EVENTS_MAX}")
         if len(run.events) > APPEND_BYTES_MAX:
             raise TooLargeError(f"an append of {len(run.events)} bytes is over the limit of {APPEND_BYTES_MAX}")
-        ids = check_events(run.events, total).ids
+        ids = checked_ids(run.events, total)
         tail_heads = self._overlay.heads[context.number]
         if self._are_new(context, run, tail_heads):
             streams = run.streams

@@ -7,13 +7,14 @@ cut back. What a turn gathers for an entry stands in a `Draft` until the turn cl
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import repeat
 from typing import Any
 
 import msgspec
 
 from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.fast import twinned
 from rewind_cluster.records import (
     Marking,
     Record,
@@ -179,9 +180,7 @@ class Overlay:
         self._opened.discard(entry.index)
         heads = self.heads[entry.context]
         for run in applied.runs:
-            for stream, version in zip(run.streams, run.last_versions, strict=True):
-                if heads.get(stream) == version:
-                    del heads[stream]
+            _forget_heads(heads, run.streams, run.last_versions)
         ended: list[Ended] = []
         for pending, settled in zip(waiters.pending, applied.settled, strict=True):
             tail = self._sessions.get(pending.session)
@@ -195,6 +194,14 @@ class Overlay:
     def resign(self) -> list[Waiters]:
         """Return all who wait, now that this replica leads no more."""
         return [waiters for waiters, _ in self._waiters.values()]
+
+
+@twinned()
+def _forget_heads(heads: dict[str, int], streams: Sequence[str], versions: Sequence[int]) -> None:
+    """Forget the streams that have been applied up to their heads."""
+    for stream, version in zip(streams, versions, strict=True):
+        if heads.get(stream) == version:
+            del heads[stream]
 
 
 class Draft(msgspec.Struct, eq=False):

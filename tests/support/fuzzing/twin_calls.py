@@ -1,7 +1,7 @@
 """Arguments for the functions that have a native twin, by their names: one `USUAL` call each, and any `CALLS`."""
 
 from array import array
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
 
@@ -9,9 +9,12 @@ from hypothesis import strategies as st
 
 import rewind_node.node  # noqa: F401 - with it all of a node's pairs are known
 from rewind import NewEvent
+from rewind.core.append import RUN_BYTES_TARGET, Append, Single
+from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
-from rewind_cluster.names import DATA_BYTES_MAX
+from rewind_cluster.names import DATA_BYTES_MAX, SLOTS
 from rewind_cluster.ranges import EventRow
+from rewind_cluster.records import pack_record
 from rewind_node.storage.stream_blocks import ROW
 
 STRANGERS = (None, True, -1, 0, 1 << 63, (1 << 63) + 1, 1 << 70, 1.0, "", "\0", "é" * 128, b"", [], {}, (), array("Q"))
@@ -29,6 +32,19 @@ class Ids:
     def take(self) -> bytes:
         self.taken += 1
         return self.taken.to_bytes(ID_BYTES)
+
+
+@dataclass
+class Numbered:
+    """What is looked at of an `Append`, in a form that can be shown."""
+
+    sequence: int
+    single: Single | None
+    size: int = 1
+    open: tuple[int, ...] = ()
+    marks: dict[str, int] | None = None
+    parts = Append.parts
+    _parts = (("several", 0, Events(bytes(2 * ID_BYTES), ["T", "U"], [b"", b"d"], None)),)
 
 
 def some(items: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[list[Any]]:
@@ -49,6 +65,7 @@ ROWS = st.binary(min_size=ROW.size, max_size=ROW.size)
 TABLES = st.dictionaries(PLAIN, st.just(b"held"))
 DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16, DATA_BYTES_MAX, DATA_BYTES_MAX + 1]).map(b"d".__mul__)
 ODD = st.sampled_from(STRANGERS)
+ORIGIN = Origin("0" * 32, 1)
 NEW_EVENTS = st.builds(NewEvent, NAMES, DATAS, st.none(), st.none()) | st.builds(
     NewEvent, PLAIN | ODD, st.just(b"d") | ODD, st.sampled_from([None, UUID(int=7)]), st.sampled_from([None, {"a": 1}])
 )
@@ -80,11 +97,27 @@ def rows_with_events(draw: st.DrawFn) -> tuple[int, EventRow, Events]:
     return 3, row, draw(events(row.event_count, KEYS))
 
 
+@st.composite
+def appends(draw: st.DrawFn) -> list[Numbered]:
+    singles = draw(some(st.tuples(NAMES, NUMBERS, KEYS, NAMES, KEYS, st.none() | KEYS)))
+    *others, last = (Numbered(*each) for each in enumerate(singles, 7))
+    oddities = [{}, {"sequence": 20}, {"single": None}, {"open": (1,)}, {"marks": {"m": 1}}]
+    if others:
+        others[0].size = draw(st.sampled_from([1, RUN_BYTES_TARGET]))
+    return [*others, replace(last, **draw(st.sampled_from(oddities)))]
+
+
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
+    "are_plain_names": st.tuples(some(NAMES, 2)),
+    "checksums_of": st.tuples(some(NAMES | st.text())),
+    "are_in_slots": st.tuples(some(st.integers(0, 4).map(lambda slot: 7 * SLOTS + slot)), *[st.integers(0, 5)] * 2),
+    "iterate_body": st.tuples(some(st.builds(pack_record, NUMBERS, st.tuples(NAMES), DATAS), 2).map(b"".join)),
+    "unpack_run": st.tuples(runs()),
     "checked_ids": st.integers(0, 2).flatmap(lambda n: st.tuples(events(n, DATAS).map(pack_events), st.just(n))),
     "_set_bits": st.tuples(WORDS, some(st.binary())),
     "suspects": st.tuples(some(st.builds(Filter, WORDS)), some(CHECKSUMS, 20)),
     "_put_first_rows": st.builds(lambda a, b, c: (a, b, *c), TABLES, TABLES, with_one_each(some(PLAIN, 9), KEYS)),
+    "_forget_heads": st.tuples(st.dictionaries(PLAIN, st.integers(1, 2)), exactly(2, PLAIN), st.just([1, 2])),
     "_deal": st.tuples(some(NAMES, 9), st.lists(NAMES, max_size=4).map(sorted), st.just([[], [], [], [], []])),
     "_fill_blocks": st.tuples(st.lists(st.binary(max_size=2)), st.integers(0, 5).map(lambda rows: 30 * rows)),
     "_join_items": with_one_each(some(KEYS), ROWS).map(lambda drawn: (drawn[0], b"".join(drawn[1]))),
@@ -93,16 +126,32 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "_are_all": st.tuples(some(st.sampled_from([1, True, None])), st.sampled_from([int, type(None)])),
     "_types_and_datas": st.tuples(some(NEW_EVENTS, 2).map(tuple)),
     "only_event": st.tuples(NEW_EVENTS | some(NEW_EVENTS, 2) | ODD, st.just(Ids())),
+    "check_stream": st.tuples(NAMES | ODD),
+    "runs_of": st.tuples(appends()),
+    "results_of": st.tuples(
+        some(CHECKSUMS),
+        CHECKSUMS | some(CHECKSUMS),
+        CHECKSUMS,
+        st.none() | some(CHECKSUMS),
+        st.just(3),
+        st.just(ORIGIN),
+    ),
     "_make_events": rows_with_events(),
 }
 
 _EVENTS = Events(bytes(range(2 * ID_BYTES)), ["Placed", "P" * 32], [b"{}", b""], None)
 _RUN = [5, 300, 1, 0, ["a", "b"], [1, 7], [2, 1], None]
 USUAL: dict[str, tuple[Any, ...]] = {
+    "are_plain_names": (["order-1"],),
+    "checksums_of": (["order-1", "é"],),
+    "are_in_slots": ([SLOTS + 5], 5, 6),
+    "iterate_body": (pack_record(1, tuple(_RUN), b"events") + pack_record(2, ()),),
+    "unpack_run": (_RUN,),
     "checked_ids": (pack_events(_EVENTS), 2),
     "_set_bits": (array("Q", [0, 0, 0]), [b"a", b"b"]),
     "suspects": ([Filter(array("Q", [0, (1 << 64) - 1]))], [1, 2, 3, 4]),
     "_put_first_rows": ({"a": b"1"}, {"b": b"2"}, ["a", "b", "c", "c"], [b"3", b"4", b"5", b"6"]),
+    "_forget_heads": ({"a": 1, "b": 3}, ["a", "b", "c"], [1, 2, 1]),
     "_deal": (["a", "b", "c"], ["b"], [[], []]),
     "_fill_blocks": ([b"a", b"b", b"c"], 61),
     "_join_items": ([b"a", b"b"], bytes(range(2 * ROW.size))),
@@ -111,5 +160,8 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "_are_all": ([1, 2], int),
     "_types_and_datas": ((NewEvent("T", b"d"), NewEvent("U", b"")),),
     "only_event": ([NewEvent("T", b"d")], Ids()),
+    "check_stream": ("order-1",),
+    "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
+    "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
 }

@@ -1,8 +1,9 @@
 """Where a cluster is: URLs, lists of addresses, and what can be wrong with them.
 
-    rewind://HOST:PORT,HOST:PORT,…/CONTEXT?timeout=SECONDS
+    rewind://HOST:PORT,HOST:PORT,…/CONTEXT?timeout=SECONDS&credentials=PATH
 
-Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and the timeout may be left out.
+Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and the options may be left out. A secret
+never stands in a URL, for those get into logs; and no error repeats a URL, for somebody may have put one there.
 """
 
 import re
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from urllib.parse import parse_qsl, unquote
 
 from rewind.arguments import check_context, check_timeout
+from rewind.credentials import TEXT, Credentials, load_credentials
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import DEFAULT_CONTEXT
 
@@ -32,18 +34,31 @@ class Target:
     addresses: tuple[str, ...]
     context: str
     timeout_us: int
+    credentials: Credentials | None = None
 
 
-def parse_target(where: object, context: str | None = None, timeout: float | None = None) -> Target:
-    """Return the target in a URL or list of addresses; `context` and `timeout` in seconds override the URL's."""
+def parse_target(
+    where: object,
+    context: str | None = None,
+    timeout: float | None = None,
+    credentials: object = None,
+    otherwise: str | None = None,
+) -> Target:
+    """Return the target in a URL or list of addresses; the other arguments override the URL's.
+
+    Without `where` it is the credentials' servers, and without these `otherwise`.
+    """
+    url_context, url_timeout, url_credentials = DEFAULT_CONTEXT, TIMEOUT_DEFAULT_S, None
     if isinstance(where, str) and "://" in where:
-        addresses, url_context, url_timeout = _parse_url(where)
-    else:
-        addresses, url_context, url_timeout = parse_addresses(where), DEFAULT_CONTEXT, TIMEOUT_DEFAULT_S
+        where, url_context, url_timeout, url_credentials = _parse_url(where)
+    loaded = load_credentials(url_credentials if credentials is None else credentials)
+    if where is None:
+        where = loaded.servers if loaded and loaded.servers else otherwise
     return Target(
-        addresses,
+        parse_addresses(where),
         check_context(url_context if context is None else context),
         check_timeout(url_timeout if timeout is None else timeout),
+        loaded,
     )
 
 
@@ -72,22 +87,29 @@ def _parse_address(text: object) -> str:
     return f"{host}:{int(match['port'])}"
 
 
-def _parse_url(url: str) -> tuple[tuple[str, ...], str, float]:
+def _parse_url(url: str) -> tuple[str, str, float, str | None]:
     # By hand: urllib takes several addresses, some of them in brackets, for one that is malformed.
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
-        raise InvalidArgument(f"URL {url!r} does not begin with {SCHEME}://")
+        raise InvalidArgument(f"the URL does not begin with {SCHEME}://")
     if "#" in rest or "@" in rest:
-        raise InvalidArgument(f"URL {url!r} holds more than addresses, a context and options")
+        raise InvalidArgument("the URL holds more than addresses, a context and options")
     rest, _, query = rest.partition("?")
     addresses, _, path = rest.partition("/")
     context = unquote(path.strip("/")) or DEFAULT_CONTEXT
-    timeout = TIMEOUT_DEFAULT_S
+    timeout, credentials = TIMEOUT_DEFAULT_S, None
     for key, value in parse_qsl(query, keep_blank_values=True):
+        if key == "credentials":
+            if TEXT.search(value):
+                raise InvalidArgument("the URL holds a secret; give the path of its file: credentials=PATH")
+            credentials = value
+            continue
         if key != "timeout":
-            raise InvalidArgument(f"URL {url!r} has the unknown option {key!r}; there is timeout=SECONDS")
+            raise InvalidArgument(
+                f"the URL has the unknown option {key!r}; there is timeout=SECONDS, and credentials=PATH"
+            )
         try:
             timeout = float(value)
         except ValueError:
-            raise InvalidArgument(f"URL {url!r} has a timeout of {value!r}, which is no number of seconds") from None
-    return parse_addresses(addresses), context, timeout
+            raise InvalidArgument(f"the URL has a timeout of {value!r}, which is no number of seconds") from None
+    return addresses, context, timeout, credentials

@@ -57,6 +57,7 @@ class Hello:
     """First message of a client's connection. `cluster_id` is empty until the client knows it.
 
     `client` is an ID that the client draws at random for all its connections: its sessions belong to it.
+    `credentials`: a packed `ClientFile`.
     """
 
     versions: list[int]
@@ -80,6 +81,7 @@ class Welcome:
     ping_interval_us: int
     clock: int
     level: int = FIRST  # the node's
+    consent: bytes = b""  # at an open port, for who has the cluster key: see `ClusterKey.consent`
 
 
 @message(CLIENT_CODEC, 3)
@@ -110,6 +112,13 @@ class Pong:
 
     clock: int
     time_us: int
+
+
+@message(CLIENT_CODEC, 7)
+class ClusterKeysAre:
+    """Unasked, at a locked port: the public keys with which nodes listen for clients, or are going to."""
+
+    keys: list[Any]
 
 
 @message(CLIENT_CODEC, 10)
@@ -211,6 +220,7 @@ class OpenSession:
     request: int
     partition: int
     deadline_us: int
+    context: int = 0  # that it is wanted for, so that a denial can name it
 
 
 @message(CLIENT_CODEC, 21)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from rewind_cluster import levels
+from rewind_cluster.access.users import Access, AccessChange
 from rewind_cluster.control_records import (
     KINDS,
     Change,
@@ -197,6 +198,7 @@ class ClusterMap:
         self.level = levels.FIRST
         self.removed: dict[str, str] = {}  # the names of nodes that are out for ever, by ID
         self.settings = Settings(replicas=odd(founding.replication_factor))
+        self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
         self._places = {partition: PartitionPlaces(founding.places(partition)) for partition in self.partitions}
@@ -270,6 +272,8 @@ class ClusterMap:
                 self._set(change.name, change.value)
             case ContextDeletion():
                 del self.context_numbers[self.contexts.pop(change.number).name]
+            case _:
+                self.access.apply(index, self.timestamp, change)
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -324,6 +328,7 @@ class ClusterMap:
                 assert level < change.level <= self.possible_level(gone), "a node would stop at what it does not know"
                 level = change.level
             assert level >= levels.PLACES, "a node of level 1 would stop at this record"
+            assert level >= levels.KEYS or not isinstance(change, AccessChange)
             assert not self._misfit(change), self._misfit(change)
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from rewind_cluster.access.users import ACCESS_KINDS, AccessChange, unpack_access_change
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.records import RecordKind
 from rewind_cluster.wire import check_shape
@@ -69,7 +70,7 @@ class ContextDeletion(NamedTuple):
     number: int
 
 
-Change = LevelRise | StateChange | Place | Settled | SettingChange | ContextDeletion
+Change = LevelRise | StateChange | Place | Settled | SettingChange | ContextDeletion | AccessChange
 
 KINDS: dict[type[Any], RecordKind] = {
     LevelRise: RecordKind.LEVEL,
@@ -78,6 +79,7 @@ KINDS: dict[type[Any], RecordKind] = {
     Settled: RecordKind.SETTLED,
     SettingChange: RecordKind.SETTING,
     ContextDeletion: RecordKind.CONTEXT_DELETION,
+    **ACCESS_KINDS,
 }
 
 
@@ -106,4 +108,4 @@ def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - 
         return SettingChange(*check_shape("a setting", payload, str, str)[:2])
     if kind == RecordKind.CONTEXT_DELETION:
         return ContextDeletion(*check_shape("a context's deletion", payload, int)[:1])
-    return None
+    return unpack_access_change(kind, payload)

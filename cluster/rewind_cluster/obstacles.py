@@ -63,6 +63,14 @@ def _obstacle(layout: Layout, partition: int, node: str) -> str:
     )
 
 
+def shown_age(seconds: int) -> str:
+    """Return a time in its largest unit."""
+    for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
+        if seconds >= size:
+            return f"{seconds // size} {unit}"
+    return f"{seconds} s"
+
+
 def shown_bytes(count: int) -> str:
     """Return a number of bytes for people."""
     return f"{count / GIGABYTE:.1f} GB" if count >= GIGABYTE else f"{-(-count // MEGABYTE)} MB"

@@ -112,6 +112,14 @@ class PeerStatus:
     groups: list[Any] | None = None
 
 
+@message(PEER_CODEC, 21)
+class PeerAccess:
+    """What a node with a key tells those of level 3 each second: a packed `AccessReport` of its ports and users."""
+
+    cluster_id: str
+    report: bytes
+
+
 @message(PEER_CODEC, 30)
 class FetchEntries:
     """Asks the leader for committed entries `first` to `last` of a partition, to repair a replica under quarantine.

@@ -45,6 +45,9 @@ class RecordKind(IntEnum):
     PLACE = 20
     SETTLED = 21
     SETTING = 22
+    USER = 24  # these three: see `rewind_cluster.access.users`
+    TOKEN = 25
+    SECURE = 26
     CONTEXT_DELETION = 27
 
 

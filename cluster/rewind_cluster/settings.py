@@ -34,6 +34,7 @@ class Settings:
     copy_share: int = 20
     hold_level: bool = False
     balance: bool = False
+    key_age_us: int | None = None  # users' keys that are older need attention
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
@@ -50,6 +51,7 @@ class Settings:
             "spread": ",".join(self.spread),
             "copy-share": f"{self.copy_share}%",
             "hold-level": "yes" if self.hold_level else "no",
+            "key-age": _duration_text(self.key_age_us),
         }
 
 
@@ -109,5 +111,6 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "spread": ("spread", _labels),
     "copy-share": ("copy_share", _percent),
     "hold-level": ("hold_level", _yes),
+    "key-age": ("key_age_us", _duration_us),
     "balance": ("balance", _yes),
 }

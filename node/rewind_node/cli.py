@@ -82,7 +82,7 @@ def run(**flags: object) -> int:
     """
     options = resolve(flags, os.environ)
     logs.configure(options.log_level, options.log_format, node=options.name)
-    if options.beyond_loopback:
+    if options.beyond_loopback and options.insecure:
         structlog.get_logger().warning(
             "other machines can reach this node, and nothing is encrypted or authenticated",
             listen=options.listen,
@@ -92,6 +92,21 @@ def run(**flags: object) -> int:
     from rewind_node.server import serve  # noqa: PLC0415 - see the module's docstring
 
     return serve(options)
+
+
+@command_line.command()
+@click.argument("file", type=_WrittenPath(dir_okay=False, path_type=Path))
+@click.option("--add", is_flag=True, help="To change the key, first add a second secret,")
+@click.option("--swap", is_flag=True, help="then put it first,")
+@click.option("--drop", is_flag=True, help="then take out the one that is second.")
+def key(file: Path, *, add: bool, swap: bool, drop: bool) -> None:
+    """Make the key of a cluster, or change it."""
+    from rewind_node.access import key_file  # noqa: PLC0415 - see the module's docstring
+
+    if add + swap + drop > 1:
+        raise click.UsageError("take one step at a time, and copy the file to each node after it")
+    step = key_file.add if add else key_file.swap if swap else key_file.drop if drop else key_file.make
+    click.echo(step(file))
 
 
 @command_line.command()

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from rewind_node.admin.lookup_desk import LookupDesk
-from rewind_node.clients.clients import Frames, OnMessage
+from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
 from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.node import Node
 from rewind_node.storage.data_directory import DataDirectory
@@ -37,7 +37,7 @@ class Carrier(Protocol):
         """Hand over what happened on the connections that this node dialled: up, what arrived, down."""
         ...
 
-    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
+    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
         """Hand over messages of nodes that dialled this one, then those of clients."""
         ...
 

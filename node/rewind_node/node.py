@@ -19,6 +19,8 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
+from rewind_node.access.keyring import Keyring
+from rewind_node.access.warden import Warden
 from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.client_protocol import ClientProtocol
 from rewind_node.clients.clients import Outbox
@@ -71,6 +73,7 @@ class Node:
         log: Any,
         now_us: int,
         wall_us: int,
+        keyring: Keyring | None = None,
     ) -> None:
         self._kept_clock = _kept_clock(store)  # on disk: this node has stamped nothing beyond it
         metrics = Metrics()
@@ -90,6 +93,7 @@ class Node:
             metrics=metrics,
             outbox=Outbox(metrics.refusals),
             ranges=RangeReader(store),
+            keyring=keyring or Keyring(),
         )
         self._new_id = new_id
         self._founder = Founder(me, plan)
@@ -107,9 +111,11 @@ class Node:
         self._controller = Controller(self.state)
         self._leads = Leads(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions)
+        self._warden = Warden(self.state, self.client_protocol)
         packed = store.node_value(FOUNDING_KEY)
         if packed is not None:
             self._enter_cluster(check_record(packed))
+            self._warden.check_start()
             if self.state.founding is not None and contradiction(plan, self.state.founding):
                 text = "--partitions has no effect: the cluster has another number for good; leave the option out"
                 log.warning(text, given=plan.partitions, partitions=self.state.founding.partitions)
@@ -136,6 +142,7 @@ class Node:
         state = self.state
         state.founding, state.cluster_id = founding, founding.cluster_id
         state.map = ClusterMap(founding)
+        state.keyring.access = state.map.access
         self.replicas.load_all()
         if not state.replicas and not state.repairs:
             state.joining = NO_REPLICAS
@@ -243,6 +250,7 @@ class Node:
             if state.control.leading:
                 state.control.learn_nodes(unlogged(self.state))
         self._controller.work()
+        self._warden.work()
         follow_places(state)
         self._leads.work()
         self.departures.look()
@@ -364,6 +372,7 @@ class Node:
         cluster_map = self.state.map
         assert cluster_map is not None
         self._map_index = cluster_map.index
+        self._warden.follow()
         if cluster_map.removed:
             self.peer_protocol.turn_out()
         if cluster_map.level >= levels.PLACES:

@@ -49,6 +49,7 @@ class NodeOptions:
     heartbeat_ms: int = 200
     log_level: str = "info"
     log_format: str = "text"
+    key: Path | None = None
     insecure: bool = False
     original: bool = False
 
@@ -207,7 +208,8 @@ OPTIONS = (
     _option("heartbeat_ms", _whole(*HEARTBEAT_MS_RANGE), "MS", "How often a leader says that it is there."),
     _option("log_level", _one_of(LOG_LEVELS), "LEVEL", f"The least that is logged: {', '.join(LOG_LEVELS)}."),
     _option("log_format", _one_of(LOG_FORMATS), "FORMAT", f"How it is logged: {' or '.join(LOG_FORMATS)}."),
-    _option("insecure", _switch, "", "Allow listening beyond loopback, where nothing is encrypted or authenticated."),
+    _option("key", _path, "FILE", "The cluster's key: all is encrypted, and nobody gets in without credentials."),
+    _option("insecure", _switch, "", "Let everybody in, without encryption: also beyond loopback, or beside --key."),
     _option("original", _switch, "", "Use a data directory that was told to be a copy. The other one must not run."),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}
@@ -313,9 +315,10 @@ def _check_together(options: NodeOptions, given: Mapping[str, object]) -> None:
     listened_on = [getattr(options, name) for name in LISTENED]
     if len(set(listened_on)) < len(listened_on):
         raise UsageError(f"--listen, --peer-listen and --http-listen need three different addresses, not {listened_on}")
-    if options.beyond_loopback and not options.insecure:
+    if options.beyond_loopback and not options.insecure and options.key is None:
         raise UsageError(
-            "beyond loopback nothing is encrypted or authenticated; say --insecure if only friends can reach this node"
+            "to listen beyond loopback, give --key FILE (rewind-node key FILE makes one), or --insecure if only "
+            "friends can reach this node"
         )
     if options.heartbeat_ms * 2 >= options.election_timeout_ms:
         raise UsageError(

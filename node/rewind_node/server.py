@@ -16,6 +16,8 @@ import structlog
 from rewind_cluster import fast, levels
 from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
+from rewind_node.access.key_file import KeyFile
+from rewind_node.access.keyring import Keyring
 from rewind_node.addresses import split
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
@@ -24,7 +26,7 @@ from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.group_report import measure_groups
 from rewind_node.log_writer import lines_lost
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
-from rewind_node.node import Node
+from rewind_node.node import FOUNDING_KEY, Node
 from rewind_node.options import NodeOptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.copies import lift_note
@@ -42,12 +44,16 @@ def serve(options: NodeOptions) -> int:
     """Run a node until SIGTERM or SIGINT and return the exit code; early ends are raised with their own."""
     log = structlog.get_logger()
     descriptors = DescriptorReserve()
+    key_file = KeyFile(options.key) if options.key else None
     directory = DataDirectory.open(options.data_dir)
     transport = admin = None
     try:
-        transport = Transport(options.listen, options.peer_listen, descriptors.queue_max)
+        is_new = directory.store.node_value(FOUNDING_KEY) is None
+        keys = key_file.keys if key_file else ()
+        keyring = Keyring.load(directory.store, keys, insecure=options.insecure, is_new=is_new)
+        transport = Transport(options.listen, options.peer_listen, descriptors.queue_max, keyring)
         admin = AdminProcess(*split(options.http_listen))
-        node = _make_node(options, directory, log)
+        node = _make_node(options, directory, keyring, log)
         stopping = Stopping()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: setattr(stopping, "requested", True))
@@ -67,7 +73,14 @@ def serve(options: NodeOptions) -> int:
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
         published, lookups = admin, LookupDesk(node.state, admin.channel, monotonic_us)
-        run(node, transport, directory, descriptors, stopping, lookups, lambda: _publish(published, node, directory))
+
+        def now_and_then() -> None:
+            if key_file is not None:
+                key_file.refresh()
+                keyring.keys, keyring.file_trouble = key_file.keys, key_file.trouble
+            _publish(published, node, directory)
+
+        run(node, transport, directory, descriptors, stopping, lookups, now_and_then)
         log.info("stopped")
     finally:
         if transport is not None:
@@ -78,7 +91,9 @@ def serve(options: NodeOptions) -> int:
     return 0
 
 
-def _make_node(options: NodeOptions, directory: DataDirectory, log: structlog.typing.FilteringBoundLogger) -> Node:
+def _make_node(
+    options: NodeOptions, directory: DataDirectory, keyring: Keyring, log: structlog.typing.FilteringBoundLogger
+) -> Node:
     if options.original:
         lift_note(directory.store)
     me = NodeInfo(
@@ -103,6 +118,7 @@ def _make_node(options: NodeOptions, directory: DataDirectory, log: structlog.ty
         log=log,
         now_us=monotonic_us(),
         wall_us=wall_us(),
+        keyring=keyring,
     )
 
 

@@ -10,6 +10,8 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import RaftOptions
+from rewind_node.access.keyring import Keyring
+from rewind_node.access.sightings import Sightings
 from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.clients import Outbox
 from rewind_node.leaders import Leaders
@@ -51,6 +53,8 @@ class State:
     outbox: Outbox
     ranges: RangeReader
 
+    keyring: Keyring = field(default_factory=Keyring)
+    sightings: Sightings = field(default_factory=Sightings)
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
     founding: Founding | None = None

@@ -14,6 +14,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.progress import NEVER_US
+from rewind_node.access.overview import key_attention, rebuff_lines, security_lines
 from rewind_node.admin.attention import attention
 from rewind_node.admin.work import RELEASES, Work, work_of
 from rewind_node.group_report import group_rows
@@ -93,7 +94,8 @@ def status(state: State) -> dict[str, Any]:
         "native": fast.NATIVE is not None,
         "ready": not reasons_not_ready(state),
         "reasons": reasons_not_ready(state),
-        "attention": attention(
+        "attention": key_attention(state)
+        + attention(
             nodes,
             partitions,
             state.map.settings.replicas if state.map else 0,
@@ -102,6 +104,7 @@ def status(state: State) -> dict[str, Any]:
         "nodes": nodes,
         "partitions": partitions,
         "work": work.lines,
+        "security": security_lines(state),
         "groups": group_rows(state),
         "settings": state.map.settings.texts() if state.map else {},
         "map_index": state.map.index if state.map else 0,
@@ -261,7 +264,7 @@ def _partition(state: State, partition: int, heard: _Heard, work: Work) -> dict[
 def reasons_not_ready(state: State) -> list[str]:
     """Return why this node should get no traffic, a line each."""
     if state.founding is None:
-        return [f"waiting to found or join a cluster: {line}" for line in state.obstacles]
+        return rebuff_lines(state) + [f"waiting to found or join a cluster: {line}" for line in state.obstacles]
     lines = [state.joining] if state.joining else []
     if state.draining:
         lines.append("this node is handing its leaderships over, to stop")
@@ -279,6 +282,7 @@ def reasons_not_ready(state: State) -> list[str]:
         if not state.leaders.of(partition)[1] and not _is_given_away(state, partition)
     ]
     if leaderless and (away := _away(state)):
+        lines += rebuff_lines(state)
         lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
     return lines

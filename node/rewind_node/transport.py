@@ -35,8 +35,11 @@ import structlog
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from rewind_cluster.access.dialling import Approach
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_node.clients.clients import BULK_SUFFIX, Frames, OnMessage
+from rewind_node.access.gate import CLIENTS, PEERS, Gate
+from rewind_node.access.keyring import Keyring
+from rewind_node.clients.clients import BULK_SUFFIX, Frames, OnClientMessage, OnMessage
 from rewind_node.exits import AddressUnavailableError, NodeExit
 from rewind_node.listening import QUEUE_MAX, admit, listen
 
@@ -48,7 +51,8 @@ PEER_QUEUE_MESSAGES = 10_000
 RECEIVE_QUEUE_MESSAGES = 1000  # from one client or node: beyond it TCP holds the sender back
 NOBLOCK, NOBLOCK_MORE, POLLIN = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.POLLIN)  # enums are slow
 SEND = zmq.backend.Socket.send  # that of `zmq.Socket` has options that are not used here, and takes twice as long
-HANDSHAKE_EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+HANDSHAKE_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+FIRST_THREAD, SECOND_THREAD = 1, 2  # of ZeroMQ's, as bits: a flood of clients' handshakes does not hold Raft up
 HANDSHAKE_MS = 10_000  # a few bytes each way; who has connected and says nothing holds a descriptor for no longer
 VANISHED_S = 20  # a machine that has acknowledged nothing for so long is gone: TCP by itself waits for hours
 TCP_OPTIONS = (
@@ -96,8 +100,15 @@ class Backlog:
 class Transport:
     """All sockets of one node."""
 
-    def __init__(self, listen: str, peer_listen: str, client_queue_max: int = QUEUE_MAX) -> None:
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    def __init__(
+        self, listen: str, peer_listen: str, client_queue_max: int = QUEUE_MAX, keyring: Keyring | None = None
+    ) -> None:
+        self._keyring = keyring = keyring or Keyring()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2 if keyring.locks_clients else 1)
+        self._context.setsockopt(zmq.AFFINITY, FIRST_THREAD)
+        self._gate = Gate(self._context, keyring) if keyring.keys else None
+        self._approaches: dict[str, Approach] = {}
+        self._ways_by = keyring.keys, keyring.stage
         for option, value in TCP_OPTIONS:
             self._context.setsockopt(option, value)  # of all sockets made from here on
         self._signals = select.poll()
@@ -109,10 +120,13 @@ class Transport:
         self._sought: set[Dialled] = set()  # names that have not been reached yet
         self._as_ipv6: set[str] = set()  # names that are dialled as such
         self.backlogs: dict[bytes, Backlog] = {}  # by client
-        self._clients = self._bind("--listen", listen, CLIENT_QUEUE_MESSAGES, client_queue_max)
-        self._peers = self._bind("--peer-listen", peer_listen, PEER_QUEUE_MESSAGES, QUEUE_MAX)
+        self._clients = self._bind(CLIENTS, "--listen", listen, CLIENT_QUEUE_MESSAGES, client_queue_max)
+        self._peers = self._bind(PEERS, "--peer-listen", peer_listen, PEER_QUEUE_MESSAGES, QUEUE_MAX)
+        if self._gate is not None:
+            for socket in (self._gate.questions, *self._gate.monitors):
+                self._watch(socket)
 
-    def _bind(self, flag: str, address: str, send_messages: int, queue_max: int) -> "zmq.Socket[bytes]":
+    def _bind(self, port: bytes, flag: str, address: str, send_messages: int, queue_max: int) -> "zmq.Socket[bytes]":
         try:
             listening = listen(flag, address, queue_max)
             socket = self._context.socket(zmq.ROUTER)
@@ -126,6 +140,10 @@ class Transport:
                 (zmq.USE_FD, listening.fileno()),
             ):
                 socket.set(option, value)
+            if port == CLIENTS and self._keyring.locks_clients:
+                socket.set(zmq.AFFINITY, SECOND_THREAD)
+            if self._gate is not None:
+                self._gate.lock(socket, port)
             socket.bind(f"tcp://{address}")
         except zmq.ZMQError as error:
             self.close()
@@ -165,10 +183,18 @@ class Transport:
         self._undiallable &= wanted
         if self._sought:
             self._try_other_kind()
-        if wanted == self._dialled.keys():
+        if wanted == self._dialled.keys() and len(wanted) == len(self._approaches):
             return
+        for address in self._approaches.keys() - wanted:
+            del self._approaches[address]
         self._as_ipv6 &= wanted
         for address in wanted - self._dialled.keys() - self._undiallable:
+            if address not in self._approaches:  # nobody needs waking: turns come ten times a second at least
+                self._approaches[address] = Approach(
+                    address.removesuffix(BULK_SUFFIX), self._keyring.ways, lambda: None
+                )
+            if not self._approaches[address].is_due():
+                continue
             try:
                 self._dialled[address] = self._connect(address)
             except zmq.ZMQError as error:  # an address of another node, which ends no node but is told once
@@ -178,6 +204,10 @@ class Transport:
                 structlog.get_logger().warning("cannot dial an address", address=address, reason=str(error))
         for address in self._dialled.keys() - wanted:
             self._disconnect(self._dialled.pop(address))
+        self._tell_rebuffs()
+
+    def _tell_rebuffs(self) -> None:
+        self._keyring.rebuffs = {address: each.rebuff for address, each in self._approaches.items() if each.rebuff}
 
     def _try_other_kind(self) -> None:
         """Let go of names that were not reached in time: they are dialled anew, as the other kind of address."""
@@ -204,6 +234,7 @@ class Transport:
             (zmq.IPV6, 1 if address.startswith("[") or place in self._as_ipv6 else 0),
         ):
             socket.set(option, value)
+        self._approaches[address].prepare(socket)
         monitor: zmq.Socket[bytes] | None = None
         try:
             monitor = socket.get_monitor_socket(HANDSHAKE_EVENTS)
@@ -252,33 +283,69 @@ class Transport:
         on_message: Callable[[str, Frames], None],
     ) -> None:
         """Hand over what happened on the connections that this node dialled: up, what arrived, down."""
+        if self._gate is not None:
+            self._keep_gate(self._gate, ready, on_down)
         for dialled in list(self._dialled.values()):
             dropped = dialled.monitor in ready and self._has_dropped(dialled, on_up)
             if dropped or dialled.socket in ready:
                 for frames in self._messages(dialled.socket):
                     on_message(dialled.address, frames)
             if dropped:
-                self._disconnect(self._dialled.pop(dialled.address))  # `dial` makes another
-                on_down(dialled.address)
+                self._drop(dialled, on_down)
+
+    def _drop(self, dialled: Dialled, on_down: Callable[[str], None]) -> None:
+        was_up = dialled in self._reached
+        self._disconnect(self._dialled.pop(dialled.address))  # `dial` makes another
+        if was_up:
+            on_down(dialled.address)
+
+    def _keep_gate(self, gate: Gate, ready: set[object], on_down: Callable[[str], None]) -> None:
+        """Answer handshakes, and end links that were dialled in a way that is not allowed any more."""
+        if gate.questions in ready:
+            for question in self._messages(gate.questions):
+                self._try_send(gate.questions, gate.answer(question))
+        for monitor, port in gate.monitors.items():
+            if monitor in ready:
+                for event in self._messages(monitor):
+                    gate.failed(port, event)
+        keyring = self._keyring
+        if self._ways_by != (keyring.keys, keyring.stage):
+            self._ways_by = keyring.keys, keyring.stage
+            for dialled in list(self._dialled.values()):
+                if self._approaches[dialled.address].way not in keyring.ways():
+                    self._drop(dialled, on_down)
 
     def _has_dropped(self, dialled: Dialled, on_up: Callable[[str], None]) -> bool:
         """Look at what a monitor tells; return whether the connection is gone."""
-        for event in self._messages(dialled.monitor):
-            if parse_monitor_message(event)["event"] == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+        approach = self._approaches[dialled.address]
+        for told in self._messages(dialled.monitor):
+            event = parse_monitor_message(told)["event"]
+            if event == zmq.EVENT_CONNECTED:
+                approach.connected()
+            elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                approach.succeeded()
+                self._tell_rebuffs()
                 self._reached.add(dialled)
                 self._sought.discard(dialled)
                 on_up(dialled.address)
-            elif dialled in self._reached:
+            else:
+                if dialled not in self._reached:
+                    approach.failed(denied=False)
                 return True
         return False
 
-    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
+    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
         """Hand over messages of nodes that dialled this one, then those of clients."""
-        for socket, on_message in ((self._peers, on_peer), (self._clients, on_client)):
-            if socket in ready:
-                for frames in self._messages(socket):
-                    if len(frames) > 1:
-                        on_message(frames[0], frames[1:])
+        if self._peers in ready:
+            for route, *frames in self._messages(self._peers):
+                if frames:
+                    on_peer(route, frames)
+        if self._clients in ready:
+            for route, *frames in self._messages(self._clients):
+                if frames and self._gate is not None:
+                    on_client(route, frames, self._gate.caller(self._last_frame))
+                elif frames:
+                    on_client(route, frames)
 
     def _messages(self, socket: "zmq.Socket[bytes]") -> Iterator[Frames]:
         """Yield what waits at a socket, as much as a turn takes.
@@ -295,6 +362,7 @@ class Transport:
             while frame.more:
                 frame = socket.recv(NOBLOCK, copy=False)
                 frames.append(frame.bytes)
+            self._last_frame: zmq.Frame = frame  # it knows its connection
             yield frames
             if not zmq.zmq_poll([(socket, POLLIN)], 0):
                 break
@@ -366,6 +434,8 @@ class Transport:
         for dialled in self._dialled.values():
             self._disconnect(dialled)
         self._dialled.clear()
+        if self._gate is not None:
+            self._gate.close()
         self._context.destroy(0)
 
 

@@ -7,7 +7,7 @@ A `Cluster` runs turns of its hosts, a millisecond of simulated time apart. Mess
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import structlog
@@ -34,13 +34,17 @@ from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.names import slot
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.clients.clients import BULK_SUFFIX, Frames
+from rewind_node.access.keyring import Keyring
+from rewind_node.clients.clients import ANYBODY, BULK_SUFFIX, Frames
 from rewind_node.loop import turn
 from rewind_node.node import Node
 from rewind_node.peers.founding import Plan
 from rewind_node.state import State
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
+
+if TYPE_CHECKING:
+    from rewind_cluster.access.keys import ClusterKey
 
 TURN_US = 1000
 PATIENCE_TURNS = 20_000
@@ -77,6 +81,8 @@ class Host:
         self.level = cluster.level
         self.wall_ahead_us = 0  # of the right time
         self.starts = 0
+        self.keys: tuple[ClusterKey, ...] = ()
+        self.insecure = False
         self.inbox: list[Callable[[Node], None]] = []
 
     @property
@@ -96,10 +102,11 @@ class Host:
         self.starts += 1
         me = NodeInfo(self.node_id, self.name, self.address, self.peer_address, self.address, {}, self.level)
         choices = {"seeds": cluster.seeds, "partitions": cluster.partitions, "replication_factor": cluster.factor}
+        store = Store(self.engine)
         self.node = Node(
             me,
             Plan(**(choices | plan)),
-            Store(self.engine),
+            store,
             RaftOptions(),
             nonce=f"{self.name}-{self.starts}".encode(),
             pid=self.starts,
@@ -108,6 +115,7 @@ class Host:
             log=structlog.get_logger(),
             now_us=cluster.now_us,
             wall_us=cluster.now_us + self.wall_ahead_us,
+            keyring=Keyring.load(store, self.keys, insecure=self.insecure, is_new=self.starts == 1),
         )
 
     def crash(self) -> None:
@@ -324,6 +332,8 @@ class TestClient:
         self.name = name
         self.received: list[tuple[Host, Any, list[bytes]]] = []
         self.requests = 0
+        self.caller = ANYBODY
+        self.file: bytes | None = None
         self.sessions: dict[int, int] = {}
         self.sequences: dict[int, int] = {}
         self._connections: dict[str, int] = {}
@@ -345,12 +355,12 @@ class TestClient:
 
     def send_raw(self, host: Host, frames: list[bytes]) -> None:
         """Send any frames at all."""
-        route = self.route(host)
-        host.inbox.append(lambda node: node.client_protocol.received(route, frames))
+        route, caller = self.route(host), self.caller
+        host.inbox.append(lambda node: node.client_protocol.received(route, frames, caller))
 
     def hello(self, host: Host, cluster_id: str = "") -> Welcome:
         """Shake hands."""
-        self.send(host, Hello([1], cluster_id, self.name, 0, {}, None, self.name))
+        self.send(host, Hello([1], cluster_id, self.name, 0, {}, self.file, self.name))
         message, _ = self.await_message(lambda m: isinstance(m, Welcome), host)
         assert isinstance(message, Welcome)
         return message

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from os import PathLike
 from types import TracebackType
 from typing import Any, Self
 
@@ -12,6 +13,7 @@ from rewind.arguments import Consistency, check_stream, check_timeout, check_tra
 from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
+from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.loop import LoopEngine
@@ -23,11 +25,12 @@ from rewind.urls import Target, parse_target
 
 
 def connect_async(
-    where: str | Iterable[str],
+    where: str | Iterable[str] | None = None,
     *,
     context: str | None = None,
     timeout: float | None = None,
     tracing: Tracing | None = None,
+    credentials: str | PathLike[str] | None = None,
 ) -> "Connecting":
     """Connect to a cluster, as an async context manager or awaited.
 
@@ -38,7 +41,7 @@ def connect_async(
     ...     await store.version("order-that-is-not-there")
     0
     """
-    return Connecting(parse_target(where, context, timeout), check_tracing(tracing))
+    return Connecting(parse_target(where, context, timeout, credentials), check_tracing(tracing))
 
 
 class Connecting:
@@ -82,7 +85,7 @@ class AsyncStore:
 
     def __init__(self, target: Target, tracing: Tracing | None = None) -> None:
         self._target = target
-        self._engine = LoopEngine(target.addresses, PROGRAM)
+        self._engine = LoopEngine(target.addresses, PROGRAM, Keychain(target.credentials))
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
     async def open_context(self) -> None:

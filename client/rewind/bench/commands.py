@@ -202,7 +202,8 @@ def _carry_out(
     """Look at the machine, do the work, and print what was found."""
     if drawn is not None:
         chart.check_path(drawn)
-    with workloads.opened(Where(options.servers, options.context, options.timeout_s), runs, _say) as bench:
+    servers = options.servers or ",".join(options.target.addresses)
+    with workloads.opened(Where(servers, options.context, options.timeout_s, options.credentials), runs, _say) as bench:
         _say(f"events go into the context {options.context or CONTEXT!r} and stay there: events cannot be deleted")
         load = look_at_machine({node.process for node in bench.nodes})
         _say(f"machine: {load.summary}")

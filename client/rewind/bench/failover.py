@@ -27,7 +27,6 @@ from rewind.bench.nodes import LocalNode, leaders_of, local_nodes
 from rewind.bench.trickle import Trickle
 from rewind.bench.workloads import Bench
 from rewind.errors import RewindError
-from rewind.urls import parse_target
 
 SIGNALS = {"kill9": signal.SIGKILL, "sigstop": signal.SIGSTOP, "sigterm": signal.SIGTERM}
 GAP = "write gap"
@@ -93,7 +92,7 @@ def failover(
 
 async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Trickle, dict[str, int]]:
     client = bench.where.client()
-    async with Connecting(parse_target(client.servers, client.context, client.timeout_s)) as store:
+    async with Connecting(client.target) as store:
         partitions = sorted(leaders_of(await store.status()))
         trickle = Trickle(store, partitions, plan.rate, plan.event_bytes)
         running = asyncio.create_task(trickle.run())

@@ -1,6 +1,6 @@
 """What a benchmark is asked for: the options of `rewind bench`, checked where they contradict each other."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from uuid import uuid4
 
 from rewind.bench.fleet import BenchError
@@ -22,10 +22,13 @@ class Where:
     servers: str
     context: str | None
     timeout_s: float | None
+    credentials: str | None = field(default=None, repr=False)
 
     def client(self, *, paced: bool = False) -> Client:
         """Return what client processes are told."""
-        return Client(self.servers, self.context or CONTEXT, self.timeout_s or TIMEOUT_DEFAULT_S, paced)
+        return Client(
+            self.servers, self.context or CONTEXT, self.timeout_s or TIMEOUT_DEFAULT_S, paced, self.credentials
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,8 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
+from rewind.urls import Target, parse_target
+
 Expected = Literal["none", "any", "exact"]
 Shell = Literal["asyncio", "blocking"]
 
@@ -21,6 +23,12 @@ class Client:
     context: str
     timeout_s: float
     paced: bool = False
+    credentials: str | None = field(default=None, repr=False)
+
+    @property
+    def target(self) -> Target:
+        """What to connect to."""
+        return parse_target(self.servers, self.context, self.timeout_s, self.credentials)
 
     def line(self) -> str:
         """Return it as a line."""

@@ -17,7 +17,7 @@ from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_block
 from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
 from rewind.bench.tasks import AppendTask, Client, MixedTask, Outcome, ReadTask, SubscribeTask, Task, parse_task
 from rewind.blocking.store import Store
-from rewind.urls import Target, parse_target
+from rewind.urls import Target
 
 
 def main() -> None:
@@ -25,7 +25,7 @@ def main() -> None:
     client = Client(**json.loads(first_line()))
     calm_collector()
     with asyncio.Runner(loop_factory=paced_loop if client.paced else None) as runner:
-        runner.run(serve(partial(_work, parse_target(client.servers, client.context, client.timeout_s))))
+        runner.run(serve(partial(_work, client.target)))
 
 
 async def _work(target: Target, lines: Lines) -> None:

@@ -12,7 +12,6 @@ from rewind.bench.sightings import decoded, delays
 from rewind.bench.tasks import AppendTask, MixedTask, Outcome, ReadTask, SubscribeTask, Task
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
-from rewind.urls import parse_target
 
 FILL_IN_FLIGHT = 4096
 Say = Callable[[str], None]
@@ -43,7 +42,7 @@ class Bench:
 def opened(where: Where, runs: Runs, say: Say) -> Iterator[Bench]:
     """Connect to the cluster; create the benchmarks' context where none is given."""
     client = where.client()
-    with Store(parse_target(client.servers, client.context, client.timeout_s)) as store:
+    with Store(client.target) as store:
         if where.context is None:
             store.create_context(CONTEXT)
         store.open_context()

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from os import PathLike
 from types import TracebackType
 from typing import Any, Self
 
@@ -11,6 +12,7 @@ from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
 from rewind.core import request_types
 from rewind.core.feed import Now
+from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.repeats import this_caller
 from rewind.engine.thread import PROGRAM, Engine, now_us
@@ -23,17 +25,21 @@ INTERRUPT_PATIENCE_S = 1.0  # for what is being written when Ctrl-C comes
 
 
 def connect(
-    where: str | Iterable[str],
+    where: str | Iterable[str] | None = None,
     *,
     context: str | None = None,
     timeout: float | None = None,
     tracing: Tracing | None = None,
+    credentials: str | PathLike[str] | None = None,
 ) -> "Store":
     """Connect to a cluster and return a store for one of its contexts.
 
     `where`: a URL `rewind://HOST:PORT,…/CONTEXT?timeout=SECONDS`, or addresses `HOST:PORT`. One node that is up is
     enough: it tells of the others. `timeout`: seconds in total for connecting, and for each call that names none; 10
     by default. `tracing`: who traces the appends, such as a `rewind.otel.Tracing`.
+
+    `credentials`: the path or the text of the file that `rewind user add` has written; by default what the URL's option
+    `credentials=PATH` or the variable `REWIND_CREDENTIALS` says. The file names the nodes, so `where` may be left out.
 
     Raises `Unavailable` if no node answers in time, `ContextNotFound`, `InvalidArgument`, `AccessDenied`,
     `ProtocolError`.
@@ -42,7 +48,7 @@ def connect(
     ...     store.version("order-that-is-not-there")
     0
     """
-    store = Store(parse_target(where, context, timeout), check_tracing(tracing))
+    store = Store(parse_target(where, context, timeout, credentials), check_tracing(tracing))
     try:
         store.open_context()
     except BaseException:
@@ -60,7 +66,7 @@ class Store:
 
     def __init__(self, target: Target, tracing: Tracing | None = None) -> None:
         self._target = target
-        self._engine = Engine(target.addresses, PROGRAM)
+        self._engine = Engine(target.addresses, PROGRAM, Keychain(target.credentials))
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
     def open_context(self) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from typing import Any
 
@@ -12,22 +12,19 @@ from rewind.aio.store import Connecting
 from rewind.blocking.store import Store
 from rewind.cli.group_operator import GroupOperator
 from rewind.cli.lines import dump
-from rewind.urls import Target, parse_target
+from rewind.urls import Target
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
     """The options before the command."""
 
-    servers: str
+    servers: str | None
     context: str | None
     as_json: bool
     timeout_s: float | None
-
-    @property
-    def target(self) -> Target:
-        """What to connect to."""
-        return parse_target(self.servers, self.context, self.timeout_s)
+    credentials: str | None = field(repr=False)
+    target: Target  # what they say to connect to
 
     @contextmanager
     def store(self) -> Iterator[Store]:

@@ -15,6 +15,7 @@ import click
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.groups import group
+from rewind.cli.http_tokens import token
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
 from rewind.cli.output import shown_text
@@ -22,10 +23,13 @@ from rewind.cli.partitions import balance, partition
 from rewind.cli.settings import settings
 from rewind.cli.status import status
 from rewind.cli.transfer import export, import_events
+from rewind.cli.users import unsecure, user
+from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
-from rewind.urls import TIMEOUT_DEFAULT_S
+from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
 
 DISTRIBUTION = "rewind-eventstore"
+SERVERS_DEFAULT = "127.0.0.1:7070"
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells have it
 
@@ -36,11 +40,11 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells have it
     "--servers",
     envvar="REWIND_SERVERS",
     show_envvar=True,
-    default="127.0.0.1:7070",
-    show_default=True,
     metavar="HOST:PORT,…",
-    help="Nodes to begin with, or a rewind:// URL; one that is up is enough.",
+    help="Nodes to begin with, or a rewind:// URL; one that is up is enough.  "
+    f"[default: those in the credentials, else {SERVERS_DEFAULT}]",
 )
+@click.option("--credentials", metavar="FILE", help=f"A user's file, or the cluster's key.  [env var: {VARIABLE}]")
 @click.option(
     "--context",
     "context_name",
@@ -60,14 +64,19 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells have it
 )
 @click.pass_context
 def cli(
-    click_context: click.Context, servers: str, context_name: str | None, as_json: bool, timeout: float | None
+    click_context: click.Context,
+    servers: str | None,
+    credentials: str | None,
+    context_name: str | None,
+    as_json: bool,
+    timeout: float | None,
 ) -> None:
     """Use and operate a Rewind cluster: a replicated event store."""
-    click_context.obj = options = Options(servers, context_name, as_json, timeout)
     try:
-        options.target  # noqa: B018 - wrong usage is told before anything is done
+        target = parse_target(servers, context_name, timeout, credentials, SERVERS_DEFAULT)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from None
+    click_context.obj = Options(servers, context_name, as_json, timeout, credentials, target)
 
 
 for command in (
@@ -85,6 +94,9 @@ for command in (
     partition,
     balance,
     settings,
+    user,
+    token,
+    unsecure,
     bench,
 ):
     cli.add_command(command)

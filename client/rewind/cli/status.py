@@ -80,6 +80,7 @@ def render(found: Status, *, plain: bool) -> RenderableType:
         _partitions(found, plain=plain),
         Text(""),
         *(_text(f"work: {line}") for line in found.get("work", ())),
+        *(_text(f"security: {line}", style="" if plain else "yellow") for line in found.get("security", ())),
         *(lines or [Text("all is well", style="" if plain else "green")]),
     )
 

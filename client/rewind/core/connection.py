@@ -9,11 +9,15 @@ whole or not at all, so a large one on a slow line silences all else on its conn
 
 from dataclasses import dataclass
 from enum import Enum
+from typing import TYPE_CHECKING
 
 from rewind.core.requests import Request
 from rewind_cluster import levels
 from rewind_cluster.client_messages import CLIENT_CODEC, PING_INTERVAL_US, PINGS_MISSED_MAX, Hello, Ping, Pong, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
+
+if TYPE_CHECKING:
+    from rewind.errors import RewindError
 
 HELLO_AGAIN_US = 1_000_000  # a greeting without an answer, or one that was refused, is repeated this often
 SILENCE_US = 300_000  # owing an answer this long, a node may be stopped or cut off: others are asked who leads
@@ -59,6 +63,8 @@ class Connection:
         self.level = levels.FIRST  # that the node's program knows
         self.refusal = ""
         self.obstacle = ""  # why it cannot be made, as far as is known
+        self.rebuff: tuple[type[RewindError], str] | None = None  # why it does not get in, and as which error
+        self.suspect = False  # nothing is believed but a `Welcome` that proves the node
         self.outbox: list[tuple[Frame, ...]] = []
         self.requests: dict[int, Request] = {}
         self._next_request = 1
@@ -81,6 +87,8 @@ class Connection:
     @property
     def trouble(self) -> str:
         """Why the connection is not ready, for people."""
+        if self.rebuff is not None:
+            return self.rebuff[1]
         obstacle = self.obstacle if self.phase is Phase.DOWN else ""
         return f"{self.address}: {obstacle or self.refusal or self.phase.value}"
 
@@ -98,18 +106,19 @@ class Connection:
         """Return what the node's clock shows at `time_us` of ours; early rather than late."""
         return min(UINT_MAX, max(0, time_us + self._time_ahead_us))
 
-    def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str) -> None:
+    def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
         """Send the `Hello` that must come first."""
         self.phase = Phase.GREETING
         self.obstacle = ""
         self.outbox.clear()
         self.next_ping_us = now_us + HELLO_AGAIN_US
-        hello = Hello(list(PROTOCOL_VERSIONS), cluster_id, program, clock, {}, None, client_id)
+        hello = Hello(list(PROTOCOL_VERSIONS), cluster_id, program, clock, {}, file, client_id)
         self.send(now_us, CLIENT_CODEC.encode(hello))
 
     def welcomed(self, welcome: Welcome, now_us: int) -> None:
         """Take in that the node took us in."""
         self.phase = Phase.READY
+        self.rebuff = None
         self.refusal = ""
         self.node_id = welcome.node_id
         self.name = welcome.name
@@ -127,6 +136,7 @@ class Connection:
 
     def dropped(self) -> None:
         """Take in that the socket has lost the node."""
+        self.rebuff = None
         self.phase = Phase.DOWN
         self.outbox.clear()
         self.asked_us = 0

@@ -12,12 +12,16 @@ from itertools import count
 
 from rewind.core.connection import TRAFFIC_US, Connection, Phase, Traffic
 from rewind.core.feed import Batch, Tail
+from rewind.core.keychain import Keychain
 from rewind.core.requests import Call
 from rewind.core.routing import Routing
+from rewind.errors import AccessDenied, RewindError, Unavailable
+from rewind_cluster.access.dialling import Rebuff
+from rewind_cluster.client_messages import Refused, Welcome
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.wire import Frame
 
-ALONE_US = 1_000_000  # nodes that start together with the program are there by then, mostly
+ALONE_US = 750_000  # nodes that start together with the program are there by then, mostly
 
 logger = logging.getLogger("rewind.client")
 
@@ -55,12 +59,14 @@ class Connections:
         random: Callable[[], float],
         lose: Callable[[Connection], None],
         cluster_id: str,
+        keychain: Keychain,
     ) -> None:
         self.cluster_id = cluster_id
         self._seeds = tuple(seeds)
         self._program = program
         self._client_id = client_id
         self._routing = routing
+        self._keychain = keychain
         self._clock = clock
         self._random = random
         self._lose = lose
@@ -83,6 +89,7 @@ class Connections:
         wanted = advertised | self._seeds_needed(advertised)
         for address in sorted(self.by_address.keys() - wanted):
             self._lose(self.by_address.pop(address))
+            self._keychain.hung_up(address)
             self._changed = True
         for address in sorted(wanted - self.by_address.keys()):
             self.by_address[address] = Connection(address, next(self._generations))
@@ -113,6 +120,7 @@ class Connections:
         if connection.ready:
             logger.info("lost the connection to node %s at %s", connection.name, connection.address)
         connection.dropped()
+        self._keychain.hung_up(connection.address)
         self._lose(connection)
         self.dial_wanted()
 
@@ -121,7 +129,9 @@ class Connections:
     def greet(self, connection: Connection, now_us: int) -> None:
         """Begin anew on a connection: whatever was sent on it may have arrived or not."""
         self._lose(connection)
-        connection.greet(now_us, self.cluster_id, self._program, self._clock.latest, self._client_id)
+        connection.greet(
+            now_us, self.cluster_id, self._program, self._clock.latest, self._client_id, self._keychain.said
+        )
 
     def tick(self, now_us: int) -> None:
         """Repeat greetings, ping, and drop those that answer no pings or are cut off."""
@@ -166,6 +176,35 @@ class Connections:
         if self.traffic is not None:
             due.extend(look_us for each in up if (look_us := each.next_look_us()) is not None)
         return min(due, default=None)
+
+    # ── not getting in ──────────────────────────────────────────────────────────────────────────────────────────────
+
+    def rebuffed(self, connection: Connection, rebuff: Rebuff | None) -> bool:
+        """Take in why a node does not let this client in, None if that is not known; return whether it is news."""
+        before, connection.rebuff = connection.rebuff, None
+        if rebuff is not None:
+            error = Unavailable if rebuff is Rebuff.FOREIGN else AccessDenied
+            connection.rebuff = error, self._keychain.explain(connection.address, rebuff)
+            if connection.rebuff != before and self.cluster_id and self.shut_out() is None:
+                logger.warning("%s; going on with the other nodes", connection.trouble)
+        return connection.rebuff != before
+
+    def believes(self, connection: Connection, message: object, now_us: int) -> bool:
+        """Return whether a message on a suspect connection is to be taken in."""
+        if isinstance(message, Welcome):
+            connection.suspect = not self._keychain.is_consent(message.consent, self._client_id)
+            if connection.suspect:
+                connection.refused("", now_us)
+                self.rebuffed(connection, Rebuff.PLAIN)
+        return not connection.suspect or isinstance(message, Refused)
+
+    def shut_out(self) -> tuple[type[RewindError], str] | None:
+        """Return how calls fail, if every address refuses and none will change its mind within a call's time."""
+        rebuffs = [each.rebuff for each in self if each.rebuff is not None]
+        if len(rebuffs) < len(self.by_address):
+            return None
+        # What stands where a node was, such as a proxy's apology, may be gone in a moment.
+        return next((each for each in rebuffs if each[0] is not Unavailable or not self.cluster_id), None)
 
     # ── finding ─────────────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -14,16 +14,19 @@ from rewind.core.append import Append
 from rewind.core.connection import SILENCE_US, Connection, Phase, Traffic
 from rewind.core.connections import Connections, Work
 from rewind.core.group_member import Groups
+from rewind.core.keychain import Keychain
 from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
 from rewind.core.subscriptions import Feeds
 from rewind.core.writers import Writers
-from rewind.errors import AccessDenied, Closed, ProtocolError
+from rewind.errors import AccessDenied, Closed, ProtocolError, RewindError
+from rewind_cluster.access.dialling import Rebuff
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
     AppendsDone,
+    ClusterKeysAre,
     Failed,
     GetMap,
     HelloRequired,
@@ -58,14 +61,16 @@ class Core:
         client_id: str,
         random: Callable[[], float],
         cluster_id: str = "",
+        keychain: Keychain | None = None,
     ) -> None:
+        self.keychain = keychain or Keychain()
         self.routing = Routing()
         self.clock = HybridClock()
         self.wake_us = 0  # when `take` is due though nothing happens
         self._stirred = True  # more has happened than that appends were sent and answered
         self._work = Work()
         self._connections = Connections(
-            seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id
+            seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
         )
         self._requests = RequestQueue(self._connections, self.routing, random, self._request_done)
         self.feeds = Feeds(self._connections, self.routing, random, self.request)
@@ -128,6 +133,7 @@ class Core:
         """Take in that the socket to `address` has reached a node."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
+            connection.rebuff, connection.suspect = None, self.keychain.wants_consent(address)
             self._connections.greet(connection, now_us)
 
     def disconnected(self, address: str, now_us: int) -> None:
@@ -143,6 +149,13 @@ class Core:
         if connection is not None:
             connection.obstacle = why
 
+    def rebuffed(self, address: str, rebuff: Rebuff | None) -> bool:
+        """Take in why handshakes at `address` fail, None if that is not known; return whether `take` is due."""
+        connection = self._connections.by_address.get(address)
+        is_news = connection is not None and self._connections.rebuffed(connection, rebuff)
+        self._stirred |= is_news
+        return is_news
+
     def watch(self, traffic: Callable[[str], Traffic | None]) -> None:
         """Judge silent connections by what `traffic` says of an address: else those that answer no pings are left."""
         self._connections.traffic = traffic
@@ -155,6 +168,9 @@ class Core:
         connection.heard(now_us)
         try:
             message = CLIENT_CODEC.decode(frames[0])
+            if connection.suspect and not self._connections.believes(connection, message, now_us):
+                self._stirred = True
+                return
             if type(message) is AppendsDone:
                 self._writers.answered(message, self._work.completed, now_us)
                 return
@@ -163,6 +179,8 @@ class Core:
                 self.clock.observe(getattr(message, "clock", 0))  # before anybody can write because of what it tells
             if isinstance(message, EventsAre | SubscriptionEnded):
                 self.feeds.told(connection, message, frames[1:], now_us)
+            elif isinstance(message, ClusterKeysAre):
+                self.keychain.learn(address, message.keys)
             else:
                 self._handle(connection, message, frames[1:], now_us)
         except FrameError as error:
@@ -176,6 +194,8 @@ class Core:
         writers = self._writers
         while writers.dirty:
             writers.feed(writers.dirty.popitem()[0], self._work.completed, now_us)
+        if (self._stirred or writers.stirred) and (shut_out := self._connections.shut_out()):
+            self._fail_all(*shut_out)
         work, self._work = self._work, Work()
         self._under_way -= len(work.completed)
         # Who appends one at a time waits for all that is done here: so only for what can have changed.
@@ -240,15 +260,22 @@ class Core:
     def _refused(self, connection: Connection, code: str, text: str, now_us: int) -> None:
         connection.refused(f"refused: {text}", now_us)
         self._lose(connection)
-        if not all(each.phase is Phase.REFUSED for each in self._connections):
-            return
-        error = {"access": AccessDenied, "version": ProtocolError}.get(code)
-        if error is not None:  # every node says so and none will change its mind within a call's time
-            for request in self._requests.take_all():
-                request.error = error(f"{request.what()}: {self._connections.troubles()}")
-                self._request_done(request)
-            for consumers in (self.feeds, self.groups):
-                consumers.end_all(lambda what: error(f"{what}: {self._connections.troubles()}"))
+        if code == "access" and self.keychain.said:
+            self._connections.rebuffed(connection, Rebuff.UNKNOWN_KEY)
+        else:
+            error = {"access": AccessDenied, "version": ProtocolError}.get(code)
+            connection.rebuff = error and (error, f"{connection.address}: {connection.refusal}")
+
+    def _fail_all(self, error: type[RewindError], why: str) -> None:
+        """End every call: no node lets this client in. What was sent and not answered stays unknown."""
+        self._stirred = True
+        for writer in self._writers:
+            writer.deny(self._work.completed, error, why)
+        for request in self._requests.take_all():
+            request.deny(error, why)
+            self._request_done(request)
+        for consumers in (self.feeds, self.groups):
+            consumers.end_all(lambda what: error(f"{what}: {why}"))
 
     def _learn_map(self, connection: Connection, message: MapIs) -> None:
         if message.cluster_id != self.cluster_id:

@@ -183,7 +183,7 @@ def list_contexts(timeout_us: int) -> Request:
     )
 
 
-def open_session(partition: int, timeout_us: int) -> Request:
+def open_session(partition: int, context: int, timeout_us: int) -> Request:
     """Return a request for a session at a partition's leader. Its result is the session's ID."""
 
     def accept(message: SessionIs, _: Frames) -> int:
@@ -194,7 +194,7 @@ def open_session(partition: int, timeout_us: int) -> Request:
     return Request(
         f"opening a session at partition {partition}",
         timeout_us,
-        lambda number, deadline_us: OpenSession(number, partition, deadline_us),
+        lambda number, deadline_us: OpenSession(number, partition, deadline_us, context),
         SessionIs,
         accept,
         place=Place.LEADER,

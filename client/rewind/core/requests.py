@@ -197,6 +197,13 @@ class Request(Call):
             self.error = final(refusal)
         return True
 
+    def deny(self, error: type[RewindError], why: str) -> None:
+        """End the request: no node lets its client in."""
+        if self.kind is Kind.WRITE and self.unanswered:
+            self.error = OutcomeUnknown(f"{self._text}: {why}; it was sent before, and may have taken effect")
+        else:
+            self.error = error(f"{self._text}: {why}")
+
     def abandon(self) -> None:
         """End the request: its store closes."""
         if self.kind is Kind.WRITE and self.unanswered:

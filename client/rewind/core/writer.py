@@ -361,6 +361,17 @@ class Writer:
         self.waiting.clear()
         self._orphans.clear()
 
+    def deny(self, completed: list[Call], error: type[RewindError], why: str) -> None:
+        """End the appends that no node can have taken. The others wait for their deadlines, or a way in."""
+        held = (*self.unsettled.values(), *self.waiting, *self._orphans)
+        unsent = [
+            each for each in held if not (each.open or each.repeats or _is_question(each) or self._doubts.concern(each))
+        ]
+        for append in unsent:
+            append.error = append.error or error(f"{append.what()}: {why}; nothing was written")
+        self._forget(unsent, 0)
+        completed.extend(unsent)
+
     def _forget(self, past: list[Append], now_us: int) -> None:
         """Let go of appends whose time is up, and ask about those that nodes would not know again."""
         gone = set(map(id, past))

@@ -114,7 +114,7 @@ class Writers:
 
     def _has_session(self, writer: Writer, now_us: int) -> bool:
         if writer.session is None and writer.opening is None:
-            request = open_session(writer.partition, SESSION_TIMEOUT_US)
+            request = open_session(writer.partition, writer.origin.context, SESSION_TIMEOUT_US)
             writer.opening = request
             self._opening[request] = writer
             self._ask(request, now_us)

@@ -24,6 +24,7 @@ from uuid import uuid4
 from rewind.core.append import Append
 from rewind.core.connections import Work
 from rewind.core.core import Core
+from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AGAIN_US
 from rewind.engine import forks
@@ -40,11 +41,11 @@ logger = logging.getLogger("rewind.client")
 class LoopEngine:
     """Runs a core on the running event loop."""
 
-    def __init__(self, addresses: tuple[str, ...], program: str) -> None:
+    def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         _check_watches(self._loop)
-        self.core = Core(addresses, program, uuid4().hex, random.random)
+        self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
         self._pid = forks.process_id
         self._closed = ""  # why no calls are taken any more
         self._callers = Callers()
@@ -59,7 +60,7 @@ class LoopEngine:
         self._program = program
         self._for_groups: Engine | None = None
         self._links: set[Link] = set()
-        self._sockets = Sockets(self.core, self._opened, self._closing, self._wake)
+        self._sockets = Sockets(self.core, self._opened, self._closing, self._wake, keychain)
         self._schedule()
 
     def check_open(self) -> None:
@@ -87,7 +88,7 @@ class LoopEngine:
             self.check_open()
             known = self.core.routing.addresses.values()
             addresses = tuple(dict.fromkeys((*self._addresses, *known)))
-            self._for_groups = Engine(addresses, self._program, self.core.cluster_id)
+            self._for_groups = Engine(addresses, self._program, self.core.keychain.copy(), self.core.cluster_id)
             weakref.finalize(self, self._for_groups.forget).atexit = False
         return self._for_groups
 

@@ -25,8 +25,10 @@ from zmq.utils.monitor import parse_monitor_message
 from rewind.core.connection import Traffic
 from rewind.core.connections import Work
 from rewind.core.core import Core
+from rewind.core.keychain import Keychain
 from rewind.engine import traffic
 from rewind.engine.lookups import Lookups, is_numeric
+from rewind_cluster.access.dialling import Approach
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 
 HEARTBEAT_INTERVAL_MS = 500
@@ -49,6 +51,7 @@ _EVENTS = (
     | zmq.EVENT_CONNECT_RETRIED
     | zmq.EVENT_CONNECTED
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_DISCONNECTED
 )
 
@@ -65,6 +68,7 @@ class Link:
     monitor: "zmq.Socket[bytes]"
     messages: Polled  # to ask whether the dealer has messages …
     both: Polled  # … and whether the monitor has any: it is asked first
+    approach: Approach
     attempt_us: int | None = None  # when it began to connect
     descriptor: int | None = None  # of its TCP connection
 
@@ -81,8 +85,12 @@ class Sockets:
         opened: Callable[[Link], None],
         closing: Callable[[Link], None],
         wake: Callable[[], None],
+        keychain: Keychain | None = None,
     ) -> None:
         self._core = core
+        self._keychain = keychain or Keychain()
+        self._wake = _weakly(wake)
+        self._waiting: list[Link] = []  # whose handshakes have failed: others follow when their approaches say so
         self._opened = opened
         self._closing = closing
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -105,6 +113,8 @@ class Sockets:
             self._dial_wanted(work.sockets)
         if self._over:
             self._replace_over()
+        if self._waiting:
+            self._approach_again()
         if self._lookups.put_off:
             self._lookups.begin_put_off()
         if self._lookups.found:
@@ -122,6 +132,7 @@ class Sockets:
                 del self._wanted[address]
                 self._links.pop(address, None)
                 self._lookups.end(address)
+                self._wait_no_more(address)
                 for link in self._to(address):
                     self._close(link)
         for address, generation in wanted.items():
@@ -147,7 +158,9 @@ class Sockets:
             links = {link.endpoint: link for link in self._to(address)}
             for endpoint in links.keys() - found.endpoints:
                 self._close(links[endpoint])
-            for endpoint in sorted(found.endpoints - links.keys()):
+            self._wait_no_more(address, but=found.endpoints)
+            waiting = {link.endpoint for link in self._waiting if link.address == address}
+            for endpoint in sorted(found.endpoints - links.keys() - waiting):
                 self._open(address, endpoint)
 
     def _replace_over(self) -> None:
@@ -155,11 +168,25 @@ class Sockets:
         for link in over:
             if link in self._all:
                 self._close(link)
-                if link.address in self._wanted and not self._to(link.address):
+                is_tried = any(each.address == link.address for each in (*self._all, *self._waiting))
+                if link.address in self._wanted and not is_tried:
                     self._dial(link.address)
 
-    def _open(self, address: str, endpoint: str) -> None:
+    def _wait_no_more(self, address: str, but: frozenset[str] = frozenset()) -> None:
+        self._waiting = [link for link in self._waiting if link.address != address or link.endpoint in but]
+
+    def _approach_again(self) -> None:
+        for link in list(self._waiting):
+            if link.approach.is_due():
+                self._waiting.remove(link)
+                self._open(link.address, link.endpoint, link.approach)
+            if self._core.rebuffed(link.address, link.approach.rebuff):
+                self._wake()
+
+    def _open(self, address: str, endpoint: str, approach: Approach | None = None) -> None:
+        approach = approach or Approach(endpoint, self._keychain.ways, self._wake)
         dealer = self._context.socket(zmq.DEALER)
+        approach.prepare(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, int(endpoint.startswith("[")))
         dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is under way, and none of it must be lost here
@@ -175,7 +202,7 @@ class Sockets:
         monitor.setsockopt(zmq.LINGER, 0)
         dealer.connect(f"tcp://{endpoint}")
         messages, both = [(dealer, _READABLE)], [(monitor, _READABLE), (dealer, _READABLE)]
-        link = Link(address, endpoint, dealer, monitor, messages, both)
+        link = Link(address, endpoint, dealer, monitor, messages, both, approach)
         self._all.add(link)
         self._opened(link)
 
@@ -216,7 +243,9 @@ class Sockets:
                 if has_event:
                     self._hear_event(link, now_us)
                 return has_event
-            self._core.received(link.address, _receive(link.dealer), now_us)
+            frames = _receive(link.dealer)
+            if self._links.get(link.address) is link:  # no node speaks first, and the core knows only this link's way
+                self._core.received(link.address, frames, now_us)
             # To receive in vain is an exception, and costs more than to ask.
             has_message = bool(zmq.zmq_poll(link.messages, _AT_ONCE))
         return True
@@ -231,9 +260,12 @@ class Sockets:
             link.attempt_us = now_us
         elif event == zmq.EVENT_CONNECTED:
             link.descriptor = value
+            link.approach.connected()
             self._core.unreachable(link.address, _why(link, now_us))  # until somebody greets there
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._links[link.address] = link
+            self._keychain.ways_in[link.address] = link.approach.way
+            self._wait_no_more(link.address)
             self._lookups.end(link.address)
             self._over.extend(other for other in self._to(link.address) if other is not link)
             self._core.connected(link.address, now_us)
@@ -244,10 +276,25 @@ class Sockets:
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self._core.unreachable(link.address, _why(link, now_us))
             link.attempt_us = link.descriptor = None
+        else:
+            link.approach.failed(denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+            self._over.append(link)
+            self._waiting.append(link)
 
     def _traffic(self, address: str) -> Traffic | None:
         link = self._links.get(address)
         return None if link is None or link.descriptor is None else traffic.traffic_on(link.descriptor)
+
+
+def _weakly(wake: Callable[[], None]) -> Callable[[], None]:
+    """Return what calls a method as long as its object lives, and does not keep that alive."""
+    method = weakref.WeakMethod(wake)
+
+    def call() -> None:
+        if (alive := method()) is not None:
+            alive()
+
+    return call
 
 
 def _why(link: Link, now_us: int) -> str:

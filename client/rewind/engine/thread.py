@@ -10,19 +10,23 @@ The store takes calls and closes under one lock: so whatever was taken is there 
 
 import logging
 import random
+import re
 import selectors
 import socket
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from rewind.core.append import Append
 from rewind.core.connections import Work
 from rewind.core.core import Core
+from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine import forks
 from rewind.engine.sockets import Link, Sockets
@@ -31,7 +35,10 @@ from rewind.errors import Closed, InvalidArgument
 
 logger = logging.getLogger("rewind.client")
 
-PROGRAM = "rewind"  # as nodes' logs call this client
+# What nodes' logs and the status call this client: its script, or the package that was run.
+PROGRAM = (
+    re.sub(r"[^\w.-]", "", Path("".join(sys.argv[:1]).removesuffix("__main__.py")).stem, flags=re.ASCII) or "rewind"
+)
 NEWS_RETRY_US = 1_000  # until those who wait for room are told again, where their lock was held
 
 
@@ -64,8 +71,8 @@ def hand_on(work: Work) -> None:
 class Engine:
     """Runs a core on a thread of its own. `cluster_id`: the cluster, where it is known."""
 
-    def __init__(self, addresses: tuple[str, ...], program: str, cluster_id: str = "") -> None:
-        self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id)
+    def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
+        self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._inbox: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
         self._wake_out, self._wake_in = socket.socketpair()
@@ -83,7 +90,7 @@ class Engine:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_out, selectors.EVENT_READ)
         self._unheard: set[Link] = set()  # links that may have news and will not tell of it
-        self._sockets = Sockets(self.core, self._opened, self._closing, self._have_turn)
+        self._sockets = Sockets(self.core, self._opened, self._closing, self._have_turn, keychain)
         self._thread_id = 0  # the thread's, while anybody may be called there: the system gives it to others afterwards
         self._thread = threading.Thread(target=self._run, name="rewind", daemon=True)
         self._thread.start()

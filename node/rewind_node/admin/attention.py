@@ -7,6 +7,7 @@ from typing import Any
 from rewind_cluster.cluster_map import odd
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_cluster.obstacles import shown_age
 from rewind_node.peers.founding import claimed_twice
 
 LAG_MAX = 10_000  # entries a replica may be behind before that is worth a line
@@ -38,7 +39,7 @@ def attention(
         if row["state"] != "up" and not _is_done_with(row)
     ]
     lines += [
-        f"{row['name']} is drained since {_shown_time(row['duty_s'])}: rewind node undrain {row['name']}"
+        f"{row['name']} is drained since {shown_age(row['duty_s'])}: rewind node undrain {row['name']}"
         for row in nodes
         if row.get("duty") == NodeState.DRAINED
     ]
@@ -71,14 +72,6 @@ def _of_copies(
         events = "each event" if max(voting) == copies else "some events"
         has = "has" if max(voting) == copies else "have"
         yield f"{events} {has} {copies} {'copy' if copies == 1 else 'copies'}, not {wanted}: {way_out}"
-
-
-def _shown_time(seconds: int) -> str:
-    """Return a time in its largest unit."""
-    for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{seconds // size} {unit}"
-    return f"{seconds} s"
 
 
 def _is_done_with(row: Row) -> bool:

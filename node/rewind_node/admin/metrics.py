@@ -18,7 +18,17 @@ from rewind_cluster.client_messages import Code
 PREFIX = "rewind_"
 
 REFUSALS = tuple(code.name.lower() for code in Code if code is not Code.OK)
-HANDSHAKES_REFUSED = ("cluster", "copy", "founding", "malformed", "name", "overloaded", "partitions", "version")
+HANDSHAKES_REFUSED = (
+    "access",
+    "cluster",
+    "copy",
+    "founding",
+    "malformed",
+    "name",
+    "overloaded",
+    "partitions",
+    "version",
+)
 
 # From a turn that found nothing to do up to a disk that hangs; doubling, so that 17 buckets span five decades.
 SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))

@@ -3,12 +3,14 @@
 A connection is its state from `Hello` on. A message without a state gets only `HelloRequired`; a malformed one ends the
 state with an error, never the node. States are found by the routing ID that ZeroMQ has drawn for a connection. One that
 a client has set itself is refused: it could be that of a connection that has just ended, and get its state.
+At a locked port a state belongs to a key as well, and the guard sees each message before its handler does.
 
 The state lives as long as the connection: silence proves nothing, for on a slow line a large message takes minutes, and
 all that comes after it waits.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, get_args
 
 from rewind_cluster.batches import AppendRun, unpack_runs
@@ -50,7 +52,10 @@ from rewind_cluster.names import (
 )
 from rewind_cluster.ranges import Consumed, ReadAll, Subscribe, Unsubscribe
 from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
-from rewind_node.clients.clients import DRAWN_ROUTE, Burst, Client, Frames
+from rewind_node.access.administration import ACCESS_VERBS, Administration
+from rewind_node.access.guard import UNKNOWN_KEY, Guard
+from rewind_node.access.overview import status_for
+from rewind_node.clients.clients import ANYBODY, DRAWN_ROUTE, Burst, Caller, Client, Frames
 from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.clients.operating import operate
 from rewind_node.clients.subscriptions import Subscriptions
@@ -76,6 +81,8 @@ class ClientProtocol:
         self._state = state
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
+        self._guard = Guard(state)
+        self.administration = Administration(state)
         self._groups = GroupProtocol(state, self._fail)
         self._handlers: dict[type[Any], Handler] = {
             Ping: self._ping,
@@ -98,13 +105,19 @@ class ClientProtocol:
     def __len__(self) -> int:
         return len(self._clients)
 
-    def received(self, route: bytes, frames: Frames) -> None:
+    def __iter__(self) -> Iterator[Client]:
+        return iter(self._clients.values())
+
+    def received(self, route: bytes, frames: Frames, caller: Caller = ANYBODY) -> None:
         """Take in a message of a client."""
         client = self._clients.get(route)
+        if client is not None and client.caller.key != caller.key:
+            self._forget(route)
+            client = None
         try:
             message = CLIENT_CODEC.decode(frames[0], REQUEST_BYTES_MAX)
             if isinstance(message, Hello):
-                self._hello(route, message)
+                self._hello(route, message, caller)
             elif client is None:
                 self._state.outbox.send_to_route(route, HelloRequired(self._state.me.id))
             else:
@@ -112,7 +125,8 @@ class ClientProtocol:
                 handler = self._handlers.get(type(message))
                 if handler is None:
                     raise ProtocolError(f"{type(message).__name__} is never sent to a node")
-                handler(client, message, frames[1:])
+                if client.user is None or self._guard.permits(client, message, frames[1:]):
+                    handler(client, message, frames[1:])
         except ProtocolError as error:
             self._refuse(route, "malformed", f"{error}; the client does not follow the protocol")
 
@@ -122,7 +136,29 @@ class ClientProtocol:
 
     def _forget(self, route: bytes) -> Client | None:
         self._subscriptions.client_gone(route)
-        return self._clients.pop(route, None)
+        client = self._clients.pop(route, None)
+        if client is not None and client.user is not None:
+            client.ended = True
+        return client
+
+    def reconsider(self, *, keys_changed: bool) -> None:
+        """End what users have open whose keys or rights have ended; other connections go on as they are."""
+        state = self._state
+        for client in list(self):
+            if client.user is None:
+                continue
+            user = state.keyring.user_of(client.caller.key)
+            if user is None or user.name != client.user.name:
+                text = f"{UNKNOWN_KEY} {client.user.name}"
+                self._subscriptions.deny(client, text)
+                self._refuse(client.route, "access", text)
+            elif not set(user.grants) >= set(client.user.grants):
+                self._forget(client.route)  # it asks for all again, and is denied what it has lost
+                state.outbox.send_to_route(client.route, HelloRequired(state.me.id))
+            else:
+                client.user = user
+                if keys_changed:
+                    self._guard.tell_keys(client)
 
     def expire(self) -> None:
         """End the states of connections that are gone, and of those that have been silent for too long."""
@@ -167,7 +203,7 @@ class ClientProtocol:
 
     # Handshake.
 
-    def _hello(self, route: bytes, message: Hello) -> None:
+    def _hello(self, route: bytes, message: Hello, caller: Caller) -> None:
         state = self._state
         if not route.startswith(DRAWN_ROUTE):
             raise ProtocolError("it has set a routing ID, which must be left to ZeroMQ")
@@ -180,6 +216,8 @@ class ClientProtocol:
             self._refuse(route, "version", text)
         elif state.founding is None:
             self._refuse(route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.obstacles)}")
+        elif not self._guard.knows(caller):
+            self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
         elif message.cluster_id and message.cluster_id != state.cluster_id:
             other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
             text = f"this node belongs to cluster {state.cluster_id}, not {other}; check the addresses"
@@ -187,22 +225,20 @@ class ClientProtocol:
         elif len(self._clients) >= CLIENTS_MAX and route not in self._clients:
             self._refuse(route, "overloaded", f"this node has {CLIENTS_MAX} clients, which is its limit; retry later")
         else:
-            self._welcome(route, message)
+            self._welcome(route, message, caller)
 
     def _refuse(self, route: bytes, code: str, text: str) -> None:
         known = self._forget(route)
         self._state.metrics.handshakes_refused[code] += 1
         if code != "founding":
-            self._state.log.info(
-                "refused a client", program=known.program if known else "", reason=text, rewind_code=code
-            )
+            self._guard.audit("refused a client", known, reason=text[:TEXT_BYTES_MAX], rewind_code=code)
         self._state.outbox.send_to_route(route, Refused(code, text[:TEXT_BYTES_MAX]))
 
-    def _welcome(self, route: bytes, message: Hello) -> None:
+    def _welcome(self, route: bytes, message: Hello, caller: Caller) -> None:
         state = self._state
         state.clock.observe_client(message.clock, state.wall_us)
         self._forget(route)
-        client = self._clients[route] = Client(route, message.program, state.now_us, message.client)
+        client = self._clients[route] = self._guard.admit(route, message, caller)
         welcome = Welcome(
             PROTOCOL_VERSIONS[-1],
             state.cluster_id,
@@ -212,8 +248,10 @@ class ClientProtocol:
             PING_INTERVAL_US,
             state.clock.latest,
             state.me.level,
+            self._guard.consent(client, message),
         )
         state.outbox.send(client, welcome)
+        self._guard.tell_keys(client)
 
     # Deadlines.
 
@@ -243,7 +281,7 @@ class ClientProtocol:
         self._state.outbox.send(client, self.map_message(message.request))
 
     def _get_status(self, client: Client, message: GetStatus, _frames: Frames) -> None:
-        self._state.outbox.send(client, StatusIs(message.request, status(self._state)))
+        self._state.outbox.send(client, StatusIs(message.request, status_for(client.user, status(self._state))))
 
     def _fail(self, client: Client, request: int, code: Code, text: str, partition: int | None = None) -> None:
         state = self._state
@@ -305,8 +343,8 @@ class ClientProtocol:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
         else:
             self._state.touch(control)
-            operate(
-                self._state,
+            begin = self.administration.operate if message.verb in ACCESS_VERBS else partial(operate, self._state)
+            begin(
                 control,
                 client,
                 message,

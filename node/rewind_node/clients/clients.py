@@ -5,17 +5,37 @@ leave as one message, whichever entries they waited for.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed
 from rewind_cluster.wire import Frame
+
+if TYPE_CHECKING:
+    from rewind_cluster.access.users import ClientFile, User
 
 Frames = list[Frame]
 OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
 DRAWN_ROUTE = b"\0"  # what a routing ID begins with that a ROUTER has drawn; one that was set could be another's
 BULK_SUFFIX = "#bulk"  # after an address: a second connection to it, which may be busy with one message for minutes
 Answer = list[Any]  # what stands in `AppendsDone`, its sequence number first
+
+
+class Caller(NamedTuple):
+    """Who has sent a message, as the sockets know it: the public key that the handshake has proved, and the host."""
+
+    key: str = ""
+    host: str = ""
+
+
+ANYBODY = Caller()
+
+
+class OnClientMessage(Protocol):
+    """What takes a client's message."""
+
+    def __call__(self, route: bytes, frames: Frames, caller: Caller = ANYBODY, /) -> None:
+        """Take it. Only a node with a key asks who the caller is."""
 
 
 class Client:
@@ -26,15 +46,37 @@ class Client:
     what the client's sessions are known by, "" where it does not say.
     """
 
-    __slots__ = ("_bursts", "asked_after_us", "heard_us", "id", "program", "refused", "route")
+    __slots__ = (
+        "_bursts",
+        "asked_after_us",
+        "caller",
+        "contexts",
+        "ended",
+        "file",
+        "heard_us",
+        "id",
+        "program",
+        "refused",
+        "route",
+        "user",
+    )
 
     def __init__(self, route: bytes, program: str, now_us: int, client_id: str = "") -> None:
         self.route = route
         self.id = client_id
         self.program = program
+        self.caller = ANYBODY
+        self.user: User | None = None  # None at an open port, where everybody may do everything
+        self.file: ClientFile | None = None
+        self.contexts: set[int] = set()  # that its user has used
+        self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
         self.heard_us = self.asked_after_us = now_us
         self.refused: dict[int, int] = {}
         self._bursts: dict[int, Burst] = {}  # the newest of each partition
+
+    def may_use(self, owner: str) -> bool:
+        """Return whether a session is this client's. Those of clients without an ID are anybody's, at an open port."""
+        return owner == self.id or (not owner and self.user is None)
 
     def burst(self, partition: int, session: int, epoch: int) -> "Burst":
         """Return the burst that a batch belongs to, so that its answers go out with those of the batches before."""
@@ -68,6 +110,8 @@ class Outbox:
 
     def send(self, client: Client, message: object, *frames: Frame) -> None:
         """Queue one message."""
+        if client.ended:
+            return
         if isinstance(message, Failed):
             self._refusals[Code(message.code).name.lower()] += 1
         self.bytes += sum(map(len, frames))

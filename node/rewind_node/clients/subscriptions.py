@@ -132,6 +132,11 @@ class Subscriptions:
             self._remove(subscription)
             self._say_ended(subscription.client, subscription.number, code, text)
 
+    def deny(self, client: Client, text: str) -> None:
+        """Tell a client whose state is about to end that its subscriptions can go on at no other node either."""
+        for number in self._by_client.get(client.route, ()):
+            self._say_ended(client, number, Code.ACCESS_DENIED, text)
+
     def end_all(self, text: str) -> None:
         """End everything: this node stops."""
         for partition in list(self._by_partition):

@@ -93,7 +93,7 @@ class Client:
     """The `rewind` command as a process of its own, against this cluster."""
 
     def __init__(self, cluster: LocalCluster, program: tuple[str, ...], log_file: Path) -> None:
-        self._words = [*program, "--servers", cluster.servers, "--json"]
+        self._words = [*program, "--servers", cluster.servers, "--credentials=", "--json"]
         self._log_file = log_file
 
     @contextmanager

@@ -137,7 +137,7 @@ class LocalCluster:
         """Start a node, or start it again after it ended."""
         assert threading.current_thread() is threading.main_thread()
         assert node.process is None or node.exit_code() is not None
-        node.directory.mkdir(parents=True, exist_ok=True)
+        node.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
         with node.log_file.open("ab") as log:
             node.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module

@@ -139,7 +139,7 @@ class Appender:
         elif tail is None:
             text = f"partition {self._partition} does not know session {batch.session}"
             self.refuse(burst, runs, Code.SESSION_UNKNOWN, text)
-        elif self._owner(batch.session, tail) not in ("", client.id):
+        elif not client.may_use(self._owner(batch.session, tail)):
             text = f"session {batch.session} of partition {self._partition} belongs to another client"
             self.refuse(burst, runs, Code.SESSION_UNKNOWN, text)
         else:

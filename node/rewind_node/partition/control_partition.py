@@ -5,6 +5,7 @@ Its log leads to the cluster's map, which every node holds. The map is small and
 
 from collections.abc import Callable, Sequence
 
+from rewind_cluster.access.grants import concern
 from rewind_cluster.client_messages import (
     Code,
     ContextIs,
@@ -97,10 +98,14 @@ class ControlPartition(Replica):
         self._add_read(client, message, serve)
 
     def list(self, client: Client, message: ListContexts) -> None:
-        """Answer with all contexts."""
+        """Answer with all contexts in which the client has a right."""
 
         def serve() -> None:
-            rows = [[context.number, context.name, context.partition] for context in self.map.contexts.values()]
+            rows = [
+                [context.number, context.name, context.partition]
+                for context in self.map.contexts.values()
+                if client.user is None or concern(client.user.grants, context.name)
+            ]
             self._outbox.send(client, ContextsAre(message.request, rows))
 
         self._add_read(client, message, serve)

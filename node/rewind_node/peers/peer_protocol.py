@@ -15,6 +15,7 @@ from rewind_cluster.peer_messages import (
     PEER_CODEC,
     EntriesAre,
     FetchEntries,
+    PeerAccess,
     PeerFound,
     PeerHello,
     PeerHelloRequired,
@@ -61,6 +62,7 @@ class PeerProtocol:
             PeerHello: self._hello,
             RaftBatch: self._raft,
             PeerStatus: self._status,
+            PeerAccess: self._access,
             FetchEntries: self._fetch,
             PeerLookup: self._lookup,
         }
@@ -388,6 +390,12 @@ class PeerProtocol:
     def _found(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         self._state.peers.found.append(message.answer)
+
+    def _access(self, route: bytes, message: PeerAccess, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        speaker = self._state.peers.speakers.get(self._state.peers.routes[route])
+        if speaker is not None and self._is_in_map(speaker.node.id):
+            self._state.sightings.hear(speaker.node.id, speaker.nonce, message.report)
 
     # Repair.
 

@@ -27,6 +27,7 @@ class Notes:
         self.told: list[str] = []
         self.links: list[Link] = []
         self.obstacles: dict[str, str] = {}
+        self.rebuffs = {}
         self.woken = threading.Event()
 
     def connected(self, address: str, _: int) -> None:
@@ -37,6 +38,10 @@ class Notes:
 
     def unreachable(self, address: str, why: str) -> None:
         self.obstacles[address] = why
+
+    def rebuffed(self, address: str, rebuff) -> bool:
+        self.rebuffs[address] = rebuff
+        return False
 
     def watch(self, traffic: Callable[[str], Traffic | None]) -> None:
         self.traffic = traffic

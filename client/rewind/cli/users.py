@@ -1,0 +1,191 @@
+"""`rewind user`: who may come in, and do what. A user's keys are drawn here; the cluster gets the public half only."""
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime
+from functools import wraps
+from itertools import chain, count
+from pathlib import Path
+from typing import Any
+
+import click
+
+from rewind.cli.administering import change, rows_of, show, tell
+from rewind.cli.cluster_operator import ClusterOperator, Operation
+from rewind.cli.options import Options, pass_options
+from rewind.credentials import VARIABLE, file_text
+from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
+from rewind.urls import ADDRESSES_MAX
+from rewind_cluster.access.grants import Grant, Right
+from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.obstacles import shown_age
+
+RIGHTS = {
+    Right.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
+    Right.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
+    Right.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
+    Right.ADMINISTER: ("CONTEXT", "All in the context; with '*' also users and nodes."),
+}
+
+_file_option = click.option(
+    "--file", "path", type=click.Path(dir_okay=False, path_type=Path), help="What to write.  [default: NAME.rewind]"
+)
+
+
+def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Give a command an option for each right, and call it with `grants` as `Operate` takes them."""
+
+    @wraps(command)
+    def with_grants(*given: Any, **named: Any) -> None:
+        try:
+            grants = [Grant.parse(f"{right} {names}") for right in Right for names in named.pop(right)]
+        except InvalidArgumentError as error:
+            raise click.UsageError(str(error)) from None
+        command(*given, grants=",".join(map(str, grants)), **named)
+
+    for right, (metavar, text) in reversed(RIGHTS.items()):
+        click.option(f"--{right}", multiple=True, metavar=metavar, help=text)(with_grants)
+    return with_grants
+
+
+@click.group()
+def user() -> None:
+    """Say who may come in, and do what.
+
+    A right may be given several times, and a name in it may end in *.
+    """
+
+
+@user.command()
+@click.argument("name")
+@_grant_options
+@_file_option
+@pass_options
+def add(options: Options, name: str, grants: str, path: Path | None) -> None:
+    """Add a user, and write the file for its application."""
+    _give_key(options, "user add", path, name=name, grants=grants)
+
+
+@user.command()
+@click.argument("name")
+@_grant_options
+@pass_options
+def grant(options: Options, name: str, grants: str) -> None:
+    """Give a user more rights."""
+    change(options, "user grant", f"granted {name}: {_some(grants)}", name=name, grants=grants)
+
+
+@user.command()
+@click.argument("name")
+@_grant_options
+@pass_options
+def revoke(options: Options, name: str, grants: str) -> None:
+    """Take rights away, each as it was granted."""
+    change(options, "user revoke", f"revoked from {name}: {_some(grants)}", name=name, grants=grants)
+
+
+def _some(grants: str) -> str:
+    if not grants:
+        raise click.UsageError("name a right, as in: --read CONTEXT")
+    return grants.replace(",", ", ")
+
+
+@user.command()
+@click.argument("name")
+@click.option("--now", is_flag=True, help="End the old key at once: its file was stolen.")
+@click.option("--drop-old", is_flag=True, help="Write nothing; end all keys but the newest.")
+@click.option("--drop-new", is_flag=True, help="Write nothing; end the newest key.")
+@_file_option
+@pass_options
+def renew(options: Options, name: str, path: Path | None, *, now: bool, drop_old: bool, drop_new: bool) -> None:
+    """Write a file with a new key. The old one holds until --drop-old."""
+    if (now or path is not None) + drop_old + drop_new > 1:
+        raise click.UsageError("--drop-old and --drop-new each stand alone")
+    if not (drop_old or drop_new):
+        _give_key(options, "user replace" if now else "user renew", path, name=name)
+        return
+    keys = [key["key"] for row in rows_of(options, "user list") if row["user"] == name for key in row["keys"]]
+    done = f"only the newest key of {name} holds" if drop_old else f"the newest key of {name} has ended"
+    change(options, "user drop", done, name=name, keys=",".join(keys[:-1] if drop_old else keys[-1:]))
+
+
+@user.command()
+@click.argument("name")
+@pass_options
+def remove(options: Options, name: str) -> None:
+    """Remove a user, and end what it has open."""
+    change(options, "user remove", f"{name} is removed", name=name)
+
+
+@user.command("list")
+@pass_options
+def list_users(options: Options) -> None:
+    """Show users, their rights, and when each key was last seen."""
+
+    def cells(row: Any) -> Iterable[Sequence[str]]:
+        first = row["user"], ", ".join(row["grants"]) or "nothing"
+        for key in reversed(row["keys"]):
+            yield *first, shown_age(key["age_s"]), _seen(key)
+            first = "", "(an older key)"
+
+    show(options, rows_of(options, "user list"), ("USER", "MAY", "KEY", "LAST SEEN"), cells)
+
+
+def _seen(key: Any) -> str:
+    if key["connections"]:
+        return f"now, {key['connections']} connection{'s' * (key['connections'] > 1)} from {key['host']}"
+    if key["seen_ago_s"] is None:
+        return "not since nodes started"
+    return f"{shown_age(key['seen_ago_s'])} ago from {key['host']}"
+
+
+@user.command()
+@pass_options
+def log(options: Options) -> None:
+    """Show who has changed users and tokens, when, and from where."""
+    rows = [
+        {"time": f"{datetime.fromtimestamp(row.pop('time_us') / 1e6, UTC):%Y-%m-%dT%H:%M:%SZ}", **row}
+        for row in rows_of(options, "user log")
+    ]
+    show(
+        options, rows, ("TIME", "BY", "FROM", "WHAT"), lambda row: [(row["time"], row["by"], row["host"], row["what"])]
+    )
+
+
+@click.command()
+@pass_options
+def unsecure(options: Options) -> None:
+    """Let nodes dial each other without encryption again.
+
+    A step on the way back to a cluster without a key. All nodes must run with `insecure` beside their key.
+    """
+    change(options, "unsecure", "restart each node once; after that their keys can be taken away")
+
+
+def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) -> None:
+    """Have a user get a new key. Its file is written first: a key whose file is lost could replace one that is not."""
+    name, pair = arguments["name"], KeyPair.of(new_secret())
+    asked = Operation(verb, {**arguments, "key": pair.public})
+    with ClusterOperator(options.target) as operator:
+        told = operator.operate(asked, dry_run=True).result
+        path = path or _free_path(name)
+        text = file_text(name, pair, told["servers"][:ADDRESSES_MAX], told["cluster_keys"], insecure=told["insecure"])
+        try:
+            write_secret_file(path, text)
+        except FileExistsError:
+            raise InvalidArgument(f"{path} exists and is left as it is; name another with --file") from None
+        try:
+            plan = operator.operate(asked, dry_run=False)
+        except OutcomeUnknown as error:
+            raise OutcomeUnknown(f"{error}; if `rewind user log` shows it, {path} is the file") from None
+        except RewindError:
+            path.unlink()
+            raise
+    done = f"{path} is written, for its owner only; give it to the application: {VARIABLE}={path}"
+    tell(options, plan, done, operation=verb, name=name, file=str(path))
+
+
+def _free_path(name: str) -> Path:
+    names = chain([f"{name}.rewind"], (f"{name}.{number}.rewind" for number in count(2)))
+    return Path(next(each for each in names if not os.path.lexists(each)))

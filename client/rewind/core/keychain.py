@@ -1,0 +1,82 @@
+"""A client's keys: the ways in which it may dial, whom it believes, and what it says where it does not get in.
+
+Nodes tell the cluster's public keys on encrypted connections. So a client that runs follows a change of the cluster's
+key: it learns the new one, and forgets the old one once no node names it any more.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+
+from rewind.credentials import Credentials
+from rewind_cluster.access.dialling import Curve, Rebuff, Way
+from rewind_cluster.access.keys import SECRETS_MAX, is_key
+from rewind_cluster.errors import ProtocolError
+
+_REBUFFS = {
+    Rebuff.WANTS_KEY: "wants credentials: give --credentials FILE; an administrator makes one: rewind user add NAME",
+    Rebuff.UNKNOWN_KEY: "does not know the key of {file}: ask for a new file: {renew}",
+    Rebuff.OTHER_KEY: "has another cluster key than {file}: is it the right cluster? If its key was changed: {renew}",
+    Rebuff.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or take the right address",
+    Rebuff.FOREIGN: "is no node: something answers there that speaks no ZeroMQ; take a node's address for clients",
+}
+
+
+class Keychain:
+    """The keys of one core. `ways_in`: how each address was last reached, as the sockets tell."""
+
+    def __init__(self, credentials: Credentials | None = None) -> None:
+        self._credentials = credentials
+        self._untold = list(credentials.file.cluster_keys if credentials else ())  # which no node has named yet
+        self._told: dict[str, Sequence[str]] = {}  # by address
+        self.ways_in: dict[str, Way] = {}
+        self.said = msgspec.msgpack.encode(credentials.file) if credentials else None  # in each `Hello`
+
+    @property
+    def _cluster_keys(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys([*(key for keys in self._told.values() for key in keys), *self._untold]))
+
+    def copy(self) -> "Keychain":
+        """Return a keychain for another core of the same store, with what this one has learnt."""
+        other = Keychain(self._credentials)
+        other._untold = list(self._cluster_keys)
+        return other
+
+    def ways(self) -> list[Way]:
+        """Return how nodes may be dialled."""
+        credentials = self._credentials
+        if credentials is None:
+            return [None]
+        pairs = {key.clients_port.public: key.administrator for key in credentials.cluster}
+        ways: list[Way] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
+        return [*ways, None] if credentials.file.insecure or credentials.cluster else ways
+
+    def learn(self, address: str, keys: Sequence[str]) -> None:
+        """Take in the keys that a node names, unless anybody could have said that. Raises `ProtocolError`."""
+        if not 0 < len(keys) <= SECRETS_MAX + 1 or not all(map(is_key, keys)):
+            raise ProtocolError("what it calls the cluster's keys are none")
+        if self.ways_in.get(address) is not None:
+            self._told[address] = keys
+            self._untold = [key for key in self._untold if key not in keys]
+
+    def hung_up(self, address: str) -> None:
+        """Forget what a node has said that is not connected any more, unless nobody else has said anything."""
+        if len(self._told) > 1:
+            self._told.pop(address, None)
+
+    def wants_consent(self, address: str) -> bool:
+        """Return whether a node must prove itself: the cluster's key takes a plain one only if that has it, too."""
+        return self._credentials is not None and bool(self._credentials.cluster) and self.ways_in.get(address) is None
+
+    def is_consent(self, said: bytes, client_id: str) -> bool:
+        """Return whether a node's `Welcome` proves that."""
+        assert self._credentials is not None
+        return any(key.consent(client_id) in said for key in self._credentials.cluster)
+
+    def explain(self, address: str, rebuff: Rebuff) -> str:
+        """Return why this client does not get in at an address, and the way out."""
+        credentials = self._credentials
+        if credentials is None:
+            return f"{address} {_REBUFFS[rebuff if rebuff is Rebuff.FOREIGN else Rebuff.WANTS_KEY]}"
+        renew = "copy it from a node" if credentials.cluster else f"rewind user renew {credentials.file.user}"
+        return f"{address} {_REBUFFS[rebuff].format(file=credentials.name, renew=renew)}"

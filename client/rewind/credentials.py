@@ -1,0 +1,102 @@
+"""Credentials: a user's file, or the cluster's key, given by its path or as its text."""
+
+import json
+import logging
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rewind.errors import InvalidArgument
+from rewind_cluster.access.keys import (
+    SECRETS_MAX,
+    ClusterKey,
+    KeyPair,
+    cluster_keys_in,
+    is_exposed,
+    is_key,
+    parse_secret_text,
+    read_secret_file,
+)
+from rewind_cluster.access.users import ADMINISTRATOR, ClientFile
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.names import CONTEXT_NAME
+
+VARIABLE = "REWIND_CREDENTIALS"
+TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # what no path has
+LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
+
+logger = logging.getLogger("rewind.client")
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """What a client gets in with. `name`: what errors call it. `cluster`: the cluster's own keys, if it is those."""
+
+    name: str
+    file: ClientFile
+    pair: KeyPair
+    servers: tuple[str, ...] = ()
+    cluster: tuple[ClusterKey, ...] = ()
+
+
+def load_credentials(source: object) -> Credentials | None:
+    """Return the credentials at a path or in a text: for None those of the variable, for "" none."""
+    if source is None:
+        source = os.environ.get(VARIABLE, "").strip()
+        if len(source) > 1 and source[0] == source[-1] and source[0] in "\"'":  # as files of variables leave them
+            source = source[1:-1]
+    if not isinstance(source, str | os.PathLike):
+        raise InvalidArgument(f"credentials are a file's path or its text, not {type(source).__name__}")
+    given = os.fsdecode(source)
+    if not given:
+        return None
+    is_text = TEXT.search(given) is not None
+    name = "the credentials' text" if is_text else LIKE_A_SECRET.sub("…", given)
+    try:
+        if is_text:
+            return _credentials(name, parse_secret_text(given))
+        path = Path(os.path.expanduser(given))  # noqa: PTH111 - this one leaves what it cannot expand
+        credentials = _credentials(name, read_secret_file(path))
+    except InvalidArgumentError as error:
+        raise InvalidArgument(f"{name}: {error}") from None
+    if is_exposed(path):
+        logger.warning("everybody on this machine may read %s: chmod o-r", name)
+    return credentials
+
+
+def _credentials(name: str, table: dict[str, Any]) -> Credentials:
+    if "secrets" in table:
+        keys = cluster_keys_in(table)
+        pair, public = keys[0].administrator, tuple(key.clients_port.public for key in keys)
+        return Credentials(name, ClientFile(ADMINISTRATOR, pair.public, public, False), pair, cluster=keys)
+    table = {"servers": [], "insecure": False, **table}
+    for field, fits in _FIELDS.items():
+        if not fits(table.get(field)):
+            raise InvalidArgumentError(
+                f"its {field!r} is missing or damaged: ask for a new file: rewind user renew NAME"
+            )
+    pair = KeyPair.of(table["secret-key"])
+    file = ClientFile(table["user"], pair.public, tuple(table["cluster-keys"]), table["insecure"])
+    return Credentials(name, file, pair, tuple(table["servers"]))
+
+
+_FIELDS: dict[str, Any] = {
+    "user": lambda value: isinstance(value, str) and CONTEXT_NAME.match(value),
+    "secret-key": is_key,
+    "cluster-keys": lambda keys: isinstance(keys, list) and 0 < len(keys) <= SECRETS_MAX + 1 and all(map(is_key, keys)),
+    "servers": lambda value: isinstance(value, list),
+    "insecure": lambda value: isinstance(value, bool),
+}
+
+
+def file_text(user: str, pair: KeyPair, servers: Sequence[str], cluster_keys: Sequence[str], *, insecure: bool) -> str:
+    """Return what a user's file holds."""
+    fields = {"servers": servers, "user": user, "secret-key": pair.secret, "cluster-keys": cluster_keys}
+    lines = ["# Credentials for a Rewind cluster. Whoever has this file can do what its user may."]
+    lines += [f"{name} = {json.dumps(value)}" for name, value in fields.items()]
+    if insecure:
+        lines.append("insecure = true  # nodes that do not encrypt are taken, too: delete this line once all do")
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,159 @@
+"""Dialling a port that may want a key: which way to try next, and why none leads in. For clients and nodes alike.
+
+ZeroMQ tells little of a handshake that fails, and its socket then dials for ever or never again (zeromq/libzmq#2227).
+So that socket is closed, and the port is *looked* at: given the beginning of a greeting it answers with the whole of
+its own, which names its mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). Each way that fits the mechanism is tried.
+If none leads in, that is the `Rebuff`, and after a pause it all begins again.
+
+A look proves nothing, for anybody on the line can forge it. It only chooses among the ways that are allowed anyway.
+"""
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import NamedTuple
+
+import zmq
+
+from rewind_cluster.access.keys import KeyPair
+
+PAUSE_S = 1.0  # after a rebuff: a handshake costs the node up to a millisecond
+RETRY_S = 0.2  # where nobody has answered, as behind a proxy whose node starts
+LOOK_S = 2.0  # what a look waits for each step
+SLOW_S = 2.5  # a handshake that ends later was not refused: the other end has run out of time
+SIGNATURE = b"\xff" + bytes(8) + b"\x7f\x03"  # a greeting up to its major version
+GREETING_BYTES = 64
+MECHANISM = slice(12, 32)
+
+
+class Curve(NamedTuple):
+    """An encrypted way in: the public key of the port, and the pair of who dials it."""
+
+    port: str
+    own: KeyPair
+
+
+Way = Curve | None  # None: plain
+
+
+class Port(Enum):
+    """What a look finds."""
+
+    SILENT = auto()
+    FOREIGN = auto()
+    PLAIN = auto()
+    ENCRYPTED = auto()
+
+
+class Rebuff(Enum):
+    """Why no way leads in."""
+
+    WANTS_KEY = auto()
+    UNKNOWN_KEY = auto()  # it is the right cluster, which does not know who dials
+    OTHER_KEY = auto()
+    PLAIN = auto()
+    FOREIGN = auto()  # it speaks no ZeroMQ
+
+
+class Approach:
+    """The attempts at one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
+
+    def __init__(self, place: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
+        self._place = place
+        self._ways = ways
+        self._wake = wake
+        self.way = ways()[0]  # of the attempt that is under way or next; the last good one is tried first
+        self.rebuff: Rebuff | None = None
+        self._port: Port | None = None  # what the last look found, None without one since the last success
+        self._seen: list[Port] | None = None  # not None while a look is under way, which puts its result here
+        self._give_up_s = 0.0
+        self._untried: list[Way] = []
+        self._connected_s: float | None = None
+
+    def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
+        """Make a socket ready for the next attempt, before it connects."""
+        if self.way not in self._ways():
+            self.way = self._ways()[0]
+        if self.way is not None:
+            dealer.set(zmq.CURVE_SERVERKEY, bytes.fromhex(self.way.port))
+            dealer.set(zmq.CURVE_PUBLICKEY, bytes.fromhex(self.way.own.public))
+            dealer.set(zmq.CURVE_SECRETKEY, bytes.fromhex(self.way.own.secret))
+
+    def connected(self) -> None:
+        """Take in that a handshake begins."""
+        self._connected_s = time.monotonic()
+
+    def succeeded(self) -> None:
+        """Take in that the way has led in."""
+        self.rebuff = self._port = None
+        self._untried = []
+
+    def failed(self, *, denied: bool) -> None:
+        """Take in that a handshake has failed, and its socket is closed. `denied`: the port has said so."""
+        was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
+        if denied:
+            self._pause(Rebuff.UNKNOWN_KEY)
+        elif self._port is None or was_slow:
+            self._look(0)
+        elif self._untried:
+            self.way = self._untried.pop(0)
+        else:
+            self._pause(Rebuff.OTHER_KEY if self._port is Port.ENCRYPTED else None)
+
+    def is_due(self) -> bool:
+        """Go on as far as a look allows, and return whether it is time for the next attempt."""
+        if self._seen is None:
+            return True
+        if not self._seen and time.monotonic() < self._give_up_s:
+            return False
+        self._port = self._seen[0] if self._seen else Port.SILENT
+        self._seen = None
+        ways = sorted(self._ways(), key=lambda way: way != self.way)
+        if self._port is Port.SILENT:
+            self.rebuff = None
+        else:
+            ways = [way for way in ways if self._port is (Port.PLAIN if way is None else Port.ENCRYPTED)]
+        if not ways:
+            self._pause(_WITHOUT_A_WAY[self._port])
+            return False
+        self.way, *self._untried = ways
+        return True
+
+    def _pause(self, rebuff: Rebuff | None) -> None:
+        self.rebuff = rebuff
+        self._look(RETRY_S if rebuff is None else PAUSE_S)
+
+    def _look(self, after_s: float) -> None:
+        seen = self._seen = list[Port]()
+        self._give_up_s = time.monotonic() + after_s + 2 * LOOK_S
+        place, wake = self._place, self._wake
+
+        def run() -> None:
+            time.sleep(after_s)
+            seen.append(look(place))
+            wake()
+
+        with suppress(RuntimeError):  # the system gives no more threads: then nothing is seen
+            threading.Thread(target=run, name="rewind-look", daemon=True).start()
+
+
+_WITHOUT_A_WAY = {Port.FOREIGN: Rebuff.FOREIGN, Port.PLAIN: Rebuff.PLAIN, Port.ENCRYPTED: Rebuff.WANTS_KEY}
+
+
+def look(place: str) -> Port:
+    """Return what answers at `HOST:PORT`."""
+    host, _, port = place.rpartition(":")
+    greeting = b""
+    give_up_s = time.monotonic() + 2 * LOOK_S
+    with suppress(OSError, UnicodeError), socket.create_connection((host.strip("[]"), int(port)), LOOK_S) as line:
+        line.sendall(SIGNATURE)
+        while len(greeting) < GREETING_BYTES and time.monotonic() < give_up_s and (more := line.recv(GREETING_BYTES)):
+            greeting += more
+            if greeting[0] != SIGNATURE[0]:
+                return Port.FOREIGN
+    if len(greeting) < GREETING_BYTES:
+        return Port.SILENT
+    return {b"NULL": Port.PLAIN, b"CURVE": Port.ENCRYPTED}.get(greeting[MECHANISM].rstrip(b"\0"), Port.FOREIGN)

@@ -1,0 +1,78 @@
+"""Grants: what a user may do, and in which contexts. A context is the border; there are no rights by stream.
+
+A grant is written as it is spoken, `read orders` or `consume orders/mail-*`. A name that ends in `*` stands for all
+that begin like it.
+"""
+
+import re
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import NamedTuple
+
+from rewind_cluster.errors import InvalidArgumentError
+
+PATTERN = re.compile(r"([A-Za-z0-9._-]{1,64}\*?|\*)\Z")
+SHOWN_MAX = 140  # characters of a wrong grant that an error repeats: no right one is longer
+
+
+class Right(StrEnum):
+    """What a grant allows."""
+
+    READ = "read"
+    APPEND = "append"
+    CONSUME = "consume"  # includes reading, for members of a group subscribe like readers
+    ADMINISTER = "administer"  # includes all others
+
+
+class Grant(NamedTuple):
+    """One right in the contexts that fit a pattern; that to consume only in the groups that fit another."""
+
+    right: Right
+    context: str
+    group: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.right} {self.context}/{self.group}" if self.group else f"{self.right} {self.context}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Grant":
+        """Return the grant that is written so, or raise `InvalidArgumentError`."""
+        right, _, names = text[:SHOWN_MAX].partition(" ")
+        if right not in set(Right):
+            raise InvalidArgumentError(f"there is no right {right!r}; there are {', '.join(Right)}")
+        if right != Right.CONSUME:
+            return cls(Right(right), check_pattern(names))
+        context, slash, group = names.partition("/")
+        if not slash:
+            raise InvalidArgumentError(f"consume {names!r} names no group: write CONTEXT/GROUP, or CONTEXT/* for all")
+        return cls(Right.CONSUME, check_pattern(context), check_pattern(group))
+
+    def includes(self, right: Right) -> bool:
+        """Return whether it gives a right, somewhere."""
+        return self.right in (right, Right.ADMINISTER) or (self.right, right) == (Right.CONSUME, Right.READ)
+
+    def allows(self, right: Right, context: str, group: str = "") -> bool:
+        """Return whether it gives a right in a context; `group` counts for consuming."""
+        if not self.includes(right) or not fits(self.context, context):
+            return False
+        return right is not Right.CONSUME or self.right is Right.ADMINISTER or fits(self.group, group)
+
+
+EVERYTHING = Grant(Right.ADMINISTER, "*")  # also users, tokens, nodes and settings
+
+
+def check_pattern(text: str) -> str:
+    """Return `text` if it is a name, or the beginning of names and a star, else raise `InvalidArgumentError`."""
+    if not PATTERN.match(text):
+        raise InvalidArgumentError(f"{text[:SHOWN_MAX]!r} is no name of A-Z a-z 0-9 . _ -, which may end in *")
+    return text
+
+
+def fits(pattern: str, name: str) -> bool:
+    """Return whether a pattern stands for a name."""
+    return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
+
+
+def concern(grants: Iterable[Grant], context: str) -> bool:
+    """Return whether grants give any right in a context: of others their user is not even told that they exist."""
+    return any(fits(grant.context, context) for grant in grants)

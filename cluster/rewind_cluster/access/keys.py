@@ -1,0 +1,118 @@
+"""Keys: what follows from a cluster's secret, and how files that hold secrets are read and written.
+
+A key is 32 bytes, written as 64 hexadecimal digits. No error and no `repr` repeats a secret, or any part of its file.
+"""
+
+import os
+import re
+import stat
+import tomllib
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from pathlib import Path
+from secrets import token_hex
+from typing import Any
+
+import zmq
+from zmq.utils import z85
+
+from rewind_cluster.errors import InvalidArgumentError
+
+KEY_BYTES = 32
+KEY = re.compile(r"[0-9a-f]{64}\Z")
+SECRETS_MAX = 2  # in a cluster's file: the one in use, and the one that comes or goes
+FILE_BYTES_MAX = 64 * 1024  # a client's file with a hundred long addresses has half of it
+OWNER_ONLY = 0o600
+
+
+@dataclass(frozen=True, slots=True)
+class KeyPair:
+    """A pair of Curve25519 keys."""
+
+    public: str
+    secret: str = field(repr=False)
+
+    @classmethod
+    def of(cls, secret: str) -> "KeyPair":
+        """Return the pair that has this secret half."""
+        return cls(z85.decode(zmq.curve_public(z85.encode(bytes.fromhex(secret)))).hex(), secret)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterKey:
+    """One secret of a cluster, and the pairs that follow from it."""
+
+    secret: str = field(repr=False)
+    clients_port: KeyPair  # the same at all nodes, so a client needs one public key
+    peers_port: KeyPair = field(repr=False)
+    node: KeyPair = field(repr=False)  # with which a node dials the others
+    administrator: KeyPair
+
+    @classmethod
+    def of(cls, secret: str) -> "ClusterKey":
+        """Return what follows from a secret."""
+        purposes = (b"clients' port", b"peers' port", b"node", b"administrator")
+        return cls(secret, *(KeyPair.of(_derive(secret, purpose).hex()) for purpose in purposes))
+
+    def consent(self, client_id: str) -> bytes:
+        """Return what a node that has this secret, and is insecure on purpose, says to one client to prove both."""
+        return _derive(self.secret, b"insecure", client_id.encode())
+
+
+def _derive(secret: str, purpose: bytes, message: bytes = b"") -> bytes:
+    return blake2b(message, key=bytes.fromhex(secret), person=purpose, digest_size=KEY_BYTES).digest()
+
+
+def new_secret() -> str:
+    """Return a secret that nobody has had."""
+    return token_hex(KEY_BYTES)
+
+
+def is_key(value: object) -> bool:
+    """Return whether something is written as keys are."""
+    return isinstance(value, str) and KEY.match(value) is not None
+
+
+def cluster_keys_in(table: dict[str, Any]) -> tuple[ClusterKey, ...]:
+    """Return the keys of a cluster's file, or raise `InvalidArgumentError`."""
+    secrets = table.get("secrets")
+    if not isinstance(secrets, list) or not 1 <= len(secrets) <= SECRETS_MAX or not all(map(is_key, secrets)):
+        raise InvalidArgumentError("it is no cluster key, or not the whole of one: `rewind-node key FILE` makes one")
+    return tuple(map(ClusterKey.of, secrets))
+
+
+def parse_secret_text(text: str) -> dict[str, Any]:
+    """Return what the text of a file with secrets holds, or raise `InvalidArgumentError`."""
+    try:
+        return tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
+    except (ValueError, RecursionError):
+        raise InvalidArgumentError("it is not the TOML that Rewind wrote: copy it anew") from None
+
+
+def read_secret_file(path: Path) -> dict[str, Any]:
+    """Return what a file with secrets holds, however an editor has saved it, or raise `InvalidArgumentError`."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX)
+    except (OSError, ValueError) as error:
+        raise InvalidArgumentError(f"it cannot be read: {getattr(error, 'strerror', 'that is no path')}") from None
+    is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
+    return parse_secret_text(data.decode("utf-16" if is_wide else "utf-8", errors="replace"))
+
+
+def is_exposed(path: Path) -> bool:
+    """Return whether all users of this machine may read a file."""
+    return os.name == "posix" and bool(path.stat().st_mode & stat.S_IROTH)
+
+
+def write_secret_file(path: Path, text: str) -> None:
+    """Write a new file that only its owner may read. Raises `OSError`, also where there is one already."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, OWNER_ONLY)
+    try:
+        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(descriptor)
+    except OSError:
+        path.unlink()
+        raise

@@ -1,0 +1,197 @@
+"""What administrators can ask for about users and tokens with `Operate`, as changes of the map.
+
+| verb | arguments |
+|---|---|
+| `user add` | `name`, `key`, `grants` |
+| `user grant`, `user revoke` | `name`, `grants` |
+| `user renew`, `user replace` | `name`, `key`: it holds beside the user's other keys, or in their place |
+| `user drop` | `name`, `keys` |
+| `user remove`, `token remove` | `name` |
+| `token add` | `name`, `digest`, `contexts` |
+
+All are texts, lists with commas between their items. Each may be asked for twice, as after a change of leader: what is
+so already changes nothing. What cannot be done raises `InvalidArgumentError`.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from inspect import signature
+from typing import Any
+
+from rewind_cluster.access.grants import Grant, check_pattern
+from rewind_cluster.access.keys import is_key
+from rewind_cluster.access.users import (
+    Access,
+    AccessChange,
+    ClientFile,
+    Deed,
+    Token,
+    TokenChange,
+    User,
+    UserChange,
+    UserKey,
+)
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.names import CONTEXT_NAME
+
+USERS_MAX = 1000  # and as many tokens: all are in every node's memory
+GRANTS_MAX = 64  # of a user, and contexts of a token: a star stands for many
+KEYS_MAX = 4  # of a user at one time
+WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all grants
+
+
+@dataclass(frozen=True, slots=True)
+class Occasion:
+    """Who asks, from where and when; and what a client's file is to hold if one is written for it."""
+
+    access: Access
+    by: str
+    host: str
+    now_s: int
+    cluster_keys: tuple[str, ...]
+    insecure: bool
+
+    def deed(self, what: str) -> Deed:
+        """Return what the log says of it."""
+        return Deed(what[:WHAT_MAX], self.by, self.host)
+
+
+def access_changes(verb: str, arguments: Mapping[str, Any], occasion: Occasion) -> list[AccessChange]:
+    """Return the changes that do what an administrator asks for, or raise `InvalidArgumentError`."""
+    operation = VERBS[verb]
+    _, *needed = signature(operation).parameters
+    if arguments.keys() != set(needed) or not all(type(value) is str for value in arguments.values()):
+        raise InvalidArgumentError(f"{verb!r} takes these texts: {', '.join(needed)}")
+    if not CONTEXT_NAME.match(arguments["name"]):
+        raise InvalidArgumentError(f"the name {arguments['name']!r} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
+    return operation(occasion, **arguments)
+
+
+def _add(occasion: Occasion, name: str, key: str, grants: str) -> list[AccessChange]:
+    access = occasion.access
+    if name in access.users:
+        if access.by_key.get(key) is access.users[name]:
+            return []
+        raise InvalidArgumentError(f"there is a user {name} already; for a new file: rewind user renew {name}")
+    _check_count("users", len(access.users) + 1, USERS_MAX)
+    user = User(name, (_key(occasion, name, key),), _grants(grants))
+    return _changed(occasion, user, f"added {name}: {_spoken(user.grants)}")
+
+
+def _grant(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
+    user, new = _user(occasion, name), _grants(grants)
+    user = user._replace(grants=tuple(dict.fromkeys(user.grants + new)))
+    return _changed(occasion, user, f"granted {name}: {_spoken(new)}")
+
+
+def _revoke(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
+    user, gone = _user(occasion, name), _grants(grants)
+    what = f"revoked from {name}: {_spoken(gone)}"
+    if (missing := [grant for grant in gone if grant not in user.grants]) and not _was_last(occasion, what):
+        raise InvalidArgumentError(f"{name} has no grant `{missing[0]}`; it may {_spoken(user.grants)}")
+    return _changed(occasion, user._replace(grants=tuple(each for each in user.grants if each not in gone)), what)
+
+
+def _renew(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
+    user = _user(occasion, name)
+    if occasion.access.by_key.get(key) is user:
+        return []
+    if len(user.keys) >= KEYS_MAX:
+        raise InvalidArgumentError(f"{name} has {KEYS_MAX} keys already; first: rewind user renew {name} --drop-old")
+    return _changed(occasion, user._replace(keys=(*user.keys, _key(occasion, name, key))), f"gave {name} a new key")
+
+
+def _replace(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
+    user = _user(occasion, name)
+    if [each.file.key for each in user.keys] == [key]:
+        return []
+    return _changed(occasion, user._replace(keys=(_key(occasion, name, key),)), f"replaced all keys of {name}")
+
+
+def _drop(occasion: Occasion, name: str, keys: str) -> list[AccessChange]:
+    user = _user(occasion, name)
+    left = tuple(each for each in user.keys if each.file.key not in _items(keys))
+    if not left:
+        raise InvalidArgumentError(f"{name} would have no key left; to end it: rewind user remove {name}")
+    return _changed(occasion, user._replace(keys=left), f"dropped {len(user.keys) - len(left)} of the keys of {name}")
+
+
+def _remove(occasion: Occasion, name: str) -> list[AccessChange]:
+    what = f"removed {name}"
+    return [] if _was_last(occasion, what) else _changed(occasion, User(_user(occasion, name).name, (), ()), what)
+
+
+def _add_token(occasion: Occasion, name: str, digest: str, contexts: str) -> list[AccessChange]:
+    if not is_key(digest):
+        raise InvalidArgumentError("a token's digest is not 64 hexadecimal digits")
+    tokens = occasion.access.tokens
+    token = Token(name, bytes.fromhex(digest), tuple(map(check_pattern, _items(contexts))))
+    if tokens.get(name) == token:
+        return []
+    if name in tokens:
+        raise InvalidArgumentError(f"there is a token {name} already; choose another name, or remove that one")
+    _check_count("tokens", len(tokens) + 1, USERS_MAX)
+    _check_count("contexts", len(token.contexts), GRANTS_MAX)
+    return [TokenChange(token, occasion.deed(f"added the token {name}: reads {contexts or 'no events'}"))]
+
+
+def _remove_token(occasion: Occasion, name: str) -> list[AccessChange]:
+    what = f"removed the token {name}"
+    if _was_last(occasion, what):
+        return []
+    if name not in occasion.access.tokens:
+        raise InvalidArgumentError(f"there is no token {name}; see: rewind token list")
+    return [TokenChange(Token(name, b"", ()), occasion.deed(what))]
+
+
+def _changed(occasion: Occasion, user: User, what: str) -> list[AccessChange]:
+    _check_count("grants", len(user.grants), GRANTS_MAX)
+    return [] if occasion.access.users.get(user.name) == user else [UserChange(user, occasion.deed(what))]
+
+
+def _was_last(occasion: Occasion, what: str) -> bool:
+    """Return whether the same has just been done for the same administrator, whose answer may have been lost."""
+    deeds = occasion.access.deeds
+    return bool(deeds) and deeds[-1][1] == occasion.deed(what)
+
+
+def _user(occasion: Occasion, name: str) -> User:
+    if name not in occasion.access.users:
+        raise InvalidArgumentError(f"there is no user {name}; see `rewind user list`, or: rewind user add {name}")
+    return occasion.access.users[name]
+
+
+def _key(occasion: Occasion, name: str, key: str) -> UserKey:
+    if not is_key(key) or key in occasion.access.by_key:
+        raise InvalidArgumentError("a user's key must be 64 hexadecimal digits, and new to the cluster")
+    return UserKey(ClientFile(name, key, occasion.cluster_keys, occasion.insecure), occasion.now_s)
+
+
+def _items(text: str) -> list[str]:
+    return list(dict.fromkeys(text.split(","))) if text else []
+
+
+def _grants(text: str) -> tuple[Grant, ...]:
+    return tuple(map(Grant.parse, _items(text)))
+
+
+def _spoken(grants: Iterable[Grant]) -> str:
+    return ", ".join(map(str, grants)) or "do nothing"
+
+
+def _check_count(what: str, count: int, most: int) -> None:
+    if count > most:
+        raise InvalidArgumentError(f"{count} {what} are over the limit of {most}; remove some first")
+
+
+VERBS: dict[str, Callable[..., list[AccessChange]]] = {
+    "user add": _add,
+    "user grant": _grant,
+    "user revoke": _revoke,
+    "user renew": _renew,
+    "user replace": _replace,
+    "user drop": _drop,
+    "user remove": _remove,
+    "token add": _add_token,
+    "token remove": _remove_token,
+}

@@ -1,0 +1,137 @@
+"""Users and tokens as partition 0 holds them, from level 3 on: its records, and the state that they lead to.
+
+Nothing here is secret: of a user's key there is the public half, of a token its digest. Each record holds the whole of
+its user or token as it is from then on, and who asked for that.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rewind_cluster.access.grants import Grant, fits
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.records import RecordKind
+
+ADMINISTRATOR = "(administrator)"  # who holds the cluster key; no user can have this name
+DEEDS_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
+
+
+class Deed(NamedTuple):
+    """What was asked for, by which user, from which host."""
+
+    what: str
+    by: str
+    host: str
+
+
+class ClientFile(msgspec.Struct, frozen=True, array_like=True):
+    """What a client's file holds but its secret. In `Hello` it is the client's word, and proves nothing."""
+
+    user: str
+    key: str
+    cluster_keys: tuple[str, ...]
+    insecure: bool
+
+
+class UserKey(NamedTuple):
+    """One key of a user: the file that was written for it, and when, in seconds since the epoch."""
+
+    file: ClientFile
+    made_s: int
+
+
+class User(NamedTuple):
+    """A user. `keys`: the oldest first. One without keys has been removed."""
+
+    name: str
+    keys: tuple[UserKey, ...]
+    grants: tuple[Grant, ...]
+
+
+class Token(NamedTuple):
+    """What lets a browser or Prometheus in over HTTP. One without a digest has been removed."""
+
+    name: str
+    digest: bytes
+    contexts: tuple[str, ...]
+
+    def may_read(self, context: str) -> bool:
+        """Return whether it shows the events of a context."""
+        return any(fits(pattern, context) for pattern in self.contexts)
+
+
+def token_digest(text: str) -> bytes:
+    """Return what the cluster knows a token by. Tokens are drawn at random, so a quick hash is enough."""
+    return sha256(text.encode(errors="replace")).digest()
+
+
+class UserChange(NamedTuple):
+    """A user was added, changed or removed."""
+
+    user: User
+    deed: Deed
+
+
+class TokenChange(NamedTuple):
+    """A token was added or removed."""
+
+    token: Token
+    deed: Deed
+
+
+class SecureChange(NamedTuple):
+    """From here on no node dials another without encryption; or, where that is taken back, they may again."""
+
+    secure: bool
+    deed: Deed
+
+
+AccessChange = UserChange | TokenChange | SecureChange
+
+ACCESS_KINDS: dict[type[Any], RecordKind] = {
+    UserChange: RecordKind.USER,
+    TokenChange: RecordKind.TOKEN,
+    SecureChange: RecordKind.SECURE,
+}
+
+
+def unpack_access_change(kind: int, payload: Sequence[Any]) -> AccessChange | None:
+    """Return the change in a record's payload, None for a record of another kind, or raise `ProtocolError`."""
+    made = next((made for made, its_kind in ACCESS_KINDS.items() if its_kind == kind), None)
+    try:
+        return None if made is None else msgspec.convert(payload[: len(made._fields)], made)
+    except msgspec.ValidationError as error:
+        raise ProtocolError(f"a record about users has another shape: {error}") from error
+
+
+class Access:
+    """Who may come in. `index`: of the last record about it. `secure` is None until a record has said it."""
+
+    def __init__(self) -> None:
+        self.index = 0
+        self.secure: bool | None = None
+        self.users: dict[str, User] = {}
+        self.by_key: dict[str, User] = {}
+        self.tokens: dict[str, Token] = {}
+        self.deeds: deque[tuple[int, Deed]] = deque(maxlen=DEEDS_MAX)  # each with its timestamp
+
+    def apply(self, index: int, timestamp: int, change: AccessChange) -> None:
+        """Take in one change."""
+        self.index = index
+        self.deeds.append((timestamp, change.deed))
+        match change:
+            case UserChange(user):
+                before = self.users.pop(user.name, None)
+                for key in before.keys if before else ():
+                    self.by_key.pop(key.file.key, None)
+                for key in user.keys:
+                    self.users[user.name] = self.by_key[key.file.key] = user
+            case TokenChange(token) if token.digest:
+                self.tokens[token.name] = token
+            case TokenChange(token):
+                self.tokens.pop(token.name, None)
+            case SecureChange(secure):
+                self.secure = secure

@@ -1,0 +1,131 @@
+"""Administrators' requests about users and tokens, at the leader of partition 0.
+
+A change is answered when all nodes that are up have applied it, so that it holds wherever its author looks next. The
+answer names those that have not. Beside the verbs of `rewind_cluster.access.operations` there are `user list`,
+`user log` and `token list`, which change nothing, and `unsecure`.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from rewind_cluster import levels
+from rewind_cluster.access.operations import VERBS, Occasion, access_changes
+from rewind_cluster.access.users import Access, SecureChange
+from rewind_cluster.client_messages import Code, Operate, OperateDone
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.control_records import Change
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.obstacles import level_obstacle
+from rewind_node.access.overview import current_reports, user_rows
+from rewind_node.clients.clients import Client
+from rewind_node.partition.control_partition import ControlPartition
+from rewind_node.state import State
+
+PATIENCE_US = 3_000_000  # for other nodes: one that is silent for so long is cut off, or stopped
+LISTS = ("user list", "user log", "token list")
+ACCESS_VERBS = frozenset((*VERBS, *LISTS, "unsecure"))
+
+
+class _Waiting(NamedTuple):
+    client: Client
+    message: Operate
+    record: int  # the index that the others are to reach
+    until_us: int
+
+
+class Administration:
+    """The requests of one node."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._waiting: list[_Waiting] = []
+
+    @property
+    def _access(self) -> Access:
+        assert self._state.map is not None
+        return self._state.map.access
+
+    def operate(
+        self, control: ControlPartition, client: Client, message: Operate, fail: Callable[[Code, str], None]
+    ) -> None:
+        """Do what is asked for when it is its turn, and answer; `fail` answers where it cannot be."""
+
+        def told(code: Code, text: str) -> None:
+            now_us = self._state.now_us
+            if code is not Code.OK:
+                fail(code, text)
+            elif message.dry_run or message.verb in LISTS:
+                self._answer(client, message, [])
+            else:
+                until_us = now_us + min(PATIENCE_US, (message.deadline_us - now_us) // 2)
+                self._waiting.append(_Waiting(client, message, self._access.index, until_us))
+
+        control.change(lambda: self._judge(client, message), told)
+
+    def _judge(self, client: Client, message: Operate) -> Sequence[Change]:
+        state = self._state
+        assert state.map is not None
+        if message.verb in LISTS:
+            return ()
+        if client.ended:
+            raise InvalidArgumentError("the connection that asked for it has ended")  # perhaps with its user
+        if not state.keyring.keys:
+            raise InvalidArgumentError(f"{state.me.name} has no cluster key: first give each node --key FILE")
+        if obstacle := level_obstacle(state.map, levels.KEYS):
+            raise InvalidArgumentError(obstacle)
+        by = client.user.name if client.user else "(at an open port)"
+        now_s = state.wall_us // 1_000_000
+        occasion = Occasion(self._access, by, client.caller.host, now_s, state.keyring.public, self._is_open)
+        if message.verb == "unsecure":
+            changes: Sequence[Change] = self._unsecure(occasion)
+        else:
+            changes = access_changes(message.verb, message.arguments, occasion)
+        return () if message.dry_run else changes
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether a new client's file must allow plain connections."""
+        if not all(report.locked for report in current_reports(self._state).values()):
+            return True
+        return None in self._state.keyring.ways()
+
+    def _unsecure(self, occasion: Occasion) -> list[Change]:
+        state = self._state
+        assert state.map is not None
+        reports = current_reports(state)
+        if others := [
+            node.name for node in state.map.nodes.values() if node.id not in reports or reports[node.id].locked
+        ]:
+            raise InvalidArgumentError(f"first start {', '.join(sorted(others))} with `insecure` beside the key")
+        return [SecureChange(False, occasion.deed("nodes may dial without encryption"))] if self._access.secure else []
+
+    def answer_applied(self) -> None:
+        """Answer for the changes that all nodes have, or that have waited for long enough."""
+        state = self._state
+        waiting, self._waiting = self._waiting, []
+        for each in waiting:
+            assert state.map is not None
+            have = {node for node, report in current_reports(state).items() if report.index >= each.record}
+            lacking = state.map.nodes.keys() - have - {state.me.id}
+            if any(map(state.peers.is_up, lacking)) and state.now_us < each.until_us:
+                self._waiting.append(each)
+            else:
+                self._answer(each.client, each.message, sorted(map(state.name_of, lacking)))
+
+    def _answer(self, client: Client, message: Operate, away: list[str]) -> None:
+        name = message.arguments.get("name", "clients")
+        does = f"serves {name}" if message.verb.endswith("remove") else "goes by what it knew before"
+        lines = [f"{node} is away and {does} until it is back" for node in away]
+        self._state.outbox.send(client, OperateDone(message.request, lines, {"away": away, **self._told(message.verb)}))
+
+    def _told(self, verb: str) -> dict[str, Any]:
+        state, access = self._state, self._access
+        assert state.map is not None
+        if verb == "user list":
+            return {"rows": user_rows(state)}
+        if verb == "user log":
+            return {"rows": [{"time_us": stamp >> COUNTER_BITS, **deed._asdict()} for stamp, deed in access.deeds]}
+        if verb == "token list":
+            return {"rows": [{"token": name, "read": each.contexts} for name, each in sorted(access.tokens.items())]}
+        servers = sorted({node.address for node in state.map.nodes.values()})
+        return {"servers": servers, "cluster_keys": state.keyring.public, "insecure": self._is_open}

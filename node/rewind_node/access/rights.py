@@ -1,0 +1,110 @@
+"""Which right each message of a client needs: the one table that each is checked against. Without a row it is refused.
+
+Of a context in which a user has no right, a denial tells neither whether it exists nor what it is called.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from rewind_cluster import client_messages as plain
+from rewind_cluster import group_messages as groups
+from rewind_cluster import ranges
+from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Right, concern
+from rewind_cluster.access.users import User
+from rewind_cluster.client_messages import Code
+from rewind_cluster.cluster_map import ClusterMap
+
+Denial = tuple[Code, str]
+Check = Callable[[User, ClusterMap, Any], Denial | None]
+
+_VERBS = {Right.READ: "read", Right.APPEND: "append to", Right.CONSUME: "consume", Right.ADMINISTER: "administer"}
+
+
+def _anybody(_user: User, _map: ClusterMap, _message: Any) -> None:
+    """Deny nothing: the answer holds only what the user may see."""
+
+
+def _administrator(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
+    return None if EVERYTHING in user.grants else _denied(user, "may not administer the cluster", "--administer '*'")
+
+
+def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
+    """Deny a session, which belongs to no context, to who may append to none."""
+    if any(grant.includes(Right.APPEND) for grant in user.grants):
+        return None
+    return _denied(user, "may not append", "--append CONTEXT")
+
+
+def _opener(user: User, cluster_map: ClusterMap, message: plain.OpenSession) -> Denial | None:
+    check = _APPEND if message.context else _writer
+    return check(user, cluster_map, message)
+
+
+def _concerned(user: User, _map: ClusterMap, message: Any) -> Denial | None:
+    name = message.name[:SHOWN_MAX]
+    return None if concern(user.grants, name) else _denied(user, f"has no right in {name}", f"--read {name}")
+
+
+def _by_name(user: User, _map: ClusterMap, message: Any) -> Denial | None:
+    return _lacking(user, (Right.ADMINISTER,), message.name[:SHOWN_MAX], "")
+
+
+def _by_number(rights: tuple[Right, ...], user: User, cluster_map: ClusterMap, message: Any) -> Denial | None:
+    context = cluster_map.contexts.get(message.context)
+    if context is not None and concern(user.grants, context.name):
+        return _lacking(user, rights, context.name, message.group[:SHOWN_MAX] if Right.CONSUME in rights else "")
+    if context is None and any(grant.includes(right) for grant in user.grants for right in rights):
+        return Code.CONTEXT_LAGGING, "this node has not heard of the context yet"
+    return _denied(user, "has no right in this context", f"--{rights[0]} CONTEXT")
+
+
+def _lacking(user: User, rights: tuple[Right, ...], context: str, group: str) -> Denial | None:
+    """Return the denial for a user who has none of these rights in a context."""
+    for grant in user.grants:
+        for right in rights:
+            if grant.allows(right, context, group):
+                return None
+    verb, name = _VERBS[rights[0]], f"{context}/{group}" if rights[0] is Right.CONSUME else context
+    held = [each for each in (Right.READ, Right.APPEND) if any(grant.allows(each, context) for grant in user.grants)]
+    may = f"may {' and '.join(_VERBS[each] for each in held)} {context}, not {verb} {name if group else 'it'}"
+    return _denied(user, may if held else f"may not {verb} {name}", f"--{rights[0]} {name}")
+
+
+def _denied(user: User, what: str, flag: str) -> Denial:
+    return Code.ACCESS_DENIED, f"{user.name} {what}: rewind user grant {user.name} {flag}"
+
+
+_READ = partial(_by_number, (Right.READ,))
+_APPEND = partial(_by_number, (Right.APPEND,))
+_READ_OR_APPEND = partial(_by_number, (Right.READ, Right.APPEND))
+_CONSUME = partial(_by_number, (Right.CONSUME,))
+_ADMINISTER = partial(_by_number, (Right.ADMINISTER,))
+
+CHECKS: dict[type[Any], Check] = {
+    plain.Ping: _anybody,
+    plain.GetMap: _anybody,
+    plain.GetStatus: _anybody,
+    plain.ListContexts: _anybody,
+    plain.FindContext: _concerned,
+    plain.CreateContext: _by_name,
+    plain.Operate: _administrator,
+    plain.OpenSession: _opener,
+    plain.AppendBatch: _APPEND,
+    plain.GetVersion: _READ_OR_APPEND,
+    plain.ReadStream: _READ,
+    plain.ListStreams: _READ,
+    ranges.ReadAll: _READ,
+    ranges.GetPosition: _READ,
+    ranges.Subscribe: _READ,
+    ranges.Consumed: _anybody,  # these two name a subscription of the same connection
+    ranges.Unsubscribe: _anybody,
+    groups.AttendGroup: _CONSUME,
+    groups.ClaimGroup: _CONSUME,
+    groups.SettleGroup: _CONSUME,
+    groups.ListGroups: _READ,
+    groups.ListParked: _READ,
+    groups.ResetGroup: _ADMINISTER,
+    groups.DeleteGroup: _ADMINISTER,
+    groups.ReplayParked: _ADMINISTER,
+}

@@ -1,0 +1,116 @@
+"""From an open cluster to a secure one and back, and to another key and back: under load, and no call fails."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from shutil import copy
+
+import pytest
+from keyed_cluster import KeyedCluster, command, key_command
+from real_cluster import PATIENCE_S, eventually
+
+import rewind
+from rewind import NewEvent
+
+pytestmark = pytest.mark.processes
+
+PACE_S = 0.01
+STREAMS = 4
+RIGHTS = ("--append", "default", "--read", "default")
+
+
+@contextmanager
+def application(cluster, name, credentials):
+    """Append all the while, and follow that. Yields what waits until it has gone on; raises what any call has."""
+    ending, written = threading.Event(), []
+    with (
+        rewind.connect(cluster.servers, credentials=credentials, timeout=PATIENCE_S) as store,
+        ThreadPoolExecutor() as threads,
+        store.subscribe(prefix=name) as events,
+    ):
+
+        def write():
+            while not ending.wait(PACE_S):
+                stream = f"{name}-{len(written) % STREAMS}"
+                version = store.append(stream, NewEvent("Happened", b"")).version
+                assert version == len(written) // STREAMS + 1
+                written.append((stream, version))
+
+        def go_on():
+            goal = len(written) + STREAMS
+            eventually(lambda: len(seen) >= goal or writing.done() or following.done(), "the application goes on")
+
+        seen = []
+        writing = threads.submit(write)
+        following = threads.submit(lambda: [seen.append((event.stream, event.version)) for event in events])
+        try:
+            go_on()
+            yield go_on
+            go_on()
+        finally:
+            ending.set()
+        writing.result()
+        eventually(lambda: len(seen) >= len(written) or following.done(), "all is seen")
+        assert sorted(seen) == sorted(written)
+    following.result()
+
+
+def gets_in(cluster, credentials):
+    return command("--servers", cluster.servers, "--credentials", credentials, "--timeout", 60, "status").code == 0
+
+
+def wait_told(cluster, text):
+    eventually(lambda: text in cluster.security(), f"the status says: {text}")
+
+
+def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):
+    with KeyedCluster(tmp_path) as cluster:
+        cluster.more = []
+        cluster.serve()
+        with application(cluster, "plain", "") as go_on:
+            cluster.roll(cluster.half_open, go_on)
+            file = cluster.user("billing", *RIGHTS)
+            wait_told(cluster, "clients have no credentials: ")
+
+        with application(cluster, "billing", file) as go_on:
+            cluster.roll(cluster.locked, go_on)
+            cluster.wait_secure()
+            wait_told(cluster, "files of billing still allow plain connections")
+            assert not gets_in(cluster, "")
+
+            cluster.roll(cluster.half_open, go_on)
+            assert gets_in(cluster, "")
+            assert "wants credentials" in command("--servers", cluster.nodes[0].peer_address, "status").err
+
+            wait_told(cluster, "everybody is let in at n1, n2, n3")
+            cluster.admin("unsecure")
+            cluster.roll(cluster.half_open, go_on)
+            cluster.roll([], go_on)
+
+
+def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path):
+    with KeyedCluster(tmp_path) as cluster:
+        cluster.serve().wait_secure()
+        old_key, old_file = copy(cluster.key, tmp_path / "old.key"), cluster.user("billing", *RIGHTS)
+        new_file = tmp_path / "new.rewind"
+
+        with application(cluster, "billing", old_file) as go_on:
+            key_command(cluster.key, "--add")
+            wait_told(cluster, "files of billing lack the new cluster key")
+            key_command(cluster.key, "--drop")
+            eventually(lambda: cluster.security() == "", "all is as before")
+
+            both = copy(key_command(cluster.key, "--add"), tmp_path / "both.key")
+            wait_told(cluster, "the key file has two secrets")
+            cluster.admin("user", "renew", "billing", "--file", new_file)
+            key_command(cluster.key, "--swap")
+            wait_told(cluster, "restart n1, n2, n3")
+            cluster.roll(cluster.locked, go_on)
+            key_command(cluster.key, "--drop")
+            wait_told(cluster, "still trust a dropped cluster key")
+            assert [gets_in(cluster, each) for each in (old_key, old_file, new_file)] == [False, False, True]
+
+            copy(both, cluster.key)
+            wait_told(cluster, "restart n1, n2, n3")
+            cluster.roll(cluster.locked, go_on)
+            assert gets_in(cluster, old_key)

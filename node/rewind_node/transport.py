@@ -183,10 +183,11 @@ class Transport:
         self._undiallable &= wanted
         if self._sought:
             self._try_other_kind()
+        if len(self._dialled) > len(self._reached):
+            self._end_vain_handshakes()
         if wanted == self._dialled.keys() and len(wanted) == len(self._approaches):
             return
-        for address in self._approaches.keys() - wanted:
-            del self._approaches[address]
+        self._approaches = {address: each for address, each in self._approaches.items() if address in wanted}
         self._as_ipv6 &= wanted
         for address in wanted - self._dialled.keys() - self._undiallable:
             if address not in self._approaches:  # nobody needs waking: turns come ten times a second at least
@@ -205,6 +206,11 @@ class Transport:
         for address in self._dialled.keys() - wanted:
             self._disconnect(self._dialled.pop(address))
         self._tell_rebuffs()
+
+    def _end_vain_handshakes(self) -> None:
+        for address in [address for address in self._dialled if self._approaches[address].is_in_vain()]:
+            self._approaches[address].failed(denied=False)
+            self._disconnect(self._dialled.pop(address))
 
     def _tell_rebuffs(self) -> None:
         self._keyring.rebuffs = {address: each.rebuff for address, each in self._approaches.items() if each.rebuff}

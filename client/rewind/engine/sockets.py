@@ -111,6 +111,8 @@ class Sockets:
         """Open, close and send what the core asks for."""
         if work.sockets is not None:
             self._dial_wanted(work.sockets)
+        if len(self._all) > len(self._links):
+            self._end_vain_handshakes()
         if self._over:
             self._replace_over()
         if self._waiting:
@@ -171,6 +173,11 @@ class Sockets:
                 is_tried = any(each.address == link.address for each in (*self._all, *self._waiting))
                 if link.address in self._wanted and not is_tried:
                     self._dial(link.address)
+
+    def _end_vain_handshakes(self) -> None:
+        for link in self._all:
+            if link not in self._over and link.approach.is_in_vain():
+                self._failed(link, denied=False)
 
     def _wait_no_more(self, address: str, but: frozenset[str] = frozenset()) -> None:
         self._waiting = [link for link in self._waiting if link.address != address or link.endpoint in but]
@@ -264,6 +271,7 @@ class Sockets:
             self._core.unreachable(link.address, _why(link, now_us))  # until somebody greets there
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._links[link.address] = link
+            link.approach.succeeded()
             self._keychain.ways_in[link.address] = link.approach.way
             self._wait_no_more(link.address)
             self._lookups.end(link.address)
@@ -277,9 +285,12 @@ class Sockets:
             self._core.unreachable(link.address, _why(link, now_us))
             link.attempt_us = link.descriptor = None
         else:
-            link.approach.failed(denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
-            self._over.append(link)
-            self._waiting.append(link)
+            self._failed(link, denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+
+    def _failed(self, link: Link, *, denied: bool) -> None:
+        link.approach.failed(denied=denied)
+        self._over.append(link)
+        self._waiting.append(link)
 
     def _traffic(self, address: str) -> Traffic | None:
         link = self._links.get(address)

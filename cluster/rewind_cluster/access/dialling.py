@@ -24,7 +24,9 @@ PAUSE_S = 1.0  # after a rebuff: a handshake costs the node up to a millisecond
 RETRY_S = 0.2  # where nobody has answered, as behind a proxy whose node starts
 LOOK_S = 2.0  # what a look waits for each step
 SLOW_S = 2.5  # a handshake that ends later was not refused: the other end has run out of time
-SIGNATURE = b"\xff" + bytes(8) + b"\x7f\x03"  # a greeting up to its major version
+QUIET_S = 0.4  # a handshake that takes longer goes on, but the port is looked at meanwhile
+# A greeting up to its major version. Its padding ends a line: servers of HTTP and the like wait for that, then answer.
+SIGNATURE = b"\xff" + b"\r\n" * 4 + b"\x7f\x03"
 GREETING_BYTES = 64
 MECHANISM = slice(12, 32)
 
@@ -72,6 +74,7 @@ class Approach:
         self._give_up_s = 0.0
         self._untried: list[Way] = []
         self._connected_s: float | None = None
+        self._seen_meanwhile: list[Port] | None = None
 
     def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
         """Make a socket ready for the next attempt, before it connects."""
@@ -85,15 +88,25 @@ class Approach:
     def connected(self) -> None:
         """Take in that a handshake begins."""
         self._connected_s = time.monotonic()
+        self._seen_meanwhile = None
+
+    def is_in_vain(self) -> bool:
+        """Return whether the handshake that is under way waits for something that speaks no ZeroMQ."""
+        if self._connected_s is None or time.monotonic() - self._connected_s < QUIET_S:
+            return False
+        if self._seen_meanwhile is None:
+            self._seen_meanwhile = self._begin_look(0)
+        return Port.FOREIGN in self._seen_meanwhile
 
     def succeeded(self) -> None:
         """Take in that the way has led in."""
-        self.rebuff = self._port = None
+        self.rebuff = self._port = self._connected_s = None
         self._untried = []
 
     def failed(self, *, denied: bool) -> None:
         """Take in that a handshake has failed, and its socket is closed. `denied`: the port has said so."""
         was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
+        self._connected_s = None
         if denied:
             self._pause(Rebuff.UNKNOWN_KEY)
         elif self._port is None or was_slow:
@@ -127,8 +140,12 @@ class Approach:
         self._look(RETRY_S if rebuff is None else PAUSE_S)
 
     def _look(self, after_s: float) -> None:
-        seen = self._seen = list[Port]()
+        self._seen = self._begin_look(after_s)
         self._give_up_s = time.monotonic() + after_s + 2 * LOOK_S
+
+    def _begin_look(self, after_s: float) -> list[Port]:
+        """Return the list into which a thread will put what it sees."""
+        seen: list[Port] = []
         place, wake = self._place, self._wake
 
         def run() -> None:
@@ -138,6 +155,7 @@ class Approach:
 
         with suppress(RuntimeError):  # the system gives no more threads: then nothing is seen
             threading.Thread(target=run, name="rewind-look", daemon=True).start()
+        return seen
 
 
 _WITHOUT_A_WAY = {Port.FOREIGN: Rebuff.FOREIGN, Port.PLAIN: Rebuff.PLAIN, Port.ENCRYPTED: Rebuff.WANTS_KEY}

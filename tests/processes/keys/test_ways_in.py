@@ -55,10 +55,10 @@ async def test_a_member_of_a_group_needs_the_right_for_that_group(secure, mailer
     secure.admin("--context", "orders", "append", "order-2", "--type", "Paid", "--data", "2")
 
     async with rewind.connect_async(context="orders", credentials=mailer) as store:
-        async with store.consume("mail-out", types=["Paid"]) as group:
+        async with store.group("mail-out", types=["Paid"]) as group:
             assert (await anext(aiter(group))).event.stream == "order-2"
         with pytest.raises(rewind.AccessDenied, match="grant mailer --consume orders/billing"):
-            async with store.consume("billing") as group:
+            async with store.group("billing") as group:
                 await anext(aiter(group))
 
 

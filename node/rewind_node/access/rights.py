@@ -96,6 +96,8 @@ CHECKS: dict[type[Any], Check] = {
     plain.ListStreams: _READ,
     ranges.ReadAll: _READ,
     ranges.GetPosition: _READ,
+    ranges.FindTime: _READ,
+    ranges.GetMarks: _READ_OR_APPEND,
     ranges.Subscribe: _READ,
     ranges.Consumed: _anybody,  # these two name a subscription of the same connection
     ranges.Unsubscribe: _anybody,

@@ -1,0 +1,98 @@
+"""The file of a cluster's key, as people treat it; and the log of refusals."""
+
+import stat
+
+import pytest
+from structlog.testing import CapturingLogger
+
+from rewind_cluster.access.keys import ClusterKey
+from rewind_node.access import key_file
+from rewind_node.access.audit import LINES_MAX, QUIET_US, Audit
+from rewind_node.access.key_file import KeyFile, read_keys
+from rewind_node.exits import UsageError
+
+
+@pytest.fixture
+def path(tmp_path):
+    key_file.make(tmp_path / "cluster.key")
+    return tmp_path / "cluster.key"
+
+
+def test_what_follows_from_a_secret_never_changes():
+    key = ClusterKey.of("ab" * 32)
+
+    pairs = key.clients_port, key.peers_port, key.node, key.administrator
+
+    assert [pair.public[:16] for pair in pairs] == [
+        "69eeab38c3dcaaa3",
+        "cb5595ec0c71b279",
+        "d4adec90b7af2543",
+        "95213f29b895b092",
+    ]
+    assert not any(each.secret in repr(key) for each in (key, *pairs))
+
+
+def test_three_steps_leave_another_secret_and_the_files_mode(path):
+    path.chmod(0o640)
+    (old,) = read_keys(path)
+
+    key_file.add(path)
+    first, new = read_keys(path)
+    key_file.swap(path)
+    key_file.drop(path)
+
+    assert first == old != new
+    assert read_keys(path) == (new,)
+    assert [stat.S_IMODE(each.stat().st_mode) for each in path.parent.iterdir()] == [0o640]
+
+
+@pytest.mark.parametrize("step", [key_file.make, key_file.swap, key_file.drop])
+def test_no_step_loses_the_only_secret(path, step):
+    before = path.read_text()
+
+    with pytest.raises(UsageError, match="--add"):
+        step(path)
+
+    assert path.read_text() == before
+
+
+@pytest.mark.parametrize(("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")])
+def test_it_is_read_however_it_was_saved(path, encoding, newline):
+    keys = read_keys(path)
+
+    path.write_text(path.read_text(), encoding=encoding, newline=newline)
+
+    assert read_keys(path) == keys
+
+
+@pytest.mark.usefixtures("quiet_logs")
+def test_a_half_copied_file_changes_nothing_and_its_secret_is_not_repeated(path):
+    file = KeyFile(path)
+    keys = file.keys
+    key_file.add(path)
+    text = path.read_text().rstrip()
+
+    for length in range(len(text)):
+        path.write_text(text[:length])
+        file.refresh()
+        assert file.keys == keys
+        assert file.trouble
+        assert keys[0].secret[:8] not in file.trouble
+    path.write_text(text)
+    file.refresh()
+
+    assert (len(file.keys), file.trouble) == (2, "")
+
+
+def test_a_flood_of_refusals_is_counted_and_hides_no_other_kind_of_line():
+    log = CapturingLogger()
+    audit = Audit(log)
+
+    for number in range(4 * LINES_MAX):
+        audit.note(0, "refused", host=str(number // 2))
+    audit.note(0, "denied")
+    audit.note(QUIET_US, "refused", host="0")
+
+    *refused, denied, counted, again = log.calls
+    assert [call.kwargs["host"] for call in refused] == list(map(str, range(LINES_MAX)))
+    assert (denied.args, counted.kwargs["lines"], again.args) == (("denied",), 3 * LINES_MAX, ("refused",))

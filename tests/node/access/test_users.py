@@ -1,0 +1,115 @@
+"""Users and tokens as the cluster keeps them: what is refused, what may be asked twice, and who is waited for."""
+
+import pytest
+
+from rewind_cluster import levels
+from rewind_cluster.access.keys import ClusterKey
+from rewind_cluster.client_messages import Code
+from rewind_node.exits import UsageError
+from rewind_node.status import status
+
+ONE, TWO, THREE = (digit * 64 for digit in "123")
+
+
+def test_a_change_is_answered_when_all_nodes_have_it_and_names_who_is_away(three):
+    three.user("mailer")
+    assert all("mailer" in host.state.map.access.users for host in three.cluster.hosts)
+    away = next(host for host in three.cluster.hosts if host is not three.cluster.leader(0))
+    away.paused = True
+
+    answer = three.operate("user remove", name="mailer")
+
+    assert answer.lines == [f"{away.name} is away and serves mailer until it is back"]
+
+
+def test_a_node_that_starts_alone_knows_its_users_and_dials_nobody_plain(three):
+    reader = three.user("reader", "read default")
+    three.user("gone")
+    three.operate("user remove", name="gone")
+    three.cluster.turns(100)
+    for host in three.cluster.hosts:
+        host.crash()
+    three.host.insecure = True
+
+    three.host.start()
+
+    keyring = three.host.state.keyring
+    assert keyring.user_of(reader.caller.key).name == "reader"
+    assert list(keyring.access.users) == ["reader"]
+    assert (keyring.locks_clients, keyring.locks_peers, None in keyring.ways()) == (False, True, False)
+
+
+def test_a_node_of_a_secure_cluster_does_not_start_without_its_key(keyed):
+    keyed.cluster.turns(100)
+    keyed.host.crash()
+    keyed.host.keys = ()
+
+    with pytest.raises(UsageError, match="cluster is secure: give --key FILE"):
+        keyed.host.start()
+
+
+def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(cluster):
+    host = cluster.hosts[0]
+    host.crash()
+    host.keys, host.level = (ClusterKey.of(ONE),), levels.PROGRAM
+
+    with pytest.raises(UsageError, match="n2, n3 cannot encrypt yet: say --insecure"):
+        host.start()
+
+
+def test_each_change_may_be_asked_for_twice_and_is_logged_once(keyed):
+    steps = [
+        ("user add", {"key": ONE, "grants": "read a"}),
+        ("user grant", {"grants": "append a"}),
+        ("user revoke", {"grants": "read a"}),
+        ("user renew", {"key": TWO}),
+        ("user drop", {"keys": ONE}),
+        ("user replace", {"key": THREE}),
+        ("user remove", {}),
+        ("token add", {"digest": ONE, "contexts": "a,b*"}),
+        ("token remove", {}),
+    ]
+
+    for verb, arguments in steps:
+        keyed.operate(verb, name="x", **arguments)
+        keyed.operate(verb, name="x", **arguments)
+
+    access = keyed.host.state.map.access
+    assert len(keyed.operate("user log").result["rows"]) == 1 + len(steps)
+    assert access.users == access.by_key == access.tokens == {}
+
+
+def test_what_cannot_be_is_refused_with_its_reason(keyed):
+    keyed.operate("user add", name="x", key=ONE, grants="read a*")
+    many = ",".join(f"read c{number}" for number in range(64))
+
+    for verb, arguments, reason in [
+        ("user add", {"name": "x", "key": TWO, "grants": ""}, "there is a user x already"),
+        ("user add", {"name": "y", "key": ONE, "grants": ""}, "new to the cluster"),
+        ("user add", {"name": "../y", "key": TWO, "grants": ""}, "is not 1 to 64 characters"),
+        ("user add", {"name": 7}, "takes these texts: name, key, grants"),
+        ("user grant", {"name": "x", "grants": "write a"}, "there is no right 'write'"),
+        ("user grant", {"name": "x", "grants": "read *a"}, "may end in *"),
+        ("user grant", {"name": "x", "grants": "consume a"}, "names no group"),
+        ("user grant", {"name": "x", "grants": many}, "65 grants are over the limit"),
+        ("user revoke", {"name": "x", "grants": "read ab"}, "x has no grant `read ab`; it may read a*"),
+        ("user drop", {"name": "x", "keys": ONE}, "no key left"),
+        ("user remove", {"name": "y"}, "there is no user y"),
+        ("token remove", {"name": "y"}, "there is no token y"),
+        ("unsecure", {}, "first start n1 with `insecure`"),
+    ]:
+        answer = keyed.ask(verb, **arguments)
+
+        assert answer.code == Code.INVALID
+        assert reason in answer.text
+
+
+def test_an_old_key_needs_attention_and_goes_on_working(keyed):
+    reader = keyed.user("reader", "read default")
+    keyed.operate("set", name="key-age", value="2s")
+    assert status(keyed.host.state)["attention"] == []
+
+    keyed.cluster.turns(2100)
+
+    assert "keys of reader are older than key-age" in status(keyed.host.state)["attention"][0]
+    assert reader.version("a") == 0

@@ -29,6 +29,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record, contradiction
 from rewind_node.peers.peer_protocol import PeerProtocol
+from rewind_node.peers.wall_clocks import WallClocks
 from rewind_node.peers.whereabouts import dialled_by, unlogged
 from rewind_node.placement.arrivals import Arrivals
 from rewind_node.placement.chores import Chores
@@ -42,7 +43,6 @@ from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.status import copied_bytes, report
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
-from rewind_node.wall_clocks import WallClocks
 
 if TYPE_CHECKING:
     from rewind_cluster.raft.messages import Envelope

@@ -20,13 +20,13 @@ from rewind_node.partition.range_reader import RangeReader
 from rewind_node.partition.replica import Replica
 from rewind_node.peers.founding import Plan
 from rewind_node.peers.peers import Peers
+from rewind_node.peers.wall_clocks import WallClocks
 from rewind_node.placement.backlog import Backlog
 from rewind_node.placement.pace import Pace
 from rewind_node.placement.silences import Silences
 from rewind_node.placement.sizes import Sizes
 from rewind_node.repair import Repair
 from rewind_node.storage.store import Store
-from rewind_node.wall_clocks import WallClocks
 
 NO_SEED_YET = "no seed has founded a cluster yet"
 

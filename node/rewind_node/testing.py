@@ -25,7 +25,7 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.clients.clients import Frames, OnMessage
+from rewind_node.clients.clients import ANYBODY, Caller, Frames, OnClientMessage, OnMessage
 from rewind_node.loop import monotonic_us, turn, wall_us
 from rewind_node.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.options import DEFAULTS
@@ -158,8 +158,8 @@ class _FailingTransport(Transport):
         self._appends: list[tuple[bytes, Frames]] = []
         self._answers: list[tuple[bytes, Frames]] = []
 
-    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
-        def take(route: bytes, frames: Frames) -> None:
+    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
+        def take(route: bytes, frames: Frames, _caller: Caller = ANYBODY) -> None:
             message: Any = _decoded(frames) if self.failure else None
             if self.failure is _Failure.HELD_APPENDS and isinstance(message, AppendBatch):
                 self._appends.append((route, frames))

@@ -36,7 +36,8 @@ def test_what_was_released_is_there_and_takes_the_same_arguments(line: str) -> N
     if is_function:
         released = signature_of(line.removeprefix(name))
         now = list(inspect.signature(found).parameters.values())
-        plain = [(each.name, each.kind, each.default) for each in now]
+        required = {name for name, _, default in released if default is inspect.Parameter.empty}  # may get a default
+        plain = [(each.name, each.kind, each.empty if each.name in required else each.default) for each in now]
         assert plain[: len(released)] == released
         assert all(each.default is not each.empty for each in now[len(released) :])
 

@@ -5,8 +5,8 @@ import pytest
 from rewind_cluster.client_messages import ANY_VERSION, GetVersion, ListStreams, ReadStream
 from rewind_cluster.clock import microseconds
 from rewind_cluster.ranges import GetPosition, ReadAll, Subscribe
+from rewind_node.peers.wall_clocks import AHEAD_MAX_US
 from rewind_node.status import status
-from rewind_node.wall_clocks import AHEAD_MAX_US
 
 DAY_US = 86_400_000_000
 DEFAULT = 1  # the context

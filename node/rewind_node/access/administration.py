@@ -60,7 +60,10 @@ class Administration:
                 until_us = now_us + min(PATIENCE_US, (message.deadline_us - now_us) // 2)
                 self._waiting.append(_Waiting(client, message, self._access.index, until_us))
 
-        control.change(lambda: self._judge(client, message), told)
+        if control.map.first_changes():
+            fail(Code.NOT_READY, "the cluster is being founded")
+        else:
+            control.change(lambda: self._judge(client, message), told)
 
     def _judge(self, client: Client, message: Operate) -> Sequence[Change]:
         state = self._state

@@ -83,7 +83,7 @@ class Guard:
             self._deny(client, message, frames, denial)
             return False
         number = getattr(message, "context", 0)
-        if number and number not in client.contexts:
+        if number not in client.contexts and number in cluster_map.contexts:
             client.contexts.add(number)
             self.audit("a client uses a context", client, context=cluster_map.contexts[number].name)
         return True

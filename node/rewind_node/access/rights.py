@@ -14,6 +14,7 @@ from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Right, concern
 from rewind_cluster.access.users import User
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_node.partition.contexts import absence
 
 Denial = tuple[Code, str]
 Check = Callable[[User, ClusterMap, Any], Denial | None]
@@ -37,7 +38,7 @@ def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
 
 
 def _opener(user: User, cluster_map: ClusterMap, message: plain.OpenSession) -> Denial | None:
-    check = _APPEND if message.context else _writer
+    check = _APPEND if message.context in cluster_map.contexts else _writer
     return check(user, cluster_map, message)
 
 
@@ -55,7 +56,7 @@ def _by_number(rights: tuple[Right, ...], user: User, cluster_map: ClusterMap, m
     if context is not None and concern(user.grants, context.name):
         return _lacking(user, rights, context.name, message.group[:SHOWN_MAX] if Right.CONSUME in rights else "")
     if context is None and any(grant.includes(right) for grant in user.grants for right in rights):
-        return Code.CONTEXT_LAGGING, "this node has not heard of the context yet"
+        return absence(cluster_map, message.context)
     return _denied(user, "has no right in this context", f"--{rights[0]} CONTEXT")
 
 
@@ -88,6 +89,7 @@ CHECKS: dict[type[Any], Check] = {
     plain.ListContexts: _anybody,
     plain.FindContext: _concerned,
     plain.CreateContext: _by_name,
+    plain.DeleteContext: _by_name,
     plain.Operate: _administrator,
     plain.OpenSession: _opener,
     plain.AppendBatch: _APPEND,

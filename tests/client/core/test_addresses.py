@@ -122,7 +122,7 @@ def test_that_no_node_is_reached_is_told_soon_and_once(
     lab.core.request(asked, lab.now_us)
 
     with caplog.at_level(logging.WARNING):
-        lab.advance(900_000)
+        lab.advance(700_000)
         early = list(caplog.messages)
         lab.advance(8_000_000)
 

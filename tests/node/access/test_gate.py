@@ -1,4 +1,4 @@
-"""Locked ports on real sockets: nothing of a stranger's reaches the core, whatever arrives before or amid a handshake."""
+"""Locked ports: nothing of a stranger's reaches the core, whatever arrives before or amid a handshake."""
 
 import random
 import select

@@ -33,6 +33,7 @@ NOT_FOR_NODES = {
     12,
     14,
     17,
+    19,
     21,
     23,
     25,
@@ -59,7 +60,7 @@ KNOWING = {"FindContext", "GetVersion", "GetMarks"}
 READING = {"ReadStream", "ListStreams", "ReadAll", "GetPosition", "FindTime", "Subscribe", "ListGroups", "ListParked"}
 APPENDING = {"OpenSession", "AppendBatch"}
 CONSUMING = {"AttendGroup", "ClaimGroup", "SettleGroup"}
-ADMINISTERING = {"CreateContext", "ResetGroup", "DeleteGroup", "ReplayParked"}
+ADMINISTERING = {"CreateContext", "DeleteContext", "ResetGroup", "DeleteGroup", "ReplayParked"}
 IN_A_CONTEXT = KNOWING | READING | APPENDING | CONSUMING | ADMINISTERING
 GUARDED = IN_A_CONTEXT | {"Operate"}
 VALUES = {"IntType": 1, "StrType": "default", "BoolType": False, "BytesType": b"", "ListType": [], "DictType": {}}

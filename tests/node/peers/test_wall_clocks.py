@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_node.wall_clocks import AHEAD_MAX_US, SIGHTINGS_MIN, WallClocks
+from rewind_node.peers.wall_clocks import AHEAD_MAX_US, SIGHTINGS_MIN, WallClocks
 
 DAY_US = 86_400_000_000
 RIGHT_US = 1_750_000_000_000_000

@@ -1,4 +1,4 @@
-# cython: language_level=3, boundscheck=True, nonecheck=True, initializedcheck=True, auto_pickle=False
+# cython: language_level=3, boundscheck=True, nonecheck=True, initializedcheck=True, infer_types=True, auto_pickle=False
 """Twins of functions in Python, see `rewind_cluster.fast`. What each does is said where its reference stands.
 
 The rule: no pointers, no memory of its own, no unchecked casts of objects. Cython checks each index and each type, so

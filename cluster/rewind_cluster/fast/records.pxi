@@ -23,9 +23,10 @@ class Unusual(ValueError):
     """Input that a shortcut leaves to its reference."""
 
 
-cdef inline expect(bint is_usual):
+cdef inline int expect(bint is_usual) except -1:
     if not is_usual:
         raise Unusual
+    return 0
 
 
 @cython.final
@@ -49,6 +50,7 @@ cdef class Walk:
 
     cdef uint64_t read(self, int size):
         cdef uint64_t value = 0
+        cdef Py_ssize_t place
         self.skip(size)
         for place in range(self.place - size, self.place):
             value = value << 8 | self.data[place]
@@ -79,11 +81,12 @@ cdef class Walk:
         return whole[self.place - size : self.place]
 
     cdef Py_ssize_t printable_length(self) except -1:
+        cdef Py_ssize_t place
         head = self.read(1)
         expect(FIXED_TEXT <= head < NIL or head == TEXT_8)
         size = self.skip(self.read(1) if head == TEXT_8 else head - FIXED_TEXT)
         for place in range(self.place - size, self.place):
-            expect(ord(" ") <= self.data[place] <= ord("~"))
+            expect(c' ' <= self.data[place] <= c'~')
         return size
 
 

@@ -197,7 +197,10 @@ class ClusterMap:
         self.last_context = default.number  # the highest number that was given
         self.level = levels.FIRST
         self.removed: dict[str, str] = {}  # the names of nodes that are out for ever, by ID
-        self.settings = Settings(replicas=odd(founding.replication_factor))
+        replicas = odd(founding.replication_factor)
+        # The founding deals replicas out in turn, whatever the labels say: balancing parts those that share a zone.
+        may_share = len(founding.nodes) > replicas and any(node.labels for node in founding.nodes)
+        self.settings = Settings(replicas=replicas, balance=may_share)
         self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}

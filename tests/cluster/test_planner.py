@@ -274,3 +274,12 @@ def test_a_plan_says_what_will_come():
 
     assert len(planned) == cluster.copies == len([each for each in planned if "n2" not in each.nodes])
     assert not layout.held["n2"]
+
+
+def test_replicas_that_the_founding_put_into_one_zone_part_without_a_command():
+    cluster = PlacedCluster(*(node(f"{zone}{number}", zone=zone) for zone in "abc" for number in (1, 2)))
+
+    cluster.run(Random(1))
+
+    for partition in cluster.map.partitions:
+        assert sorted(name[0] for name in cluster.map.placement(partition).nodes) == ["a", "b", "c"]

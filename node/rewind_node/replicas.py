@@ -5,7 +5,10 @@ leaves at the end of that turn, and comes back when it has been repaired.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
+
+from msgspec.structs import replace
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import Founding
@@ -32,6 +35,17 @@ def create_replica(store: Store, partition: int, replica: ReplicaId, membership:
     store.create_partition(partition)
     keep_id(store, partition, replica)
     store.put_replica_state(partition, _first_state(replica, membership))
+
+
+def pass_on_log(store: Store, partition: int, replica: ReplicaId) -> None:
+    """Give all that a replica has stored to one of a new ID, uncommitted in the store. Its group has done with it.
+
+    The new one is a follower that has heard earlier leaders: it keeps their term, takes no more for committed than the
+    old one did, and its leader cuts off what differs. No membership in this log names it, so it has no vote.
+    """
+    keep_id(store, partition, replica)
+    with suppress(DamagedError):  # loading meets that, too, and has the replica replaced
+        store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
 
 
 def _first_state(replica: int, membership: Membership) -> ReplicaState:
@@ -69,10 +83,15 @@ class Replicas:
 
     def adopt(self, partition: int, replica: ReplicaId) -> None:
         """Become a learner of a partition: its leader has given this node a replica."""
-        create_replica(self._state.store, partition, replica, Membership({}))
-        self._state.store.commit()
+        store = self._state.store
+        has_log = partition in (*store.partitions(), *store.stateless_partitions())
+        if has_log:
+            pass_on_log(store, partition, replica)
+        else:
+            create_replica(store, partition, replica, Membership({}))
+        store.commit()
         self.load(partition)
-        self._state.log.info("got a replica", partition=partition, replica=replica)
+        self._state.log.info("got a replica", partition=partition, replica=replica, has_log=has_log)
 
     def withdraw(self, partition: int) -> None:
         """Take a replica out of service for good: other nodes have its data."""

@@ -1,7 +1,8 @@
 """Deleting the replicas that the cluster needs here no more.
 
 A replica is out of service as soon as the map says that its group has settled without it, for nobody tells it anything
-any more. Its data goes some time later: one replica at a time, in slices, from this one place.
+any more. Its data goes some time later: one replica at a time, in slices, from this one place. Until then it
+can be taken back for the next replica of its partition, unless it was damaged.
 """
 
 from collections.abc import Callable
@@ -27,19 +28,28 @@ class Departures:
         self._withdraw = withdraw
         # Those out of service, and when their data goes: at once where that had begun before the last start.
         self._going = dict.fromkeys(state.store.half_dropped_partitions(), state.now_us)
+        self._whole: set[int] = set()  # those of them that were sound, and of which nothing is deleted yet
         self._stuck: set[int] = set()  # what is left of them cannot be deleted
         self._look_us = 0
 
     def make_way(self, partition: int) -> bool:
-        """Return whether anything of a partition is here; it goes at once if it may, for another replica is to come."""
+        """Return whether anything of a partition is in the way of another replica; it goes at once if it may.
+
+        A sound replica that is needed no more is in nobody's way: what it has stored is left to the caller.
+        """
         state = self._state
         repair = state.repairs.get(partition)
+        if partition in self._whole:
+            self._whole.remove(partition)
+            del self._going[partition]
+            return False
         if partition in self._going:
             self._going[partition] = state.now_us
         elif partition not in state.replicas and repair is None:
             return partition in self._stuck
         elif self._is_needless(partition) or (repair is not None and repair.hopeless):
             self._begin(partition, state.now_us)
+            return self.make_way(partition)
         return True
 
     def look(self) -> None:
@@ -61,6 +71,8 @@ class Departures:
     def _begin(self, partition: int, due_us: int) -> None:
         state = self._state
         keep_id(state.store, partition, own_id(state, partition))
+        if partition in state.replicas and state.replicas[partition].damage is None:
+            self._whole.add(partition)
         self._withdraw(partition)
         self._going[partition] = due_us
         state.log.info("a replica is needed here no more: its data goes soon", partition=partition)
@@ -73,6 +85,7 @@ class Departures:
     def delete_slice(self, partition: int) -> None:
         """Delete some of a replica that is due; that is to be committed before the next slice."""
         state = self._state
+        self._whole.discard(partition)
         try:
             if not state.store.drop_partition(partition, SLICE_BYTES):
                 return

@@ -13,7 +13,7 @@ from rewind_cluster.raft.membership import Membership
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.departures import GRACE_US
-from rewind_node.storage.layout import log_table
+from rewind_node.storage.layout import RAFT, U16, log_table
 
 
 @pytest.fixture
@@ -126,3 +126,29 @@ def test_a_new_leader_takes_no_vote_from_who_has_not_had_time_to_answer(elastic)
         [member.node for member in Membership.unpack(entry.body).members.values() if member.voter] for entry in entries
     ]
     assert all(late.node_id in each for each in voters)
+
+
+@pytest.mark.parametrize("damage", ["none", "before it left", "of its vote since"])
+def test_a_replica_that_comes_back_in_time_goes_on_with_its_log_unless_that_is_damaged(elastic, named, damage):
+    n1, n2, n3, n4 = elastic.hosts
+    names = [f"{number}".ljust(10_000) for number in range(2)]
+    elastic.client("early").append("order", named(names[0]))
+    old = n3.state.replicas[1]
+    elastic.until(lambda: old.logged_bytes > 10_000)
+    place(elastic, n1, n2, n4)
+    if damage == "before it left":
+        n3.state.touch(old).quarantine("a bit has flipped")
+        elastic.until(lambda: n3.state.repairs.get(1)).give_up("it stays so")
+    elastic.until(lambda: 1 not in n3.state.replicas and not n3.state.repairs)
+    if damage == "of its vote since":
+        n3.state.store.engine.put(RAFT, [(U16.pack(1), b"not what it was")])
+    elastic.client("late").append("order", named(names[1]))
+
+    place(elastic, n1, n2, n3)
+    await_settled(elastic)
+
+    new = n3.state.replicas[1]
+    assert new.raft.replica > old.raft.replica
+    assert new.logged_bytes // 10_000 == (1 if damage == "none" else 2)
+    assert elastic.client().read("order", host=n3, fresh=False) == names
+    assert not n3.core.departures._going

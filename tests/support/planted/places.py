@@ -6,11 +6,16 @@ from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.next_step import next_step, next_voters
 from rewind_cluster.placements import PartitionPlaces
+from rewind_cluster.planner import _Planner
 from rewind_cluster.raft.membership import Membership
 from rewind_node.peers.admission import judge
 from rewind_node.peers.peer_protocol import PeerProtocol
+from rewind_node.placement.departures import Departures
 from rewind_node.placement.readiness import complete_replicas
+from rewind_node.placement.replica_ids import keep_id
+from rewind_node.placement.silences import Silences
 from rewind_node.placement.steps import follow_places
+from rewind_node.replicas import pass_on_log
 
 ALL = tuple(flavour.name for flavour in FLAVOURS)
 
@@ -155,6 +160,91 @@ PLANTS = (
                 """
                 - return min([levels.PROGRAM, *known])
                 + return max([levels.FIRST, *known])
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "highest replica ID not kept",
+        "a node does not remember which replicas it has had",
+        "one that has lost its vote begins again under its ID, and has forgotten what it acknowledged",
+        1,
+        ALL,
+        (
+            Change(
+                keep_id,
+                """
+                - if replica > highest_id(store, partition):
+                + if False:
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "log goes on under its old ID",
+        "a node that is placed again takes its old replica back into service",
+        "a replica that its group has done with is there again, and the new one never",
+        1,
+        ALL,
+        (
+            Change(
+                pass_on_log,
+                """
+                - store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
+                + pass
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "log that goes on is deleted all the same",
+        "a node deletes what its old replica had stored, though a new one has taken that over",
+        "the new one loses what it has acknowledged",
+        1,
+        ALL,
+        (
+            Change(
+                Departures.make_way,
+                """
+                - del self._going[partition]
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "silence not counted anew",
+        "a new controller counts silences from before it led",
+        "it may have been cut off itself, and replaces nodes that all others have heard",
+        10,
+        ALL,
+        (
+            Change(
+                Silences.begin,
+                """
+                - self._since_us = now_us
+                + self._since_us = 0
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "balance from reports",
+        "balancing counts the replicas that nodes have, not those that they are to have",
+        "what is under way is moved once more, and then back",
+        10,
+        ALL,
+        (
+            Change(
+                _Planner._levellings,
+                """
+                + there = [layout.situation.map.settled(partition).nodes for partition in layout.places]
+                + counts = {node: sum(node in nodes for nodes in there) for node in counts}
+                  targets = sorted(free, key=lambda node: (counts[node], node))
                 """,
             ),
         ),

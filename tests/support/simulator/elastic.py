@@ -96,10 +96,10 @@ def _order(it: Misfortune, verb: str, **arguments: str) -> None:
 def leave(it: Misfortune) -> None:
     """Remove a node, or let another that is there replace it."""
     seeds = [host for host in it.world.hosts if host.is_seed and host is not it.host]
-    if it.host.is_seed and not all(host.founding and host.node_id in _active(it.world) for host in seeds):
+    if it.host.is_seed and not all(host.founding and host.node_id in active_nodes(it.world) for host in seeds):
         it.left_out("clients that start anew would find nobody")
         return
-    others = [node for node in _active(it.world) if node != it.host.node_id]
+    others = [node for node in active_nodes(it.world) if node != it.host.node_id]
     if others and it.random.random() < 0.3:
         _order(it, "node replace", node=it.host.node_id, successor=it.random.choice(others))
     else:
@@ -115,7 +115,7 @@ def drain(it: Misfortune) -> None:
 
 def rearrange(it: Misfortune) -> None:
     """Move a replica by hand, or say who should lead."""
-    cluster_map, active = _newest_map(it.world), _active(it.world)
+    cluster_map, active = newest_map(it.world), active_nodes(it.world)
     if cluster_map is None or not active:
         it.left_out("there is no cluster yet")
         return
@@ -129,12 +129,12 @@ def rearrange(it: Misfortune) -> None:
 
 def move_if_idle(it: Misfortune) -> None:
     """Move a replica by hand, if none moves and one can."""
-    cluster_map = _newest_map(it.world)
+    cluster_map = newest_map(it.world)
     if cluster_map is None or cluster_map.level < levels.PLACES or cluster_map.moving:
         return
     partition = it.random.choice(cluster_map.partitions)
     nodes = cluster_map.placement(partition).nodes
-    if comers := [node for node in _active(it.world) if node not in nodes]:
+    if comers := [node for node in active_nodes(it.world) if node not in nodes]:
         source, target = it.random.choice(nodes), it.random.choice(comers)
         _order(it, "partition move", partition=str(partition), source=source, target=target)
 
@@ -152,7 +152,7 @@ def replace_disk(it: Misfortune) -> None:
     host = it.host
     if host.founding is None or it.world.founding is None:
         it.left_out("no cluster has been founded on it")
-    elif host.node_id not in _active(it.world):
+    elif host.node_id not in active_nodes(it.world):
         it.left_out("the cluster does not know it, or not any more")
     elif not may_lose(it.world, host):
         it.left_out("too much would be lost")
@@ -205,13 +205,13 @@ def crash_controller(it: Misfortune) -> None:
 def outrun(it: Misfortune) -> None:
     """Let a partition be placed anew, and then be led by a node that has not heard of that."""
     world, partition = it.world, it.random.randint(1, it.world.shape.partitions)
-    controller, leader, cluster_map = world.leader(CONTROL), world.leader(partition), _newest_map(world)
+    controller, leader, cluster_map = world.leader(CONTROL), world.leader(partition), newest_map(world)
     if controller is None or leader is None or cluster_map is None or cluster_map.level < levels.PLACES:
         it.left_out("there is nobody to outrun, or no place")
         return
     nodes = cluster_map.placement(partition).nodes
     heirs = [each for each in world.hosts if each.up and each.node_id in nodes and each not in (controller, leader)]
-    comers = [node for node in _active(world) if node not in nodes]
+    comers = [node for node in active_nodes(world) if node not in nodes]
     if not heirs:
         it.left_out("nobody could lead without knowing")
         return
@@ -266,7 +266,7 @@ def settle_down(world: World) -> None:
         if host.up and not host.paused and host.level < levels.PROGRAM:
             upgrade_host(host)
             return
-    cluster_map = _newest_map(world)
+    cluster_map = newest_map(world)
     if cluster_map is None:
         return
     there = {host.node_id: host.node_name for host in world.hosts if host.up}
@@ -281,15 +281,15 @@ def settle_down(world: World) -> None:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
 
 
-def _newest_map(world: World) -> ClusterMap | None:
+def newest_map(world: World) -> ClusterMap | None:
     """Return the map of the leader of partition 0."""
     leader = world.leader(CONTROL)
     return leader.node.state.map if leader is not None and leader.node is not None else None
 
 
-def _active(world: World) -> list[str]:
+def active_nodes(world: World) -> list[str]:
     """Return the nodes that are to stay, as the leader of partition 0 knows them."""
-    cluster_map = _newest_map(world)
+    cluster_map = newest_map(world)
     if cluster_map is None:
         return []
     return [node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE]

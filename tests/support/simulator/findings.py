@@ -29,6 +29,7 @@ WEAKER_GROUP = "weaker than both ends"
 OLDER_PLACE = "older place obeyed"
 HALF_COPIED = "clients sent to a half-copied replica"
 TOO_MANY_COPIES = "too many copies"
+NEEDLESS_MOVE = "move without need"
 REMOVED_HEARD = "removed node heard"
 LEVEL_TOO_HIGH = "level too high"
 UNSETTLED = "cluster does not settle"
@@ -40,6 +41,7 @@ ELASTIC = (
     OLDER_PLACE,
     HALF_COPIED,
     TOO_MANY_COPIES,
+    NEEDLESS_MOVE,
     REMOVED_HEARD,
     LEVEL_TOO_HIGH,
     UNSETTLED,

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.control_records import NodeState
 from rewind_cluster.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
@@ -16,9 +17,11 @@ from rewind_cluster.raft.quorum import majority
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.situation import current_situation
+from rewind_node.storage import dropping
 from simulator.findings import (
     HALF_COPIED,
     LEVEL_TOO_HIGH,
+    NEEDLESS_MOVE,
     OLDER_PLACE,
     REMOVED_HEARD,
     REPLICA_ID_TWICE,
@@ -53,6 +56,7 @@ class Decision(NamedTuple):
 
     term: int
     index: int
+    led_us: int  # for so long it had been the controller
     layout: Layout
     intended: set[tuple[int, str, ReplicaId]]
 
@@ -70,6 +74,11 @@ class Invariants:
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
         self._decisions: dict[Host, Decision] = {}
+        self._controls_us: dict[
+            int, int
+        ] = {}  # by term: since when partition 0 has had its leader, on that one's clock
+        self._last: dict[tuple[FaultyEngine, int], ReplicaId] = {}  # in service, by disk and partition
+        self._repairing: dict[Host, tuple[int, set[int]]] = {}  # partitions under repair after the last turn, by start
         self._level = 0
         self._lag_max = MINIATURE_LAG_MAX if world.shape.miniature else LAG_MAX
 
@@ -88,6 +97,7 @@ class Invariants:
         """See whether all holds after a turn of a host."""
         if host.node is None or host.node.state.map is None:
             return
+        self._see_repairs(host)
         self._see_replicas(host)
         for partition, replica in host.node.state.replicas.items():
             if replica.raft.role is Role.LEADER:
@@ -98,6 +108,19 @@ class Invariants:
 
     # One ID, one log; data goes last.
 
+    def _see_repairs(self, host: Host) -> None:
+        """See whether a node did the damage itself, and which replicas it gave up with all that they promised."""
+        assert host.node is not None
+        state = host.node.state
+        starts, before = self._repairing.pop(host, (0, set()))
+        if state.repairs:
+            self._repairing[host] = host.starts, set(state.repairs)
+            for partition in (state.repairs.keys() - before) & dropping.marks(host.engine).keys():
+                self._note(WITHDRAWN_TOO_SOON, partition, f"{host.name} has deleted data of a replica in service")
+        for partition in before.difference(state.repairs, state.replicas) if starts == host.starts else ():
+            if replica := self._last.get((host.engine, partition)):
+                self._gone.add((partition, replica))
+
     def _see_replicas(self, host: Host) -> None:
         assert host.node is not None
         state = host.node.state
@@ -107,6 +130,7 @@ class Invariants:
             return
         self._here[host] = host.starts, here
         for place in here.items():
+            self._last[host.engine, place[0]] = place[1]
             disk = self._disks.setdefault(place, host.engine)
             if disk is not host.engine and self._world.founding is not None:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]}, which was on another disk")
@@ -201,6 +225,8 @@ class Invariants:
     def _see_copies(self, host: Host) -> None:
         assert host.node is not None
         state, control = host.node.state, host.node.state.control
+        if control is not None and control.raft.role is Role.LEADER:
+            self._controls_us.setdefault(control.raft.term, state.now_us)
         if control is None or not control.leading or not control.raft.committed_in_term:
             self._decisions.pop(host, None)
             return
@@ -211,13 +237,18 @@ class Invariants:
                 self._judge(decision, control.map)
         if control.applied < last and host not in self._decisions:
             layout = Layout(current_situation(state))
-            self._decisions[host] = Decision(control.raft.term, last, layout, _intended(control.map))
+            led_us = state.now_us - self._controls_us[control.raft.term]
+            self._decisions[host] = Decision(control.raft.term, last, led_us, layout, _intended(control.map))
 
     def _judge(self, decision: Decision, cluster_map: ClusterMap) -> None:
         layout = decision.layout
-        for partition, target, _ in sorted(_intended(cluster_map) - decision.intended):
+        for partition, target, replica in sorted(_intended(cluster_map) - decision.intended):
             if cluster_map.is_placed_by_hand(partition):
                 continue  # what an operator asks for does not wait
+            if replica == cluster_map.settled(partition).replicas.get(target):
+                continue  # a move that is taken back copies nothing
+            if why := _why_needless(decision, cluster_map, partition, target):
+                self._note(NEEDLESS_MOVE, partition, why)
             for node, copies, limit in (
                 (target, layout.copies_in, COPIES_IN_MAX),
                 (layout.source(partition), layout.copies_out, COPIES_OUT_MAX),
@@ -225,6 +256,20 @@ class Invariants:
                 copies[node] += 1
                 if copies[node] > limit:
                     self._note(TOO_MANY_COPIES, CONTROL, f"{copies[node]} copies at once at {node}; {limit} may be")
+
+
+def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:
+    """Return why a replica should have stayed on a node that is to stay, "" where not. Hosts have no labels."""
+    layout = decision.layout
+    for source in set(layout.places[partition]).difference(cluster_map.placement(partition).nodes):
+        if layout.states[source] is not NodeState.ACTIVE or source in layout.comers.get(partition, ()):
+            continue
+        has, gets = len(layout.held[source]), len(layout.held[target])
+        if layout.answers(source) and has < gets + 2:
+            return f"it goes from a node that is to have {has} replicas to one that is to have {gets}"
+        if not layout.answers(source) and decision.led_us < (layout.settings.replace_after_us or 0):
+            return f"a controller of {decision.led_us / 1e6:.1f} s gives {source} up"
+    return ""
 
 
 def _intended(cluster_map: ClusterMap) -> set[tuple[int, str, ReplicaId]]:

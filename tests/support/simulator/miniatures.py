@@ -10,6 +10,7 @@ from random import Random
 from simulator.ambushes import AMBUSHES
 from simulator.elastic import ELASTIC_KINDS
 from simulator.plan import Fault, Shape
+from simulator.sequels import SEQUELS
 
 FIRST_SEED = 100_001
 DURATION_US = 7_500_000
@@ -17,6 +18,7 @@ UPGRADES_US = (1_000_000, 3_000_000)  # early, for nothing moves before the clus
 RISE_US = 2_000_000  # by so much a run is longer that begins with level 1
 FROM_US = 2_000_000  # by then there is something to copy
 LAST_US = 4_000_000  # elastic faults come so close to the end, where the cluster has risen
+SEQUEL_SHARE = 0.3  # of the runs have one
 LONG_US = 4_000_000
 ORDINARY_FAULTS, ELASTIC_FAULTS, AMBUSHING_FAULTS = (0, 2), (1, 3), (1, 3)
 
@@ -36,7 +38,7 @@ def miniature_shape(random: Random, shape: Shape) -> Shape:
 
 
 def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
-    """Return a few of the ordinary faults, a few elastic ones, ambushes, and the upgrades."""
+    """Return a few of the ordinary faults, a few elastic ones, ambushes, the upgrades, perhaps a sequel."""
     hosts = shape.nodes + shape.late_nodes
 
     def draw(kind: str, first_us: int, last_us: int) -> Fault:
@@ -53,4 +55,6 @@ def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -
     faults += [draw(kind, FROM_US, shape.duration_us - LAST_US) for kind in ambushes]
     if shape.old_level:
         faults += [replace(draw("upgrade", *UPGRADES_US), nodes=(number,)) for number in range(hosts)]
+    if random.random() < SEQUEL_SHARE:
+        faults.append(draw(random.choice(list(SEQUELS)), FROM_US, FROM_US))
     return faults

@@ -53,6 +53,8 @@ class _Failure(Enum):
 class MemoryCluster:
     """A new, empty cluster of one node, which serves at `url` until it is closed. Use it as a context manager.
 
+    It has no keys: where `REWIND_CREDENTIALS` may be set, connect with `credentials=""`.
+
     `partitions`: as many as your real cluster has, so that the same streams share a partition.
 
     A failure lasts for a `with` block. Clients try again until their `timeout`, so give those calls a short one.

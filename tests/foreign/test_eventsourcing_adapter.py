@@ -163,6 +163,8 @@ def test_what_does_not_fit_is_a_data_error(factory: Factories) -> None:
         ("REWIND_SERVERS", ""),
         ("REWIND_SERVERS", "127.0.0.1"),
         ("REWIND_SERVERS", "{url}/orders"),
+        ("REWIND_SERVERS", "{url}?credentials=shop.rewind"),
+        ("REWIND_CREDENTIALS", "missing.rewind"),
         ("REWIND_TIMEOUT", "soon"),
         ("REWIND_TIMEOUT", "-1"),
         ("REWIND_CONTEXT_PREFIX", "my shop"),

@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
+from eventsourcing.persistence import ProgrammingError
 from eventsourcing.projection import EventSourcedProjectionRunner
 from eventsourcing.tests import projection
 from eventsourcing_cases import *  # noqa: F403 - for pytest to collect
+from keyed_cluster import KeyedCluster
 from real_cluster import RealCluster
 
 import rewind
@@ -40,6 +42,22 @@ def test_each_save_is_recorded_and_followed_once_though_the_leader_is_killed(clu
 
         assert ids == list(range(1, 101))
         assert runner.projection.get_count(Aggregate.Created) == 100
+
+
+def test_with_keys_an_application_needs_its_file_and_rights_in_its_own_contexts_only(tmp_path: Path) -> None:
+    def save(credentials: str) -> int:
+        env = {"PERSISTENCE_MODULE": "rewind.eventsourcing", "APPLICATION_REWIND_CREDENTIALS": credentials}
+        with Application(env) as application:
+            return application.save(Aggregate())[0].notification.id
+
+    with KeyedCluster(tmp_path, nodes=1) as secure:
+        secure.serve().wait_secure()
+        rights = ("--read", "eventsourcing.*", "--append", "eventsourcing.Application*")
+        shop, owner = secure.user("shop", *rights), secure.user("owner", *rights, "--administer", "eventsourcing.*")
+
+        with pytest.raises(ProgrammingError, match=r"--administer eventsourcing\.Application"):
+            save(str(shop))
+        assert [save(f"'{owner}'"), save(shop.read_text())] == [1, 2]
 
 
 def test_the_comparison_with_the_librarys_modules_writes_rates_and_their_ratios(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """A recorder's context: the connection to it in each process, and its errors as the library's programs expect them."""
 
 import weakref
-from collections.abc import Callable
 
 from eventsourcing.persistence import (
     DataError,
@@ -15,7 +14,7 @@ from eventsourcing.persistence import (
 from rewind import errors
 from rewind.blocking.store import Store
 from rewind.engine import forks
-from rewind_cluster.names import DEFAULT_CONTEXT
+from rewind.urls import Target
 
 ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
     errors.WrongExpectedVersion: IntegrityError,
@@ -36,12 +35,11 @@ def translated(error: errors.RewindError) -> PersistenceError:
 class RewindDatastore:
     """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
 
-    `connect` takes a context's name. `create`: whether the context is made where it is missing.
+    `create`: whether the context is made where it is missing.
     """
 
-    def __init__(self, connect: Callable[[str], Store], context: str, *, ordered: bool, create: bool) -> None:
-        self._connect = connect
-        self._context = context
+    def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
+        self._target = target
         self._ordered = ordered
         self._stores: dict[int, Store] = {}  # by process: servers fork their workers after the application is made
         # Also once nobody holds it: the library never closes the factory of a view.
@@ -63,31 +61,29 @@ class RewindDatastore:
     def _open(self, *, create: bool) -> Store:
         if not self._close.alive:
             raise InterfaceError("the application is closed; make a new one")
+        store = Store(self._target)
         try:
-            store = self._find(create=create)
+            self._find_context(store, create=create)
+            # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
+            return self._stores.setdefault(forks.process_id, store)
         except errors.RewindError as error:
             raise translated(error) from error
-        if self._ordered and not _is_ordered(store):
-            store.close()
-            raise ProgrammingError(
-                f"context {self._context!r} is not ordered; delete it, or set another REWIND_CONTEXT_PREFIX"
-            )
-        # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
-        first = self._stores.setdefault(forks.process_id, store)
-        if first is not store:
-            store.close()
-        return first
+        finally:
+            if self._stores.get(forks.process_id) is not store:
+                store.close()
 
-    def _find(self, *, create: bool) -> Store:
-        """Connect first: to create a context takes a right that an application need not have."""
+    def _find_context(self, store: Store, *, create: bool) -> None:
+        """Look first: to create a context takes a right that an application need not have."""
+        name = self._target.context
         try:
-            return self._connect(self._context)
+            store.open_context()
         except errors.ContextNotFound:
             if not create:
                 raise
-        with self._connect(DEFAULT_CONTEXT) as store:
-            store.create_context(self._context, self._ordered)
-        return self._connect(self._context)
+            store.create_context(name, self._ordered)
+            store.open_context()
+        if self._ordered and not _is_ordered(store):
+            raise ProgrammingError(f"context {name!r} is not ordered; delete it, or set another REWIND_CONTEXT_PREFIX")
 
 
 def _is_ordered(store: Store) -> bool:

@@ -1,13 +1,14 @@
 """From an application's environment to its recorders. A wrong setting is an `OSError`, as in the library's modules."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeVar
 
 from eventsourcing.persistence import AggregateRecorder, ApplicationRecorder, InfrastructureFactory, ProcessRecorder
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 
 from rewind.arguments import check_context, check_timeout
-from rewind.blocking.store import Store, connect
+from rewind.credentials import Credentials, load_credentials
 from rewind.errors import InvalidArgument
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.recorders import (
@@ -18,7 +19,7 @@ from rewind.eventsourcing.recorders import (
     RewindTrackingRecorder,
 )
 from rewind.eventsourcing.snapshots import RewindSnapshotRecorder
-from rewind.urls import parse_target
+from rewind.urls import Target, parse_target
 from rewind_cluster.names import DEFAULT_CONTEXT
 
 T = TypeVar("T")
@@ -30,9 +31,10 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
 
     def __init__(self, env: Environment | EnvType | None) -> None:
         super().__init__(env)
-        servers = self._setting("REWIND_SERVERS", "", _servers)
+        credentials = self._setting("REWIND_CREDENTIALS", "", load_credentials)
         timeout = self._setting("REWIND_TIMEOUT", "", _timeout)
-        self._connect: Callable[[str], Store] = lambda name: connect(servers, context=name, timeout=timeout)
+        servers = ",".join(credentials.servers) if credentials else ""
+        self._target = self._setting("REWIND_SERVERS", servers, lambda text: _target(text, timeout, credentials))
         self._prefix = self._setting("REWIND_CONTEXT_PREFIX", "eventsourcing", check_context)
         self._text_ids = self._setting("ORIGINATOR_ID_TYPE", "uuid", _is_text)
         self._create = self._setting("CREATE_TABLE", "yes", strtobool)
@@ -64,8 +66,11 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
             datastore.close()
 
     def _setting(self, key: str, default: str, parse: Callable[[str], T]) -> T:
+        text = self.env.get(key, "").strip()
+        if text[:1] == text[-1:] and text[:1] in ("'", '"'):  # as files of variables leave them
+            text = text[1:-1]
         try:
-            return parse(self.env.get(key, "").strip() or default)
+            return parse(text or default)
         except (InvalidArgument, ValueError) as error:
             raise OSError(f"{' or '.join(self.env.create_keys(key))}: {error}") from None
 
@@ -84,16 +89,20 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         except InvalidArgument as error:
             raise OSError(f"{error}; change REWIND_CONTEXT_PREFIX, or the `name` of the application's class") from None
         if context not in self._datastores:
-            self._datastores[context] = RewindDatastore(self._connect, context, ordered=ordered, create=self._create)
+            target = replace(self._target, context=context)
+            self._datastores[context] = RewindDatastore(target, ordered=ordered, create=self._create)
         return recorder(self._datastores[context], text_ids=self._text_ids)
 
 
-def _servers(text: str) -> str:
+def _target(text: str, timeout: float | None, credentials: Credentials | None) -> Target:
     if not text:
         raise ValueError("not set; name the cluster's nodes, as in db1:7070,db2:7070,db3:7070")
-    if parse_target(text).context != DEFAULT_CONTEXT:
+    if "credentials=" in text:
+        raise ValueError("leave the credentials out, and set REWIND_CREDENTIALS")
+    target = parse_target(text, timeout=timeout, credentials="")
+    if target.context != DEFAULT_CONTEXT:
         raise ValueError("each application has a context of its own; leave it out, and see REWIND_CONTEXT_PREFIX")
-    return text
+    return replace(target, credentials=credentials)
 
 
 def _timeout(text: str) -> float | None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from rewind_node.clients.clients import OnMessage
-from rewind_node.transport import DRAIN_MESSAGES_MAX
+from rewind_node.transport.poller import DRAIN_MESSAGES_MAX
 from simulator.connection import DIALLER, LISTENER, Dial, Frames
 
 if TYPE_CHECKING:

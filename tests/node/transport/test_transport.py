@@ -14,7 +14,7 @@ import zmq
 from coming_and_going import PATIENCE_MS, ComingAndGoing
 
 from rewind_node.clients.clients import BULK_SUFFIX
-from rewind_node.transport import CLIENT_BACKLOG_BYTES, Transport
+from rewind_node.transport.transport import CLIENT_BACKLOG_BYTES, Transport
 
 PATIENCE_S = 20.0
 
@@ -77,7 +77,7 @@ def test_what_came_before_a_drop_is_handed_over_before_it(peer: ComingAndGoing, 
 
     peer.router.send_multipart([route, b"last", b"words"])
     peer.router.close(PATIENCE_MS)
-    monitor = linked.transport._dialled[peer.address].monitor
+    monitor = linked.transport._links._dialled[peer.address].monitor
     assert select.select([monitor], [], [], PATIENCE_S)[0], "both are there"
     linked.until(lambda: "down" in linked.told)
 
@@ -103,34 +103,27 @@ def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_o
         resource.setrlimit(resource.RLIMIT_NOFILE, (newest.fileno() + 1, limits[1]))
     try:
         transport.dial({peer.address})
-        missing = set(transport._dialled)
+        missing = set(transport._links._dialled)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
     transport.dial({peer.address})
-    dialled = set(transport._dialled)
+    dialled = set(transport._links._dialled)
 
     transport.close()
     assert (missing, dialled) == (set(), {peer.address})
 
 
-@pytest.mark.parametrize(("host", "kinds"), [("localhost", [0, 1, 0, 1]), ("127.0.0.1", [0, 0, 0, 0])])
-def test_a_name_that_is_not_reached_is_dialled_as_the_other_kind_of_address_next(
-    host: str, kinds: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("rewind_node.transport.CONNECT_TIMEOUT_MS", 0)
-    transport = Transport("127.0.0.1:0", "127.0.0.1:0")
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))
-        address = f"{host}:{nobody.getsockname()[1]}"
+def test_a_link_follows_its_name_to_another_address(peer: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
+    hosts = iter(["127.0.0.2"])  # where nobody listens
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", (next(hosts, "127.0.0.1"), 0))])
+    linked = Linked(f"b.example:{peer.port}")
 
-        dialled = []
-        for _ in kinds:
-            transport.dial({address})
-            dialled.append(transport._dialled[address].socket.get(zmq.IPV6))
+    linked.until(lambda: linked.told == ["up"])
+    linked.send(b"found")
 
-    transport.close()
-    assert dialled == kinds
+    assert peer.next()[1:] == [b"found"]
+    linked.transport.close()
 
 
 def test_a_bulk_link_is_a_second_connection_to_the_same_address(peer: ComingAndGoing, linked: Linked) -> None:

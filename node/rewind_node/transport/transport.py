@@ -1,0 +1,215 @@
+"""The node's sockets: ZeroMQ in, frames out. It decides nothing.
+
+Two ROUTERs are bound, for clients and for peers, and a link is dialled to each address that the core wants.
+`ROUTER_MANDATORY` makes a full queue and a vanished peer errors: a client to whom something could not be sent is
+forgotten, so that it asks again, and never left waiting for what was dropped.
+
+Whether a machine is still there, TCP itself is asked: it sees each byte that is acknowledged, while a heartbeat queues
+behind the message before it, however long that takes on a slow line. So connections of machines that have vanished end,
+and with them their descriptors. Only links have ZeroMQ's heartbeats as well, for these are quicker, and what is large
+passes on bulk links.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+import zmq
+
+from rewind_cluster.names import MESSAGE_BYTES_MAX
+from rewind_node.access.gate import CLIENTS, PEERS, Gate
+from rewind_node.access.keyring import Keyring
+from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
+from rewind_node.exits import AddressUnavailableError, NodeExit
+from rewind_node.listening import QUEUE_MAX, admit, listen
+from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links
+from rewind_node.transport.poller import Poller
+
+CLIENT_QUEUE_MESSAGES = 16  # in ZeroMQ's hands for one client: with the largest answers that is 16 MiB
+CLIENT_BACKLOG_BYTES = 8 * 1024 * 1024  # kept here for a client that reads slowly; past it the client is forgotten
+BACKLOG_POLL_US = 5000
+RECEIVE_QUEUE_MESSAGES = 1000  # from one client or node: beyond it TCP holds the sender back
+FIRST_THREAD, SECOND_THREAD = 1, 2  # of ZeroMQ's, as bits: a flood of clients' handshakes does not hold Raft up
+HANDSHAKE_MS = 10_000  # a few bytes each way; who has connected and says nothing holds a descriptor for no longer
+VANISHED_S = 20  # a machine that has acknowledged nothing for so long is gone: TCP by itself waits for hours
+TCP_OPTIONS = (
+    (zmq.TCP_KEEPALIVE, 1),
+    (zmq.TCP_KEEPALIVE_IDLE, VANISHED_S // 2),
+    (zmq.TCP_KEEPALIVE_INTVL, VANISHED_S // 4),
+    (zmq.TCP_MAXRT, VANISHED_S * 1000),
+)
+
+
+class Backlog:
+    """Messages that wait for one slow client, in order."""
+
+    __slots__ = ("bytes", "messages")
+
+    def __init__(self) -> None:
+        self.messages: deque[Frames] = deque()
+        self.bytes = 0
+
+    def add(self, frames: Frames) -> None:
+        """Put a message at the end."""
+        self.messages.append(frames)
+        self.bytes += sum(map(len, frames))
+
+    def take(self) -> None:
+        """Take the first message off: it has been sent."""
+        self.bytes -= sum(map(len, self.messages.popleft()))
+
+
+class Transport:
+    """All sockets of one node."""
+
+    def __init__(
+        self, listen: str, peer_listen: str, client_queue_max: int = QUEUE_MAX, keyring: Keyring | None = None
+    ) -> None:
+        self._keyring = keyring = keyring or Keyring()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2 if keyring.locks_clients else 1)
+        self._context.setsockopt(zmq.AFFINITY, FIRST_THREAD)
+        self._gate = Gate(self._context, keyring) if keyring.keys else None
+        for option, value in TCP_OPTIONS:
+            self._context.setsockopt(option, value)  # of all sockets made from here on
+        self._poller = Poller()
+        self._links = Links(self._context, self._poller, keyring)
+        self.backlogs: dict[bytes, Backlog] = {}  # by client
+        self._clients = self._bind(CLIENTS, "--listen", listen, CLIENT_QUEUE_MESSAGES, client_queue_max)
+        self._peers = self._bind(PEERS, "--peer-listen", peer_listen, PEER_QUEUE_MESSAGES, QUEUE_MAX)
+        if self._gate is not None:
+            for socket in (self._gate.questions, *self._gate.monitors):
+                self._poller.watch(socket)
+
+    def _bind(self, port: bytes, flag: str, address: str, send_messages: int, queue_max: int) -> "zmq.Socket[bytes]":
+        try:
+            listening = listen(flag, address, queue_max)
+            socket = self._context.socket(zmq.ROUTER)
+            for option, value in (
+                (zmq.LINGER, 0),
+                (zmq.ROUTER_MANDATORY, 1),
+                (zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX),
+                (zmq.SNDHWM, send_messages),
+                (zmq.RCVHWM, RECEIVE_QUEUE_MESSAGES),
+                (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
+                (zmq.USE_FD, listening.fileno()),
+            ):
+                socket.set(option, value)
+            if port == CLIENTS and self._keyring.locks_clients:
+                socket.set(zmq.AFFINITY, SECOND_THREAD)
+            if self._gate is not None:
+                self._gate.lock(socket, port)
+            socket.bind(f"tcp://{address}")
+        except zmq.ZMQError as error:
+            self.close()
+            raise AddressUnavailableError(f"cannot listen on {flag} {address}: {error.strerror}") from None
+        except NodeExit:
+            self.close()
+            raise
+        listening.detach()  # it is ZeroMQ's, which closes it
+        self._poller.watch(socket)
+        return socket
+
+    def addresses(self) -> list[str]:
+        """Return where clients and peers are listened for, with the ports that the system chose where 0 was given."""
+        return [each.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://") for each in (self._clients, self._peers)]
+
+    def admit_clients(self, admitted: bool) -> None:
+        """Let new clients connect, or keep them out; those that are connected are served all the same."""
+        admit(int(self._clients.get(zmq.USE_FD)), admitted=admitted)
+
+    # A turn.
+
+    def dial(self, wanted: set[str]) -> None:
+        """Connect to these addresses and to no others."""
+        self._links.dial(wanted)
+
+    def poll(self, timeout_us: int) -> set[object]:
+        """Wait until something arrives, at most `timeout_us`; return the sockets that may have something."""
+        if self.backlogs:
+            timeout_us = min(timeout_us, BACKLOG_POLL_US)
+        return self._poller.poll(timeout_us)
+
+    def receive_links(
+        self,
+        ready: set[object],
+        on_up: Callable[[str], None],
+        on_down: Callable[[str], None],
+        on_message: Callable[[str, Frames], None],
+    ) -> None:
+        """Hand over what happened on the connections that this node dialled: up, what arrived, down."""
+        if self._gate is not None:
+            self._keep_gate(self._gate, ready)
+            self._links.follow_keys(on_down)
+        self._links.receive(ready, on_up, on_down, on_message)
+
+    def _keep_gate(self, gate: Gate, ready: set[object]) -> None:
+        """Answer handshakes, and take note of those that failed."""
+        if gate.questions in ready:
+            for question in self._poller.messages(gate.questions):
+                self._poller.try_send(gate.questions, gate.answer(question))
+        for monitor, port in gate.monitors.items():
+            if monitor in ready:
+                for event in self._poller.messages(monitor):
+                    gate.failed(port, event)
+
+    def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
+        """Hand over messages of nodes that dialled this one, then those of clients."""
+        if self._peers in ready:
+            for route, *frames in self._poller.messages(self._peers):
+                if frames:
+                    on_peer(route, frames)
+        if self._clients in ready:
+            for route, *frames in self._poller.messages(self._clients):
+                if frames and self._gate is not None:
+                    on_client(route, frames, self._gate.caller(self._poller.last_frame))
+                elif frames:
+                    on_client(route, frames)
+
+    def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
+        """Send to nodes that this one dialled."""
+        self._links.send(messages)
+
+    def send_peers(self, messages: Iterable[tuple[bytes, Frames]]) -> None:
+        """Answer nodes that dialled this one."""
+        for route, frames in messages:
+            self._poller.try_send(self._peers, [route, *frames])
+
+    def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
+        """Send to clients; `on_gone` is told of each that has vanished, or reads too slowly for its backlog."""
+        for route, frames in messages:
+            if route in self.backlogs:
+                self.backlogs[route].add(frames)
+                continue
+            sent = self._poller.try_send(self._clients, [route, *frames])
+            if sent == zmq.EAGAIN:
+                self.backlogs[route] = Backlog()
+                self.backlogs[route].add(frames)
+            elif sent:
+                on_gone(route)
+        for route, backlog in list(self.backlogs.items()):
+            if backlog.bytes > CLIENT_BACKLOG_BYTES:
+                del self.backlogs[route]
+                on_gone(route)
+
+    def send_backlogs(self, on_gone: Callable[[bytes], None]) -> None:
+        """Send what clients have room for by now of what waits for them."""
+        for route in list(self.backlogs):
+            self._send_backlog(route, on_gone)
+
+    def _send_backlog(self, route: bytes, on_gone: Callable[[bytes], None]) -> None:
+        backlog = self.backlogs[route]
+        while backlog.messages:
+            sent = self._poller.try_send(self._clients, [route, *backlog.messages[0]])
+            if sent == zmq.EAGAIN:
+                return
+            if sent:
+                on_gone(route)
+                break
+            backlog.take()
+        del self.backlogs[route]
+
+    def close(self) -> None:
+        """Close everything; what is queued is dropped."""
+        self._links.close()
+        if self._gate is not None:
+            self._gate.close()
+        self._context.destroy(0)

@@ -1,6 +1,6 @@
 """Measures what it takes to replace a node, and to double a cluster's nodes, with one command.
 
-    python deploy/benchmarks/replace.py [--gigabytes 1] [--rate 10000]
+    python deploy/benchmarks/replace.py [--gigabytes 1] [--rate 10000] [--large 10]
 
 Three nodes are given the data. One is killed, its directory deleted, and it is started under its name with an empty
 one: first while nobody appends, then another beside a steady rate of appends. Each is drained in turn, and three more
@@ -10,7 +10,7 @@ join. What it comes to is written down.
 import json
 import tempfile
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
@@ -38,6 +38,12 @@ NEWCOMERS_SHARE = 1.5  # of the disk: nodes that join take half as much, and fil
     default=1.0,
     show_default=True,
     help="Event data that each node holds.",
+)
+@click.option(
+    "--large",
+    type=click.FloatRange(0.001, 1000),
+    metavar="GIGABYTES",
+    help="At the end replace a node of another cluster, which holds so much, while nobody appends.",
 )
 @click.option(
     "--rate",
@@ -75,13 +81,21 @@ NEWCOMERS_SHARE = 1.5  # of the disk: nodes that join take half as much, and fil
     help="Where the results go; all figures as JSON go beside it.  [default: REPLACING.md here]",
 )
 def main(
-    gigabytes: float, rate: float, spread_rate: float, around: float, after: float, partitions: int, output: Path
+    gigabytes: float,
+    large: float | None,
+    rate: float,
+    spread_rate: float,
+    around: float,
+    after: float,
+    partitions: int,
+    output: Path,
 ) -> None:
     """Replace nodes of a cluster, let others join, and write down what that takes."""
     sizes = Sizes(round(gigabytes * GIGABYTE), EVENT_BYTES, rate, around)
     joining = Sizes(sizes.held_bytes, EVENT_BYTES, spread_rate, around)
     with ended_in_one_line("replace"):
         check_room(Path(tempfile.gettempdir()), sizes.held_bytes * BYTES_ON_DISK * NEWCOMERS_SHARE, "lower --gigabytes")
+        check_room(Path(tempfile.gettempdir()), (large or 0) * GIGABYTE * BYTES_ON_DISK, "lower --large")
         load = look_at_machine([])
         say(f"machine: {load}")
         began_s = time.monotonic()
@@ -93,10 +107,20 @@ def main(
             drains_ms = drain_in_turn(cluster, joining)
             spreading = spread(cluster, joining, after)
             found = Found(sizes, spread_rate, partitions, load.summary, idle, beside, drains_ms, spreading)
-        write(found, output)
-        output.with_suffix(".json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
+        _keep(found, output)  # whatever becomes of the rest
+        if large:
+            more = replace(sizes, held_bytes=round(large * GIGABYTE))
+            with running("replace", partitions) as cluster:
+                say(f"the results so far are written; appending {large:g} GB of events to another cluster")
+                fill(cluster, more)
+                _keep(replace(found, large=(more, replace_idle(cluster, cluster.nodes[-1]))), output)
     say(f"that took {(time.monotonic() - began_s) / 60:.1f} minutes")
     click.echo(f"the results are in {output}")
+
+
+def _keep(found: Found, output: Path) -> None:
+    write(found, output)
+    output.with_suffix(".json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """What was found when nodes were replaced and others joined, as a document."""
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +13,11 @@ from rewind_servers import RewindServers
 from spreading import Commits, Spread
 
 from rewind.bench.report import shown
+from rewind_cluster.settings import Settings
 
+GIGABYTE = 1000 * MEGABYTE
+GOAL_S = 15  # for each gigabyte while nobody appends, and twice that beside appends
+GOAL_MS = 10  # without appends, or with an even number of voters
 FELT = (
     "seconds",
     "appends a second",
@@ -29,7 +33,8 @@ FELT = (
 class Found:
     """Everything. `spread_rate`: appends a second while nodes were drained, and while others joined.
 
-    `drains_ms`: times without appends at the hand-overs of nodes that were drained.
+    `drains_ms`: times without appends at the hand-overs of nodes that were drained. `large`: a node of another
+    cluster, replaced while nobody appended.
     """
 
     sizes: Sizes
@@ -40,6 +45,7 @@ class Found:
     beside: Replaced
     drains_ms: Sequence[float]
     spread: Spread
+    large: tuple[Sizes, Replaced] | None = None
 
 
 def write(found: Found, path: Path) -> None:
@@ -48,8 +54,13 @@ def write(found: Found, path: Path) -> None:
 
 
 def _lines(found: Found) -> list[str]:
-    gigabytes, rate = found.sizes.held_bytes / (1000 * MEGABYTE), found.sizes.rate
+    gigabytes, rate = found.sizes.held_bytes / GIGABYTE, found.sizes.rate
     command = f"python deploy/benchmarks/replace.py --gigabytes {gigabytes:g} --rate {rate:g}"
+    large = []
+    if found.large is not None:
+        sizes, replaced = found.large
+        command += f" --large {sizes.held_bytes / GIGABYTE:g}"
+        large = [_replaced(f"nobody appends, with {sizes.held_bytes / GIGABYTE:g} GB", replaced, sizes)]
     return [
         "# When nodes are replaced, and others join",
         "",
@@ -74,6 +85,7 @@ def _lines(found: Found) -> list[str]:
             [
                 _replaced("nobody appends", found.idle, found.sizes),
                 _replaced(f"{rate:,.0f} appends a second", found.beside, found.sizes),
+                *large,
             ],
         ),
         "",
@@ -84,7 +96,47 @@ def _lines(found: Found) -> list[str]:
         *_spread(found.spread, found.spread_rate),
         *_pauses(found),
         *_commits(found.spread.commits),
+        "",
+        "## Goals",
+        "",
+        *markdown_table(
+            ("", "at most", "measured", "goal"),
+            [
+                [name, shown(goal), shown(value), "met" if value <= goal else "missed"]
+                for name, goal, value in _goals(found)
+            ],
+        ),
+        "",
+        *prose(
+            f"Beside appends a copy gets {Settings().copy_share} % of the time of its sender and of its receiver: "
+            "`rewind settings copy-share` trades what appends feel for how long it takes. Here all nodes also share "
+            "their processors and one disk, so what one spends on a copy the others feel, too."
+        ),
     ]
+
+
+def _goals(found: Found) -> Iterator[tuple[str, float, float]]:
+    """Yield what has a goal and was measured: its name, the most that it should be, and what it was."""
+    for sizes, replaced in filter(None, [(found.sizes, found.idle), found.large]):
+        gigabytes = sizes.held_bytes / GIGABYTE
+        yield f"replacing {gigabytes:g} GB, s", GOAL_S * gigabytes, replaced.seconds
+    gigabytes = found.sizes.held_bytes / GIGABYTE
+    yield f"replacing {gigabytes:g} GB beside appends, s", 2 * GOAL_S * gigabytes, found.beside.seconds
+    before, during, p99 = found.beside.phases["before"], found.beside.phases["while it was replaced"], "append p99, ms"
+    if p99 in before and p99 in during:
+        yield "append p99 meanwhile, ms: twice that before", 2 * before[p99], during[p99]
+    if "slowest second" in during:
+        yield "missing in the slowest second, %", 10, max(0, 100 - 100 * during["slowest second"] / found.sizes.rate)
+    spread = found.spread
+    for name, times_ms in (
+        ("no append at a hand-over", [*found.drains_ms, *spread.hand_overs_ms]),
+        ("no append at a change of voters", spread.votes_ms),
+        ("voters were even", spread.even_ms),
+    ):
+        if times_ms:
+            yield f"{name}, median, ms", GOAL_MS, statistics.median(times_ms)
+    yield "moves: the least possible", spread.least_moves, spread.moves
+    yield "commit p99 after the deletion, ms: as before", spread.commits[0].p99_ms, spread.commits[-1].p99_ms
 
 
 def _replaced(name: str, replaced: Replaced, sizes: Sizes) -> list[str]:

@@ -73,6 +73,8 @@ def test_the_document_tells_how_long_it_took_beside_appends_and_what_moved(tmp_p
     assert "| nobody appends | 15.0 | 5.0 | 100 |" in text
     assert "| 10,000 appends a second | 25.0 | 5.0 | 50 |" in text
     assert "| append p99, ms | 4 | 9 |" in text
+    assert "| replacing 1 GB beside appends, s | 30 | 25 | met |" in text
+    assert "| append p99 meanwhile, ms: twice that before | 8 | 9 | missed |" in text
     assert "7 replicas have moved; the least possible is 6" in " ".join(text.split())
     assert "| no append, at a change of voters | 3 | 5 | 40 |" in text
     assert "| no append, at a hand-over as replicas and leads move | 0 | - | - |" in text

@@ -51,6 +51,9 @@ class NodeOptions:
     log_format: str = "text"
     key: Path | None = None
     insecure: bool = False
+    http_cert: Path | None = None
+    http_key: Path | None = None
+    metrics_open: bool = False
     original: bool = False
 
     def __post_init__(self) -> None:
@@ -210,6 +213,9 @@ OPTIONS = (
     _option("log_format", _one_of(LOG_FORMATS), "FORMAT", f"How it is logged: {' or '.join(LOG_FORMATS)}."),
     _option("key", _path, "FILE", "The cluster's key: all is encrypted, and nobody gets in without credentials."),
     _option("insecure", _switch, "", "Let everybody in, without encryption: also beyond loopback, or beside --key."),
+    _option("http_cert", _path, "FILE", "A certificate with its chain, in PEM: HTTP speaks TLS. Read again on change."),
+    _option("http_key", _path, "FILE", "The key of that certificate, in PEM."),
+    _option("metrics_open", _switch, "", "Answer /metrics without TLS and without a token."),
     _option("original", _switch, "", "Use a data directory that was told to be a copy. The other one must not run."),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}
@@ -320,6 +326,8 @@ def _check_together(options: NodeOptions, given: Mapping[str, object]) -> None:
             "to listen beyond loopback, give --key FILE (rewind-node key FILE makes one), or --insecure if only "
             "friends can reach this node"
         )
+    if (options.http_cert is None) != (options.http_key is None):
+        raise UsageError("--http-cert and --http-key belong together: give both, or neither")
     if options.heartbeat_ms * 2 >= options.election_timeout_ms:
         raise UsageError(
             f"--heartbeat-ms {options.heartbeat_ms} is not below half of --election-timeout-ms "

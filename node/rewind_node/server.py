@@ -19,6 +19,7 @@ from rewind_cluster.raft.options import RaftOptions
 from rewind_node.access.key_file import KeyFile
 from rewind_node.access.keyring import Keyring
 from rewind_node.addresses import split
+from rewind_node.admin.http_options import http_options
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.snapshots import snapshot
@@ -52,7 +53,7 @@ def serve(options: NodeOptions) -> int:
         keys = key_file.keys if key_file else ()
         keyring = Keyring.load(directory.store, keys, insecure=options.insecure, is_new=is_new)
         transport = Transport(options.listen, options.peer_listen, descriptors.queue_max, keyring)
-        admin = AdminProcess(*split(options.http_listen))
+        admin = AdminProcess(*split(options.http_listen), http_options(options))
         node = _make_node(options, directory, keyring, log)
         stopping = Stopping()
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -10,6 +10,7 @@ import pytest
 import structlog
 import zmq
 from fuzzing.material import NUMBERS, RAW_VALUES, SCALARS, TEXTS, VALUES, mutations, nested, refusal, search
+from http_by_hand import application, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
 from segments_by_hand import put_segment, run_of, segments_of
@@ -17,9 +18,9 @@ from segments_by_hand import put_segment, run_of, segments_of
 from rewind_cluster.cluster_map import ADDRESS
 from rewind_cluster.errors import DamagedError
 from rewind_node import addresses
-from rewind_node.admin.http import State, application, take_snapshots
-from rewind_node.admin.metrics import Metrics
+from rewind_node.admin.http import take_snapshots
 from rewind_node.admin.process import LENGTH
+from rewind_node.admin.routes import State
 from rewind_node.exits import UsageError
 from rewind_node.options import OPTIONS, resolve
 from rewind_node.storage import layout
@@ -168,14 +169,10 @@ def test_any_address_is_canonical_or_a_value_error(text: str) -> None:
 
 # HTTP.
 
-SNAPSHOT = {
-    "ready": True,
-    "reasons": [],
-    "status": {"cluster_id": "c", "nodes": [], "partitions": []},
-    "metrics": Metrics().snapshot(),
-}
+SNAPSHOT = snapshot()
 PATHS = st.one_of(
-    st.sampled_from(["/", "/livez", "/readyz", "/metrics", "/api/status"]), st.text(max_size=20).map("/".__add__)
+    st.sampled_from(["/", "/livez", "/readyz", "/metrics", "/api/status", "/api/streams", "/api/event"]),
+    st.text(max_size=20).map("/".__add__),
 )
 
 
@@ -198,7 +195,9 @@ def ask(app: Any, method: str, path: str, headers: list[tuple[bytes, bytes]], qu
     st.sampled_from(["GET", "HEAD", "POST", "DELETE", "OPTIONS", "X"]),
     PATHS,
     st.lists(
-        st.tuples(st.sampled_from([b"accept", b"host", b"content-length", b"range"]), st.binary(max_size=30)),
+        st.tuples(
+            st.sampled_from([b"accept", b"host", b"content-length", b"range", b"authorization"]), st.binary(max_size=30)
+        ),
         max_size=3,
     ),
     st.binary(max_size=10),
@@ -210,9 +209,9 @@ def test_any_http_request_is_answered_and_changes_nothing(
     state = State()
     state.take(SNAPSHOT)
 
-    status = ask(application(state, 1), method, path, headers, query, body)
+    status = ask(application(state), method, path, headers, query, body)
 
-    assert status in (200, 404, 405)
+    assert status in (200, 400, 404, 405, 421)
     assert state.snapshot is SNAPSHOT
 
 
@@ -233,11 +232,13 @@ def feed(written: bytes) -> State:
 @search(100)
 @given(st.lists(st.binary(max_size=20), max_size=3), st.integers(0, 30))
 def test_snapshots_that_were_cut_short_are_not_taken(junk: list[bytes], cut: int) -> None:
-    whole = b"".join(LENGTH.pack(len(packed)) + packed for packed in [msgpack.packb({"junk": each}) for each in junk])
+    whole = b"".join(
+        LENGTH.pack(len(packed)) + packed for packed in [msgpack.packb(snapshot(junk=each)) for each in junk]
+    )
 
     state = feed(whole + (LENGTH.pack(100) + b"x" * 99)[:cut])
 
-    assert state.snapshot == ({"junk": junk[-1]} if junk else None)
+    assert (state.snapshot and state.snapshot["status"]["junk"]) == (junk[-1] if junk else None)
 
 
 # Rows of the store.
@@ -408,10 +409,10 @@ def test_any_stored_format_is_known_newer_damaged_or_somebody_elses(value: bytes
 @given(st.dictionaries(TEXTS, st.one_of(SCALARS, VALUES), max_size=3))
 def test_any_status_that_was_published_is_answered(status: Any) -> None:
     state = State()
-    state.take({"ready": False, "reasons": ["x", 5], "status": status, "metrics": Metrics().snapshot()})
+    state.take({**SNAPSHOT, "ready": False, "reasons": ["x", 5], "status": status})
 
     for path in ("/readyz", "/livez"):
-        assert ask(application(state, 1), "GET", path, [], b"", b"") in (200, 503)
+        assert ask(application(state), "GET", path, [], b"", b"") in (200, 503)
 
 
 def test_a_value_nested_too_deeply_is_read_by_no_row() -> None:

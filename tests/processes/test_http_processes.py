@@ -5,10 +5,12 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
+from pathlib import Path
 from typing import Any
 
 import pytest
 from append_load import append_load
+from keyed_cluster import KeyedCluster
 from real_cluster import PATIENCE_S, RealCluster, eventually
 from recorded import Record
 
@@ -21,9 +23,9 @@ pytestmark = pytest.mark.processes
 FLOODERS = 8
 
 
-def get(node: LocalNode, path: str) -> tuple[int, str]:
+def get(node: LocalNode, path: str, **headers: str) -> tuple[int, str]:
     with closing(HTTPConnection(HOST, node.port + 2, timeout=PATIENCE_S)) as connection:
-        connection.request("GET", path)
+        connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         return response.status, response.read().decode()
 
@@ -81,6 +83,29 @@ def test_a_node_without_a_majority_is_alive_and_not_ready_and_says_who_is_down(c
     assert nodes_by(left) == [("n1", left.pid, "up"), ("n2", None, "down"), ("n3", None, "down")]
 
 
+def test_a_token_shows_the_events_of_its_context_until_it_is_removed(tmp_path: Path) -> None:
+    largest, path = "x" * 2**20, "/api/event?context=ledger&stream="
+    streams = ("far", "by")  # in two partitions, were the context not ordered
+    with KeyedCluster(tmp_path, nodes=1) as cluster:
+        (node,) = cluster.serve().nodes
+        cluster.admin("context", "create", "ledger", "--ordered")
+        with rewind.connect(f"rewind://{cluster.servers}/ledger", credentials=cluster.key) as store:
+            for stream in streams:
+                store.append(stream, NewEvent("Booked", largest.encode()))
+
+        token = cluster.admin("token", "add", "support", "--read", "ledger").strip()
+        bearer = {"Authorization": f"Bearer {token}"}
+        eventually(lambda: get(node, "/api/contexts", **bearer) == (200, '{"contexts":["ledger"]}'), "it is known")
+
+        assert all(json.loads(get(node, path + stream, **bearer)[1])["text"] == largest for stream in streams)
+        assert get(node, path + "far")[0] == 401
+        assert get(node, "/api/streams", **bearer)[0] == 403
+        cluster.admin("token", "remove", "support")
+        eventually(lambda: get(node, path + "far", **bearer)[0] == 401, "the token is refused")
+    assert "a token reads a context" in node.log_file.read_text()
+    assert token not in node.log_file.read_text()
+
+
 @contextmanager
 def flood(node: LocalNode) -> Iterator[list[int]]:
     """Ask as fast as a node answers, over many connections, while the context lasts; yield the codes that came."""
@@ -93,7 +118,7 @@ def flood(node: LocalNode) -> Iterator[list[int]]:
                 suppress(OSError, HTTPException),
                 closing(HTTPConnection(HOST, node.port + 2, timeout=5)) as connection,
             ):
-                for path in ("/api/status", "/metrics", "/livez") * 10:
+                for path in ("/api/status", "/metrics", "/livez") * 10 + ("/api/streams",):
                     connection.request("GET", path)
                     response = connection.getresponse()
                     response.read()

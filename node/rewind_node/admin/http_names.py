@@ -16,8 +16,8 @@ ADDRESSES = ("address", "peer_address", "http_address")
 
 def is_known(headers: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> bool:
     """Whether a request came under a name of ours. `nodes`: the cluster's, as the status has them."""
-    # Browsers send this, which no page can forge, only where they spoke TLS, or to their own machine. Nodes speak none,
-    # so there is a proxy, with a certificate for its name.
+    # Browsers send this, which no page can forge, only where they spoke TLS, or to their own machine. This came in
+    # plain, so there is a proxy, with a certificate for its name.
     if "sec-fetch-site" in headers:
         return True
     host = _host(headers.get("host", ""))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rewind_cluster.wire import Codec, message
 
 LOOKUP_CODEC = Codec()
-ROWS_MAX = 200  # streams or events of one lookup: a page of the dashboard, and well below a millisecond
+ROWS_MAX = 200  # streams or events of one lookup: more than a page of the dashboard
 
 
 @message(LOOKUP_CODEC, 1)

@@ -12,6 +12,7 @@ one is better anyway. A process that died is started again, and ends by itself w
 """
 
 import fcntl
+import json
 import os
 import socket
 import subprocess
@@ -19,13 +20,16 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any, Self
 
 import msgpack
 import structlog
 
 from rewind_node.addresses import join
+from rewind_node.admin.certificates import read_certificate
 from rewind_node.admin.channel import LENGTH, Channel
+from rewind_node.admin.http_options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.listening import listen
 
@@ -59,12 +63,16 @@ class AdminProcess:
         self,
         host: str,
         port: int,
+        options: HttpOptions = HttpOptions(),  # noqa: B008 - it is frozen
         *,
         program: Sequence[str] = PROGRAM,
         now: Callable[[], float] = time.monotonic,
         bind_patience_s: float = BIND_PATIENCE_S,
     ) -> None:
-        """Bind the address at once, so that one in use is told before the node does anything else, and start."""
+        """Try the certificate and the address at once, so that a mistake is told before anything else, and start."""
+        if options.tls:
+            read_certificate(*options.tls)
+        self._options = options
         self._program = program
         self._now = now
         self._socket = bind(join(host, port), bind_patience_s)
@@ -123,7 +131,7 @@ class AdminProcess:
             with self.channel.open() as asking:
                 sockets = [self._socket.fileno(), asking.fileno()]
                 self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                    [*self._program, *map(str, sockets)],
+                    [*self._program, *map(str, sockets), json.dumps(asdict(self._options))],
                     stdin=subprocess.PIPE,
                     stdout=subprocess.DEVNULL,
                     pass_fds=sockets,

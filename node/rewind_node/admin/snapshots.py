@@ -19,5 +19,6 @@ def snapshot(state: State) -> dict[str, Any]:
         "reasons": document["reasons"],
         "status": document,
         "metrics": state.metrics.snapshot(),
+        "tokens": list(state.map.access.tokens.values()) if state.map else [],
         "appended": {**appended, state.me.id: [state.metrics.events_appended, state.now_us]},
     }

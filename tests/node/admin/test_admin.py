@@ -1,53 +1,28 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, Self
 
 import pytest
+from http_by_hand import PATIENCE_S, application, request, snapshot
 from starlette.types import ASGIApp
 
-from rewind_node.admin import http as admin_process
-from rewind_node.admin.http import CONNECTIONS_MAX, State, application, server_of
-from rewind_node.admin.metrics import Metrics
 from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind
+from rewind_node.admin.routes import State
 from rewind_node.exits import AddressUnavailableError
-
-PATIENCE_S = 30.0
-Snapshot = dict[str, Any]
-
-
-def snapshot(*, reasons: tuple[str, ...] = (), **status: object) -> Snapshot:
-    return {
-        "ready": not reasons,
-        "reasons": list(reasons),
-        "status": {"cluster_id": "c1", "nodes": [], "partitions": [], **status},
-        "metrics": Metrics().snapshot(),
-    }
 
 
 def answer(app: ASGIApp, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
     """Return what an ASGI application answers: the status and the body."""
-    sent: list[Any] = []
-
-    async def receive() -> dict[str, Any]:
-        return {"type": "http.request", "body": b"", "more_body": False}
-
-    async def send(message: Any) -> None:
-        sent.append(message)
-
-    raw = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
-    scope = {"type": "http", "method": method, "path": path, "headers": raw, "query_string": b"", "root_path": ""}
-    asyncio.run(app(scope, receive, send))
-    return sent[0]["status"], b"".join(message.get("body", b"") for message in sent[1:]).decode()
+    return asyncio.run(request(app, path, method, **headers))[:2]
 
 
 class Clock:
@@ -69,7 +44,7 @@ def state(clock: Clock) -> State:
 
 @pytest.fixture
 def app(state: State) -> ASGIApp:
-    return application(state, os.getpid())
+    return application(state)
 
 
 def test_a_node_that_has_not_reported_is_neither_alive_nor_ready(app: ASGIApp) -> None:
@@ -136,14 +111,14 @@ def test_metrics_are_the_node_s_and_its_process_s(app: ASGIApp, state: State) ->
     assert "rewind_process_resident_memory_bytes" in body
 
 
-def test_the_dashboard_is_a_page_that_loads_nothing_from_elsewhere(app: ASGIApp) -> None:
-    code, body = answer(app, "/")
+def test_the_dashboard_is_one_small_page_that_loads_nothing_and_makes_no_markup_of_text(app: ASGIApp) -> None:
+    code, body, headers = asyncio.run(request(app, "/"))
 
     assert code == 200
-    assert 'fetch("api/status"' in body  # relative: a proxy may serve it below a path of its own
-    assert "https://" not in body
-    assert "<link" not in body
-    assert "src=" not in body
+    assert len(body.encode()) < 100_000
+    assert not re.search(r'src=|href="(?!#|data:)|url\(|@import|HTML', body)
+    assert headers["content-security-policy"].startswith("default-src 'none'")
+    assert "unsafe" not in headers["content-security-policy"]
 
 
 NODES = [
@@ -203,90 +178,6 @@ def test_behind_a_proxy_that_speaks_tls_any_name_will_do(app: ASGIApp, state: St
 def test_nothing_can_be_changed(app: ASGIApp) -> None:
     for path in ("/livez", "/readyz", "/metrics", "/api/status", "/"):
         assert answer(app, path, "POST")[0] == 405
-
-
-LIVEZ = b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n"
-
-
-class Http:
-    """HTTP in this process, and connections to it."""
-
-    def __init__(self, state: State) -> None:
-        self._server = server_of(state, os.getpid())
-        self._listening = socket.create_server(("127.0.0.1", 0))
-        self._connections: list[asyncio.StreamWriter] = []
-
-    async def __aenter__(self) -> Self:
-        self._serving = asyncio.create_task(self._server.serve([self._listening]))
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        for connection in self._connections:
-            connection.close()
-        self._server.should_exit = True
-        await self._serving
-
-    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        reader, writer = await asyncio.open_connection(*self._listening.getsockname())
-        self._connections.append(writer)
-        return reader, writer
-
-    async def ask(self) -> bytes:
-        """Return the first line of the answer of `/livez`."""
-        reader, writer = await self.connect()
-        writer.write(LIVEZ)
-        return await asyncio.wait_for(reader.readline(), PATIENCE_S)
-
-    @property
-    def open_count(self) -> int:
-        return len(self._server.server_state.connections)
-
-
-async def until_closed(reader: asyncio.StreamReader) -> None:
-    with suppress(ConnectionResetError):
-        assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
-
-
-@pytest.mark.asyncio
-async def test_connections_that_say_nothing_keep_nobody_from_an_answer(state: State) -> None:
-    state.take(snapshot())
-
-    async with Http(state) as http:
-        silent = [await http.connect() for _ in range(2 * CONNECTIONS_MAX)]
-        answers = [await http.ask() for _ in range(3)]
-        await until_closed(silent[0][0])
-
-        assert answers == [b"HTTP/1.1 200 OK\r\n"] * 3
-        assert http.open_count <= CONNECTIONS_MAX
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize("said", [b"", LIVEZ[:-2]], ids=["nothing", "half a question"])
-async def test_a_connection_without_a_question_is_closed(
-    state: State, monkeypatch: pytest.MonkeyPatch, said: bytes
-) -> None:
-    monkeypatch.setattr(admin_process, "QUESTION_S", 0.05)
-
-    async with Http(state) as http:
-        reader, writer = await http.connect()
-        writer.write(said)
-
-        await until_closed(reader)
-
-
-@pytest.mark.asyncio
-async def test_a_connection_that_does_not_read_its_answer_is_closed(
-    state: State, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admin_process, "ANSWER_S", 0.05)
-    state.take(snapshot(cluster_id="x" * 10_000_000))
-
-    async with Http(state) as http:
-        reader, writer = await http.connect()
-        writer.write(LIVEZ.replace(b"livez", b"api/status"))
-        await asyncio.wait_for(reader.readexactly(1), PATIENCE_S)
-        while http.open_count:  # noqa: ASYNC110 - uvicorn tells nobody
-            await asyncio.sleep(0.01)
 
 
 def free_port() -> int:

@@ -1,0 +1,66 @@
+"""The HTTP process's end of its channel to the node: lookups that wait for their answers, and lines for the log."""
+
+import asyncio
+import itertools
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any
+
+from starlette.exceptions import HTTPException
+
+from rewind_cluster.errors import ProtocolError
+from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound
+
+OPEN_MAX = 32  # lookups under way; others wait here, where they cost the node nothing
+PATIENCE_S = 10.0  # for one of them, behind all the others, at a node under full load
+LOG_INTERVAL_S = 60.0  # the same line is written once in this time
+LOG_LINES_MAX = 100  # and no more than these with one text: strangers cause some of them
+SILENT = "the node that has these events does not answer: try again, or see which nodes are down"
+
+
+class Asking:
+    """Asks the node. `send` takes a packed message to it; `now` is a monotonic clock in seconds."""
+
+    def __init__(self, send: Callable[[bytes], None], now: Callable[[], float] = time.monotonic) -> None:
+        self._send = send
+        self._now = now
+        self._numbers = itertools.count(secrets.randbits(62))  # answers to the process before this one may still come
+        self._open: dict[int, asyncio.Future[Found | NotFound]] = {}
+        self._places = asyncio.Semaphore(OPEN_MAX)
+        self._logged: dict[str, dict[bytes, float]] = {}  # by text: lines, and when
+
+    async def ask(self, kind: type[Any], *fields: Any) -> list[Any]:
+        """Return the rows that a lookup finds, or raise `HTTPException`."""
+        async with self._places:
+            number = next(self._numbers)
+            self._open[number] = asyncio.get_running_loop().create_future()
+            try:
+                self._send(LOOKUP_CODEC.encode(kind(number, *fields)))
+                async with asyncio.timeout(PATIENCE_S):
+                    answer = await self._open[number]
+            except TimeoutError:
+                raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, SILENT) from None
+            finally:
+                del self._open[number]
+        if isinstance(answer, NotFound):
+            raise HTTPException(answer.status, answer.text)
+        return answer.rows
+
+    def take(self, packed: bytes) -> None:
+        """Take in an answer, which may be another node's."""
+        with suppress(ProtocolError):
+            answer = LOOKUP_CODEC.decode(packed)
+            waiting = self._open.get(answer.request) if isinstance(answer, Found | NotFound) else None
+            if waiting is not None and not waiting.done():
+                waiting.set_result(answer)
+
+    def log(self, text: str, *, is_warning: bool = False, **details: object) -> None:
+        """Have the node write a line, unless it has lately."""
+        line, now = LOOKUP_CODEC.encode(LogLine(is_warning, text, details)), self._now()
+        lately = {each: at for each, at in self._logged.get(text, {}).items() if now - at < LOG_INTERVAL_S}
+        if line not in lately and len(lately) < LOG_LINES_MAX:
+            self._logged[text] = {**lately, line: now}
+            self._send(line)

@@ -1,0 +1,140 @@
+"""Contexts, streams and events as JSON, put together from lookups. Who may ask is `guard`'s to say.
+
+Names stand in the query, never in the path: a stream may be called `..` or `a//b`, which proxies would tidy up.
+"""
+
+import asyncio
+import base64
+import codecs
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
+from http import HTTPStatus
+from typing import Any
+from uuid import UUID
+
+from starlette.exceptions import HTTPException
+
+from rewind_cluster import wire
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.errors import ClusterError
+from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stream_name
+from rewind_node.admin.asking import Asking
+from rewind_node.admin.lookups import EventRow, FindContexts, FindEvents, FindStreams, FindVersions
+
+PAGE = 50  # streams or events of one answer
+VERSION_DIGITS_MAX = 18
+DEPTH_MAX = 32  # of metadata that is shown: msgpack nests deeper than JSON's encoder
+EXACT_MAX = 2**53  # browsers round larger numbers
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+Query = Mapping[str, str]
+
+
+def context_of(query: Query) -> str:
+    """Return the name of the context that a request is about."""
+    return _checked("context", query.get("context", DEFAULT_CONTEXT), check_context_name)
+
+
+async def contexts(node: Asking, may_read: Callable[[str], bool]) -> dict[str, Any]:
+    """Return the names of the contexts that may be read."""
+    return {"contexts": sorted(name for name, *_ in await node.ask(FindContexts, None) if may_read(name))}
+
+
+async def streams(node: Asking, query: Query) -> dict[str, Any]:
+    """Return a page of the streams that begin with `prefix`, those after `after`, and the partitions that it lacks."""
+    context = context_of(query)
+    prefix, after = (_checked(key, query[key]) if query.get(key) else "" for key in ("prefix", "after"))
+    ((_, first, last),) = await node.ask(FindContexts, context)
+    missing: set[int] = set()
+
+    async def rows(kind: type[Any], partition: int, *fields: Any) -> list[Any]:
+        try:
+            return await node.ask(kind, context, partition, *fields)
+        except HTTPException:
+            missing.add(partition)
+            return []
+
+    names = await asyncio.gather(*(rows(FindStreams, each, prefix, after, PAGE + 1) for each in range(first, last + 1)))
+    found = sorted((name, partition) for partition, those in enumerate(names, first) for name in those)
+    shown: dict[int, list[str]] = defaultdict(list)
+    for name, partition in found[:PAGE]:
+        shown[partition].append(name)
+    heads = await asyncio.gather(*(rows(FindVersions, partition, those) for partition, those in shown.items()))
+    versions: dict[str, int] = {}
+    for those, theirs in zip(shown.values(), heads, strict=True):
+        versions.update(zip(those, theirs, strict=False))
+    return {
+        "streams": [{"stream": name, "version": versions.get(name)} for name, _ in found[:PAGE]],
+        "more": len(found) > PAGE,
+        "missing_partitions": sorted(missing),
+    }
+
+
+async def events(node: Asking, query: Query) -> dict[str, Any]:
+    """Return a page of a stream's events from `version` down, each with the beginning of its data."""
+    context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
+    found: list[EventRow] = []
+    while True:
+        partition, head, rows = await node.ask(FindEvents, context, stream, version, PAGE - len(found), False)
+        found += [EventRow(*row) for row in rows]
+        version = found[-1].version - 1 if rows else 0
+        if not version or len(found) >= PAGE:
+            break
+    if not head:
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"context {context} has no stream {stream!r}")
+    return {"partition": partition, "version": head, "events": list(map(_event, found)), "more": version > 0}
+
+
+async def event(node: Asking, query: Query) -> dict[str, Any]:
+    """Return all of the event with this `version`, or of the newest."""
+    context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
+    partition, head, rows = await node.ask(FindEvents, context, stream, version, 1, True)
+    if not rows or (version or head) > head:
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"there is no such event: stream {stream!r} has {head}")
+    row = EventRow(*rows[0])
+    return {**_event(row), "partition": partition, "metadata": _metadata(row.metadata)}
+
+
+def _checked(key: str, value: str, check: Callable[[object], str] = check_stream_name) -> str:
+    try:
+        return check(value)
+    except ClusterError as error:
+        raise HTTPException(HTTPStatus.BAD_REQUEST, f"{key}: {error}") from None
+
+
+def _version(query: Query) -> int | None:
+    text = query.get("version")
+    if text and not (text.isascii() and text.isdecimal() and len(text) <= VERSION_DIGITS_MAX and int(text)):
+        raise HTTPException(HTTPStatus.BAD_REQUEST, "version: give a whole number from 1 on")
+    return int(text) if text else None
+
+
+def _event(row: EventRow) -> dict[str, Any]:
+    try:  # the beginning of a text may end within a character
+        data = {"text": codecs.getincrementaldecoder("utf-8")().decode(row.data, final=len(row.data) == row.size)}
+    except UnicodeDecodeError:
+        data = {"base64": base64.b64encode(row.data).decode()}
+    return {
+        "version": row.version,
+        "position": row.position,
+        "time": (EPOCH + timedelta(microseconds=row.timestamp >> COUNTER_BITS)).isoformat(timespec="microseconds"),
+        "id": str(UUID(bytes=row.id)),
+        "type": row.type,
+        "bytes": row.size,
+        **data,
+    }
+
+
+def _metadata(packed: bytes | None) -> Any:
+    return _plain(wire.unpack(packed), DEPTH_MAX) if packed else {}
+
+
+def _plain(value: Any, depth: int) -> Any:
+    """Return a value that JSON can hold and a browser reads unchanged; anything else as Python writes it."""
+    if isinstance(value, dict):
+        return {_plain(key, 0): _plain(each, depth - 1) for key, each in value.items()} if depth else "…"
+    if isinstance(value, list):
+        return [_plain(each, depth - 1) for each in value] if depth else "…"
+    is_exact = isinstance(value, int | float) and abs(value) <= EXACT_MAX
+    return value if value is None or is_exact or isinstance(value, str) else repr(value)

@@ -1,0 +1,137 @@
+// The browser of streams and events. Where one is stands in the address, so that Back works and links can be sent.
+
+const READ_PATIENCE_MS = 30_000;
+let token = ""; // kept nowhere else: behind a proxy, other pages share this one's storage
+let shown = {}; // by pane, what it was last asked to show; and the contexts that may be read
+
+const queryOf = values => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
+const addressOf = place => `#events?${queryOf(place)}`;
+const hint = (text, className = "") => element("p", `hint ${className}`, visible(text));
+
+function here() {
+  const context = shown.contexts?.includes("default") ? "default" : shown.contexts?.[0];
+  return {context, ...Object.fromEntries(new URLSearchParams(location.hash.replace(/^[^?]*/, "")))};
+}
+
+async function read(path, query) {
+  const answer = await get(`${path}?${queryOf(query)}`, READ_PATIENCE_MS, token ? {Authorization: `Bearer ${token}`} : {});
+  if (answer.status === 401 || answer.status === 403) find("unlock").hidden = false;
+  return answer;
+}
+
+// Fills a pane with what `load` returns, unless it shows that already, or is asked for something else meanwhile.
+async function showPane(id, query, load) {
+  const wanted = {query: `${queryOf(query)}`}, pane = find(id);
+  if (shown[id]?.query === wanted.query) return;
+  shown[id] = wanted;
+  pane.setAttribute("aria-busy", true);
+  const children = await load(query);
+  if (shown[id] !== wanted) return;
+  pane.replaceChildren(...children);
+  pane.setAttribute("aria-busy", false);
+  pane.scrollTop = 0;
+}
+
+// A button that gives its place, and that of what stands `before` it, to what `load` returns.
+function more(text, load, ...before) {
+  const place = element("div", "", ...before, button(text, "more", async ({target}) => {
+    target.disabled = true;
+    place.replaceWith(...await load());
+  }));
+  return place;
+}
+
+const failure = (answer, load) => [more("Try again", load, hint(answer.error, "bad"))];
+
+async function streamRows(query) {
+  const answer = await read("streams", query), {context, prefix} = query;
+  if (answer.error) return failure(answer, () => streamRows(query));
+  const rows = answer.streams.map(({stream, version}) => {
+    const row = link(addressOf({context, prefix, stream}), "ends", named(stream), element("span", "quiet", number(version)));
+    row.dataset.stream = stream;
+    return markCurrent(row);
+  });
+  const missing = answer.missing_partitions.join(", ");
+  if (missing) rows.unshift(hint(`Streams may be missing. Partitions out of reach: ${missing}.`, "bad"));
+  if (answer.more) rows.push(more("More streams", () => streamRows({...query, after: answer.streams.at(-1).stream})));
+  return rows.length ? rows : [hint(prefix ? `No stream begins with “${prefix}”.` : `${context} has no streams yet.`)];
+}
+
+function markCurrent(row) {
+  row.setAttribute("aria-current", row.dataset.stream === here().stream);
+  return row;
+}
+
+async function eventRows(query) {
+  if (!query.stream) return [hint("Choose a stream to read its events.")];
+  const answer = await read("events", query), place = here();
+  if (answer.error) return failure(answer, () => eventRows(query));
+  if (place.context === query.context && place.stream === query.stream) {
+    find("length").textContent = `${counted(answer.version, "event")} · ${query.context} · partition ${answer.partition}`;
+  }
+  const rows = answer.events.map(event => eventRow(event, {...query, version: event.version}));
+  if (answer.more) rows.push(more("Older events", () => eventRows({...query, version: answer.events.at(-1).version - 1})));
+  return rows;
+}
+
+function eventRow(event, query) {
+  const row = element("details", "", element("summary", "",
+    element("span", "quiet", number(event.version)),
+    element("b", "", named(event.type)),
+    element("code", "", preview(event)),
+    element("time", "quiet", new Date(event.time).toLocaleString("sv")))); // as ISO has it, in the reader's zone
+  row.addEventListener("toggle", async () => row.append(...await eventView(query)), {once: true});
+  row.open = event.version === Number(here().version);
+  return row;
+}
+
+async function eventView(query) {
+  const event = await read("event", query), heading = (...parts) => element("p", "ends quiet", ...parts);
+  if (event.error) return failure(event, () => eventView(query));
+  const view = element("div", "event",
+    element("dl", "",
+      fact("type", named(event.type)),
+      fact("ID", link(addressOf(query), "", event.id)),
+      fact("time, UTC", event.time.replace("T", " ").replace("+00:00", "")),
+      fact("position", number(event.position))),
+    heading(`data, ${bytes(event.bytes)}`, button("Save", "", () => save(event))),
+    dataView(event));
+  if (Object.keys(event.metadata).length) view.append(heading("metadata"), textView(JSON.stringify(event.metadata)));
+  return [view];
+}
+
+async function loadContexts() {
+  const {contexts = [], error, status} = await read("contexts", {});
+  const nothing = "this token may read no context; an administrator makes another: rewind token add NAME --read CONTEXT";
+  find("refusal").textContent = error ?? (contexts.length ? "" : nothing);
+  find("unlock").hidden = error ? status !== 401 : contexts.length > 0;
+  find("panes").hidden = !contexts.length;
+  fill("context", contexts.map(name => new Option(name)));
+  shown.contexts = contexts;
+}
+
+async function showBrowser() {
+  if (!shown.contexts?.length) await loadContexts();
+  if (!shown.contexts?.length) return;
+  const {context, prefix = "", stream = "", version = ""} = here();
+  find("context").value = context;
+  if (document.activeElement !== find("prefix")) find("prefix").value = prefix;
+  find("version").value = version;
+  find("back").href = addressOf({context, prefix});
+  find("jump").hidden = !stream;
+  find("panes").classList.toggle("reading", Boolean(stream));
+  find("streams").querySelectorAll("a").forEach(markCurrent);
+  fill("stream", [named(stream)]);
+  showPane("streams", {context, prefix}, streamRows);
+  showPane("events", {context, stream, version}, query => {
+    for (const id of ["length", "events"]) find(id).replaceChildren(); // not one stream's events under another's name
+    return eventRows(query);
+  });
+}
+
+// Goes to a place, and reads a pane anew even if it is the same.
+function go(place, pane, how = "pushState") {
+  history[how](null, "", addressOf(place));
+  delete shown[pane];
+  showBrowser();
+}

@@ -1,0 +1,185 @@
+"""What HTTP answers, all of it read-only, so that no request is worth forging.
+
+GET /livez           200 while the node's loop turns: its last snapshot is younger than 5 s
+GET /readyz          200 while the node serves; else 503 with the reasons, one per line
+GET /metrics         for Prometheus
+GET /api/status      the cluster as this node sees it
+GET /api/throughput  its events a second over the last hour
+GET /api/contexts, /api/streams, /api/events, /api/event   see `browsing`
+GET /                a page that shows all this
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from http import HTTPStatus
+from typing import Any
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.exposition import choose_encoder
+from starlette.applications import Starlette
+from starlette.datastructures import MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import Message, Receive, Scope, Send
+
+from rewind_node.admin import browsing
+from rewind_node.admin.asking import SILENT, Asking
+from rewind_node.admin.guard import Guard
+from rewind_node.admin.http_options import HttpOptions
+from rewind_node.admin.page import NOTHING_ALLOWED, dashboard
+from rewind_node.admin.prometheus import SnapshotCollector
+from rewind_node.admin.throughput import STEP_S, Throughput
+
+SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it hangs, whatever it may say
+BROWSING_MAX = 8  # requests for streams and events at once: more would only wait, for the node's share is fixed
+BROWSING_S = 25.0  # for one of them, less than its connection is given
+BUSY = "too many are looking at events through this node: try again in a moment"
+HEADERS = {
+    "Cache-Control": "no-store",
+    "Content-Security-Policy": NOTHING_ALLOWED,
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+Browse = Callable[[Asking, browsing.Query], Awaitable[dict[str, Any]]]
+
+
+class State:
+    """The node's last snapshot and when it came, by this process's monotonic clock, in seconds."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._taken_at = now()
+        self.snapshot: dict[str, Any] | None = None
+        self.throughput = Throughput()
+
+    def take(self, snapshot: dict[str, Any]) -> None:
+        """Take in the next snapshot."""
+        self.snapshot = snapshot
+        self._taken_at = self._now()
+        self.throughput.take(snapshot["appended"])
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since the last snapshot or, before the first, since the start."""
+        return self._now() - self._taken_at
+
+    @property
+    def complaint(self) -> str:
+        """Why the node does not count as alive; empty if it does."""
+        if self.snapshot is None:
+            return "the node has not reported yet"
+        if self.age_s > SNAPSHOT_AGE_MAX_S:
+            return f"the node's loop has not reported for {self.age_s:.1f} s"
+        return ""
+
+
+class Application:
+    """The ASGI application that answers from `state`, and asks `node` for events."""
+
+    def __init__(self, state: State, node: Asking, options: HttpOptions, node_pid: int) -> None:
+        self._state = state
+        self._node = node
+        self._guard = Guard(options, lambda: state.snapshot, node.log)
+        self._page = dashboard("https" if options.tls else "http")
+        self._browsing = asyncio.Semaphore(BROWSING_MAX)
+        self._registry = CollectorRegistry()
+        self._registry.register(SnapshotCollector(lambda: (state.snapshot, state.age_s)))
+        ProcessCollector(namespace="rewind", pid=lambda: node_pid, registry=self._registry)
+        self.routes = [
+            Route("/livez", self._livez),
+            Route("/readyz", self._readyz),
+            Route("/metrics", self._metrics),
+            Route("/api/status", self._status),
+            Route("/api/throughput", self._throughput),
+            Route("/api/contexts", self._contexts),
+            Route("/api/streams", partial(self._browse, browsing.streams)),
+            Route("/api/events", partial(self._browse, browsing.events)),
+            Route("/api/event", partial(self._browse, browsing.event)),
+            Route("/", self._dashboard),
+        ]
+        self._routing = Starlette(routes=self.routes, exception_handlers={HTTPException: _refusal})
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request, with `HEADERS` whatever the answer is."""
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                for name, value in HEADERS.items():
+                    MutableHeaders(scope=message).setdefault(name, value)
+            await send(message)
+
+        await self._routing(scope, receive, send_with_headers)
+
+    async def _livez(self, request: Request) -> Response:
+        return self._probe(request, [self._state.complaint] if self._state.complaint else [], "not alive")
+
+    async def _readyz(self, request: Request) -> Response:
+        snapshot, reasons = self._state.snapshot, []
+        if self._state.complaint or snapshot is None:
+            reasons = [self._state.complaint]
+        elif not snapshot["ready"]:
+            reasons = [str(reason) for reason in snapshot["reasons"]] or ["not ready"]
+        return self._probe(request, reasons, "not ready")
+
+    def _probe(self, request: Request, reasons: list[str], to_strangers: str) -> Response:
+        if not reasons:
+            return PlainTextResponse("ok\n")
+        text = "\n".join(reasons) if self._guard.trusts(request) else to_strangers
+        return PlainTextResponse(text + "\n", HTTPStatus.SERVICE_UNAVAILABLE)
+
+    async def _metrics(self, request: Request) -> Response:
+        self._guard.check_metrics(request)
+        encode, media_type = choose_encoder(request.headers.get("accept", ""))
+        return Response(encode(self._registry), media_type=media_type)
+
+    async def _status(self, request: Request) -> Response:
+        self._guard.check_status(request)
+        state = self._state
+        body = {**(state.snapshot["status"] if state.snapshot else {}), "age_ms": int(state.age_s * 1000)}
+        # What is old is still shown, but not under a 200: nobody should take a hanging node's word for the truth.
+        if state.complaint:
+            return JSONResponse({**body, "error": state.complaint}, HTTPStatus.SERVICE_UNAVAILABLE)
+        return JSONResponse(body)
+
+    async def _throughput(self, request: Request) -> Response:
+        self._guard.check_status(request)
+        return JSONResponse({"step_s": STEP_S, "events_per_s": self._state.throughput.rates()})
+
+    async def _dashboard(self, request: Request) -> Response:
+        self._guard.check_page(request)
+        return HTMLResponse(self._page.html, headers={"Content-Security-Policy": self._page.policy})
+
+    async def _contexts(self, request: Request) -> Response:
+        token = self._guard.check_reader(request)
+        async with self._turn_to_browse():
+            return JSONResponse(await browsing.contexts(self._node, lambda name: token is None or token.may_read(name)))
+
+    async def _browse(self, browse: Browse, request: Request) -> Response:
+        self._guard.check_events(request, browsing.context_of(request.query_params))
+        async with self._turn_to_browse():
+            return JSONResponse(await browse(self._node, request.query_params))
+
+    @asynccontextmanager
+    async def _turn_to_browse(self) -> AsyncIterator[None]:
+        if self._state.complaint:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.complaint)
+        if self._browsing.locked():
+            raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, BUSY, {"Retry-After": "1"})
+        try:
+            async with self._browsing, asyncio.timeout(BROWSING_S):
+                yield
+        except TimeoutError:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, SILENT) from None
+
+
+async def _refusal(request: Request, error: Exception) -> Response:
+    assert isinstance(error, HTTPException)
+    if request.scope["path"].startswith("/api/"):
+        return JSONResponse({"error": error.detail}, error.status_code, error.headers)
+    return PlainTextResponse(error.detail + "\n", error.status_code, error.headers)

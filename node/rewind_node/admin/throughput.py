@@ -1,0 +1,49 @@
+"""Events a second in the whole cluster over the last hour, kept in the HTTP process from the counts that nodes tell.
+
+What a node has counted between two reports is spread evenly over the time between them, so a report that comes late
+makes neither a dip nor a peak.
+"""
+
+from collections.abc import Mapping, Sequence
+
+STEP_S = 5
+STEP_US = STEP_S * 1_000_000
+STEPS = 3600 // STEP_S
+SETTLED_US = 1_500_000  # a step is shown when all nodes have had the time to report on its end
+
+
+class Throughput:
+    """Events by step of time. Times are those of the node's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, Sequence[int]] = {}  # by node: events, and when
+        self._events: dict[int, float] = {}  # by step
+        self._first_step: int | None = None  # that was seen from its beginning
+        self._now_us = 0
+
+    def take(self, counts: Mapping[str, Sequence[int]]) -> None:
+        """Take in how many events each node has committed as a leader since its start, and when it said so."""
+        for node, (count, at_us) in counts.items():
+            self._now_us = max(self._now_us, at_us)
+            before, before_us = self._counts.get(node, (count, at_us))
+            if at_us > before_us:
+                self._spread(count - before if count >= before else count, before_us, at_us)  # fewer: it has restarted
+        if self._first_step is None and counts:
+            self._first_step = self._now_us // STEP_US + 1
+        oldest = self._end - STEPS
+        self._counts = {node: told for node, told in {**self._counts, **counts}.items() if told[1] >= oldest * STEP_US}
+        self._events = {step: events for step, events in self._events.items() if step >= oldest}
+
+    def rates(self) -> list[float]:
+        """Return events a second of each step, the newest last."""
+        first = self._end if self._first_step is None else max(self._first_step, self._end - STEPS)
+        return [round(self._events.get(step, 0) / STEP_S, 1) for step in range(first, self._end)]
+
+    @property
+    def _end(self) -> int:
+        return (self._now_us - SETTLED_US) // STEP_US
+
+    def _spread(self, events: int, from_us: int, to_us: int) -> None:
+        for step in range(max(from_us // STEP_US, self._end - STEPS), to_us // STEP_US + 1):
+            within_us = min(to_us, (step + 1) * STEP_US) - max(from_us, step * STEP_US)
+            self._events[step] = self._events.get(step, 0) + events * within_us / (to_us - from_us)

@@ -1,0 +1,145 @@
+"""The dashboard in Chromium, before real nodes and below a proxy's path: `tox -e browser`."""
+
+import shutil
+from collections.abc import Iterator
+from urllib.parse import urlencode
+
+import pytest
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+import rewind
+from rewind import NewEvent
+from rewind_node.admin.browsing import PAGE
+from rewind_node.local.demo import free_port_base
+from rewind_node.local.local_cluster import LocalCluster
+
+MARKUP = "<img src=x onerror=alert(1)></script>&amp;#?'\""
+BINARY = bytes(range(256)) * 4096
+
+expect.set_options(timeout=60_000)
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path_factory.mktemp("nodes"), nodes=4, port_base=free_port_base(4)) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        with rewind.connect(f"rewind://{cluster.servers}/default") as store:
+            store.append("long", [NewEvent("Counted", b'{"n":%d}' % (2**63 + number)) for number in range(1, 61)])
+            with store.group("mailer") as group:
+                next(iter(group)).park("no address")
+            store.append(MARKUP, NewEvent(MARKUP, f"{MARKUP}\u202e".encode(), metadata={MARKUP: MARKUP}))
+            store.append("W" * 255, NewEvent("W" * 255, BINARY))
+            for append in [store.submit(f"order-{number}", NewEvent("Placed", b"")) for number in range(10_000)]:
+                append.result()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def browser(nodes) -> Iterator[Browser]:  # noqa: ARG001 - first: the blocking client will not run in Playwright's loop
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+
+
+@pytest.fixture
+def page(browser, nodes) -> Iterator[Page]:
+    """Return the dashboard below a path; it must ask for nothing beside that, and break no rule of its own."""
+    root, faults = f"http://{nodes.nodes[0].http_address}/", []
+
+    def proxy(route):
+        if route.request.url.startswith(f"{root}rewind"):
+            route.continue_(url=root + route.request.url.removeprefix(f"{root}rewind").lstrip("/"))
+        else:
+            faults.append(route.request.url)
+            route.abort()
+
+    with browser.new_page(base_url=f"{root}rewind") as page:
+        page.route("**/*", proxy)
+        page.on("pageerror", lambda error: faults.append(str(error)))
+        page.on("console", lambda line: "Content Security" in line.text and faults.append(line.text))
+        page.goto("#")
+        yield page
+    assert faults == []
+
+
+def test_the_cluster_is_shown_with_its_rate_its_room_and_its_groups(page):
+    expect(page.locator(".node")).to_contain_text(["free"] * 4)
+    expect(page.locator("#groups [data-column=parked]")).to_have_text("1")
+    expect(page.locator("#line")).not_to_have_attribute("d", "")
+
+
+def test_one_of_ten_thousand_streams_is_found(page):
+    page.click("#to-events")
+    page.get_by_text("More streams").click()
+    expect(page.locator("#streams a")).to_have_count(2 * PAGE)
+
+    page.fill("#prefix", "order-777")
+
+    expect(page.locator("#streams bdi")).to_have_text(["order-777", *(f"order-777{digit}" for digit in range(10))])
+
+
+def test_a_stream_is_read_and_an_event_has_an_address_and_keeps_its_numbers(page):
+    page.goto("#events?stream=long")
+    page.get_by_text("Older events").click()
+    expect(page.locator("summary")).to_have_count(60)
+
+    page.fill("#version", "7")
+    page.press("#version", "Enter")
+    page.reload()
+
+    expect(page.locator("pre")).to_have_text(f'{{ "n": {2**63 + 7} }}')
+
+
+def test_text_stays_text(page):
+    page.click("#to-events")
+    page.locator("#streams a").first.click()
+    page.click("summary")
+
+    expect(page.locator("pre").first).to_have_text(MARKUP + r"\u202e")
+    expect(page.locator("#reader bdi")).to_have_text([MARKUP] * 3)
+    expect(page.locator("img")).to_have_count(0)
+
+
+def test_the_longest_names_and_the_largest_event_fit_a_telephone_and_can_be_saved(page):
+    page.set_viewport_size({"width": 320, "height": 600})
+    largest = f"#events?{urlencode({'stream': 'W' * 255, 'version': 1})}"
+
+    for address, awaited in (("#", ".node"), ("#events", "#streams a"), (largest, "pre")):
+        page.goto(address)
+        page.wait_for_selector(awaited)
+        assert page.evaluate("document.documentElement.scrollWidth") == 320
+    with page.expect_download() as saving:
+        page.get_by_role("button", name="Save").click()
+
+    assert saving.value.path().read_bytes() == BINARY
+
+
+def test_the_page_asks_for_a_token_where_the_node_wants_one(page):
+    def guard(route):
+        if route.request.headers.get("authorization") == "Bearer reading":
+            route.fallback()
+        else:
+            route.fulfill(status=401, json={"error": "this wants a token"})
+
+    page.route("**/api/{contexts,streams}*", guard)
+    page.click("#to-events")
+    expect(page.locator("#refusal")).to_have_text("this wants a token")
+
+    page.fill("#token", " reading ")
+    page.press("#token", "Enter")
+
+    expect(page.locator("#streams a")).to_have_count(PAGE)
+    expect(page.locator("#unlock")).to_be_hidden()
+
+
+def test_a_dead_node_is_shown_and_the_page_says_when_its_own_is_gone(page, nodes):
+    nodes.kill(nodes.node("n3"))
+    expect(page.locator(".node.down a")).to_have_text("n3")
+    expect(page.locator("#attention")).to_contain_text("is down")
+
+    nodes.kill(nodes.node("n1"))
+    expect(page.locator("#silence")).to_contain_text("does not answer")
+
+    for name in ("n1", "n3"):
+        nodes.start_node(nodes.node(name))
+    expect(page.locator("#health")).to_have_text("All is well")

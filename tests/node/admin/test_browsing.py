@@ -1,0 +1,282 @@
+"""Streams and events over HTTP, from the request down to the replicas of a cluster on simulated time."""
+
+import asyncio
+import base64
+import os
+from datetime import datetime
+from urllib.parse import urlencode
+from uuid import UUID
+
+import msgpack
+import pytest
+from groups_by_hand import Member
+from http_by_hand import request
+
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.errors import DamagedError
+from rewind_node.admin import asking, finding
+from rewind_node.admin.asking import Asking
+from rewind_node.admin.browsing import PAGE
+from rewind_node.admin.channel import LENGTH, Channel
+from rewind_node.admin.finding import PREVIEW_BYTES
+from rewind_node.admin.http_options import HttpOptions
+from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, Found
+from rewind_node.admin.routes import BROWSING_MAX, Application, State
+from rewind_node.admin.snapshots import snapshot
+from rewind_node.peers.peers import LOOKUPS_MAX
+from rewind_node.status import status
+
+REPORTED_TURNS = 1100  # until each node has told the others
+
+
+class Web:
+    """A host's HTTP process, and its desk."""
+
+    def __init__(self, host):
+        self.host, self.asked, self.answers = host, [], 0
+        self.node, state = Asking(self.asked.append), State(lambda: 0.0)
+        state.take(snapshot(host.state))
+        self.app = Application(state, self.node, HttpOptions(), os.getpid())
+        self.desk = LookupDesk(host.state, self, lambda: host.cluster.now_us)
+
+    def receive(self):
+        asked, self.asked[:] = self.asked[:], []
+        return asked
+
+    def send(self, packed):
+        self.answers += 1
+        self.node.take(packed)
+
+
+def get(host, path, **query):
+    """Return what a host answers, while time passes for all."""
+    webs = {each: Web(each) for each in host.cluster.hosts if each.node}
+
+    async def ask():
+        answer = asyncio.create_task(request(webs[host].app, f"/api/{path}?{urlencode(query)}"))
+        while not answer.done():
+            await asyncio.sleep(0)
+            host.cluster.turns(1)
+            for web in webs.values():
+                web.desk.work()
+        return answer.result()
+
+    return asyncio.run(ask())
+
+
+def versions(answer):
+    return [event["version"] for event in answer.json["events"]]
+
+
+@pytest.fixture
+def alone(make_cluster):
+    """Return the only host of a cluster."""
+    return make_cluster(1).start().hosts[0]
+
+
+@pytest.fixture
+def apart(make_cluster, named):
+    """Return the host that has the only replica of the stream `far`, and one that has that of `by`."""
+    cluster = make_cluster(3, factor=1).start()
+    client = cluster.client()
+    client.append("far", named("a", "b", "c"))
+    client.append("by", named("d"))
+    cluster.turns(REPORTED_TURNS)
+    holder, other = (cluster.leader(cluster.partition_of(stream)) for stream in ("far", "by"))
+    assert holder is not other
+    return holder, other
+
+
+def test_streams_of_all_partitions_are_found_by_prefix_in_order_page_by_page(alone, named):
+    client, names = alone.cluster.client(), [f"order-{number:03}" for number in range(2 * PAGE)]
+    for name in ("cart-1", *names, "user-1"):
+        client.append(name, named(name))
+    client.append(names[1], named("again"))
+
+    first = get(alone, "streams", prefix="order-").json
+    second = get(alone, "streams", prefix="order-", after=first["streams"][-1]["stream"]).json
+
+    assert [row["stream"] for row in first["streams"] + second["streams"]] == names
+    assert [row["version"] for row in first["streams"][:3]] == [1, 2, 1]
+    assert (first["more"], second["more"]) == (True, False)
+
+
+@pytest.mark.parametrize("opened_bytes", [1, finding.OPENED_BYTES_MAX])
+def test_a_stream_is_read_from_its_end_page_by_page(alone, named, monkeypatch, opened_bytes):
+    monkeypatch.setattr(finding, "OPENED_BYTES_MAX", opened_bytes)
+    client, stream = alone.cluster.client(), "../ü &?#+%2F"
+    for first in range(1, 71, 7):
+        client.append(stream, named(*map(str, range(first, first + 7))))
+
+    newest, older = get(alone, "events", stream=stream), get(alone, "events", stream=stream, version=70 - PAGE)
+
+    assert versions(newest) + versions(older) == list(range(70, 0, -1))
+    assert [int(event["text"]) for event in older.json["events"]] == versions(older)
+    assert (newest.json["more"], older.json["more"], older.json["version"]) == (True, False, 70)
+
+
+def test_a_list_has_the_beginning_of_data_and_an_event_has_all(alone):
+    text, binary = "x" + "ü" * 1000, b"ends amid \xc3"
+    metadata = msgpack.packb({"by": ["<b>", 1.5, None], "raw": {b"k": b"\xff"}, "big": 2**63, "no": float("nan")})
+    events = Events(UUID(int=1).bytes + UUID(int=2).bytes, ["Said", "Sent"], [text.encode(), binary], [metadata, None])
+    alone.cluster.client().append("s", pack_events(events))
+
+    sent, said = get(alone, "events", stream="s").json["events"]
+    whole = get(alone, "event", stream="s", version=1).json
+
+    assert (base64.b64decode(sent["base64"]), sent["position"]) == (binary, 2)
+    assert (said["text"], said["bytes"]) == (text[: PREVIEW_BYTES // 2], 2001)
+    assert (whole["text"], whole["type"], whole["id"]) == (text, "Said", str(UUID(int=1)))
+    assert whole["metadata"] == {"by": ["<b>", 1.5, None], "raw": {"b'k'": r"b'\xff'"}, "big": str(2**63), "no": "nan"}
+    assert 1 <= datetime.fromisoformat(whole["time"]).timestamp() <= alone.cluster.now_us / 1e6
+
+
+def test_the_deepest_metadata_is_shown_as_far_as_people_read(alone):
+    metadata = b"\x81\xa1k" + b"\x91" * 1000 + b"\x01"
+    alone.cluster.client().append("s", pack_events(Events(bytes(16), ["Deep"], [b""], [metadata])))
+
+    assert '["…"]' in get(alone, "event", stream="s").text
+
+
+@pytest.mark.parametrize(
+    ("path", "query", "code", "text"),
+    [
+        ("streams", {"context": "none"}, 404, "there is no context 'none'"),
+        ("streams", {"context": "a b"}, 400, "context: "),
+        ("streams", {"prefix": "x" * 5000}, 400, "over the limit of 255"),
+        ("streams", {"after": "\0"}, 400, "control character"),
+        ("events", {}, 400, "stream: "),
+        ("events", {"stream": "none"}, 404, "has no stream 'none'"),
+        ("events", {"stream": "s", "context": "none"}, 404, "there is no context"),
+        ("event", {"stream": "s", "version": 2}, 404, "stream 's' has 1"),
+        *(("event", {"stream": "s", "version": each}, 400, "version: ") for each in (0, -1, "²", 2**64)),
+    ],
+)
+def test_what_cannot_be_found_is_told_with_the_reason(alone, named, path, query, code, text):
+    alone.cluster.client().append("s", named("a"))
+
+    answer = get(alone, path, **query)
+
+    assert answer.status == code
+    assert text in answer.json["error"]
+
+
+def test_a_node_shows_what_only_another_one_has(apart):
+    _, other = apart
+
+    assert get(other, "streams").json["streams"] == [{"stream": "by", "version": 1}, {"stream": "far", "version": 3}]
+    assert versions(get(other, "events", stream="far")) == [3, 2, 1]
+
+
+def test_a_node_knows_the_counts_and_the_groups_of_partitions_that_it_does_not_have(apart):
+    holder, other = apart
+    for partition in (1, 2):
+        Member(other.cluster.client(f"member-{partition}"), partition).await_claim()
+
+    other.cluster.turns(REPORTED_TURNS)
+
+    assert snapshot(other.state)["appended"][holder.node_id][0] == 3
+    assert [(row["group"], row["partitions"], row["lag"]) for row in status(other.state)["groups"]] == [
+        ("mailer", 2, 4)
+    ]
+
+
+def test_what_is_out_of_reach_is_said_to_be_and_the_rest_is_shown(apart):
+    holder, other = apart
+
+    holder.crash()
+
+    listed = get(other, "streams").json
+    assert listed["streams"] == [{"stream": "by", "version": 1}]
+    assert listed["missing_partitions"] == [other.cluster.partition_of("far")]
+    assert "no sound replica" in get(other, "events", stream="far").text
+
+
+def test_a_node_of_a_version_without_lookups_is_not_asked(apart):
+    holder, other = apart
+
+    other.state.peers.reports[holder.node_id].appended = None
+
+    assert get(other, "events", stream="far").status == 503
+
+
+def test_events_are_shown_without_a_majority(cluster, named):
+    cluster.client().append("s", named("a"))
+    cluster.turns(REPORTED_TURNS)
+
+    for host in cluster.hosts[1:]:
+        host.crash()
+
+    assert versions(get(cluster.hosts[0], "events", stream="s")) == [1]
+
+
+def test_damage_that_a_lookup_meets_ends_the_replica_and_not_the_node(alone, monkeypatch):
+    replica = alone.state.replicas[alone.cluster.partition_of("s")]
+
+    def damaged(*_, **__):
+        raise DamagedError("a flipped bit")
+
+    monkeypatch.setattr(replica.reader, "chunk", damaged)
+
+    assert get(alone, "events", stream="s").status == 503
+    assert replica.damage == "a flipped bit"
+
+
+def test_lookups_take_a_twentieth_of_the_time_however_many_ask(alone, monkeypatch):
+    web, cluster = Web(alone), alone.cluster
+
+    def a_millisecond(*_):
+        cluster.now_us += 1000
+        return []
+
+    monkeypatch.setattr(finding, "_read", a_millisecond)
+    end_us = cluster.now_us + 1_000_000
+
+    while cluster.now_us < end_us:
+        web.asked.append(LOOKUP_CODEC.encode(FindEvents(1, "default", "s", None, PAGE, False)))
+        cluster.turns(1)
+        web.desk.work()
+
+    assert web.answers == 50
+    assert len(alone.state.peers.lookups) <= LOOKUPS_MAX
+
+
+def test_a_desk_that_nobody_asks_does_not_wake_the_loop(alone):
+    desk = Web(alone).desk
+
+    desk.work()
+
+    assert desk.deadline_us > alone.core.deadline_us
+
+
+def test_what_is_no_lookup_of_another_node_is_passed_over(alone):
+    alone.state.peers.lookups.extend((b"\0peer", each) for each in (b"", b"\xc1", LOOKUP_CODEC.encode(Found(1, []))))
+    alone.state.peers.found.append(b"\xc1")
+
+    assert get(alone, "contexts").json == {"contexts": ["default"]}
+
+
+@pytest.mark.asyncio
+async def test_requests_to_a_silent_node_end_and_do_not_pile_up(alone, monkeypatch):
+    monkeypatch.setattr(asking, "PATIENCE_S", 0)
+    app = Web(alone).app
+
+    answers = await asyncio.gather(*(request(app, "/api/contexts") for _ in range(BROWSING_MAX + 1)))
+
+    assert [answer.status for answer in answers] == [503] * BROWSING_MAX + [429]
+
+
+def test_the_channel_waits_neither_for_half_a_message_nor_for_a_process_that_does_not_read():
+    channel = Channel()
+
+    with channel.open() as process:
+        channel.send(bytes(4_000_000))
+        process.sendall(LENGTH.pack(1) + b"a" + LENGTH.pack(2) + b"b")
+        first = channel.receive()
+        process.sendall(b"c")
+        second = channel.receive()
+    after_its_end = channel.receive()
+    channel.close()
+
+    assert (first, second, after_its_end) == ([b"a"], [b"bc"], [])

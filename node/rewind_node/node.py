@@ -37,7 +37,7 @@ from rewind_node.placement.controller import Controller
 from rewind_node.placement.departures import Departures
 from rewind_node.placement.leads import Leads
 from rewind_node.placement.reporting import with_places
-from rewind_node.placement.steps import follow_places
+from rewind_node.placement.steps import end_even_votes, follow_places
 from rewind_node.replicas import Replicas
 from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.status import copied_bytes, report
@@ -101,6 +101,7 @@ class Node:
         self._report_us = now_us
         self._sync_us: int | None = None
         self._map_index = 0
+        self._moving: dict[int, tuple[int, int]] = {}  # see `end_even_votes`
         self._obstacles: dict[str, bool] = {}
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
@@ -231,6 +232,8 @@ class Node:
         if self._maintenance_us <= now_us:
             self._maintenance_us = now_us + MAINTENANCE_INTERVAL_US
             self._maintain()
+        elif self._moving:
+            end_even_votes(state, self._moving)
         if self.chores.under_way and self.chores.work():
             self._sync_us = now_us
 
@@ -251,7 +254,10 @@ class Node:
                 state.control.learn_nodes(unlogged(self.state))
         self._controller.work()
         self._warden.work()
+        reached = set(state.reached.items())
         follow_places(state)
+        if not reached.issuperset(state.reached.items()):
+            self._report_us = state.now_us  # the next copy waits until the controller knows
         self._leads.work()
         self.departures.look()
         self.chores.look()
@@ -372,6 +378,7 @@ class Node:
         cluster_map = self.state.map
         assert cluster_map is not None
         self._map_index = cluster_map.index
+        self._moving = dict.fromkeys(cluster_map.moving, (0, 0))
         self._warden.follow()
         if cluster_map.removed:
             self.peer_protocol.turn_out()

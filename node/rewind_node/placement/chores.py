@@ -25,20 +25,36 @@ class Chores:
         self._departures = departures
         self._share = Share(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
+        self._reads = 0  # taken until the last look, with the events that were pushed
+        self._ends: dict[tuple[int, int], int] = {}  # of logs then, by partition and last term
         self._sliced = False  # in this turn
 
     def look(self) -> None:
         """See, ten times a second, what there is to do and whether clients have work done."""
         state = self._state
         data = [each for partition, each in state.replicas.items() if partition != CONTROL]
-        served = sum(each.logged_bytes + each.reads_taken for each in data if each.partition not in state.backlogs)
-        self._share.look(served + state.metrics.events_pushed, state.now_us)
+        if self._has_served(data):
+            self._share.served(state.now_us)
         self._senders = [
             each
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
         self.under_way = bool(self._senders or state.backlogs) or self._departures.due is not None
+
+    def _has_served(self, replicas: "list[Replica]") -> bool:
+        """Return whether clients have read or written since the last look; what elections and moves log is not that."""
+        reads, ends = self._reads, self._ends
+        rafts = {
+            (each.partition, each.raft.log.last_term): each.raft
+            for each in replicas
+            if each.partition not in self._state.backlogs
+        }
+        self._reads = self._state.metrics.events_pushed + sum(each.reads_taken for each in replicas)
+        self._ends = {key: raft.log.last_index for key, raft in rafts.items()}
+        return self._reads > reads or any(
+            self._ends[key] > max(end, rafts[key].membership_index) for key, end in ends.items() if key in rafts
+        )
 
     def work(self) -> bool:
         """Do a slice of each chore if it is time to; return whether the store must commit in this turn."""

@@ -14,14 +14,12 @@ class Share:
 
     def __init__(self, now_us: int) -> None:
         self.next_us = now_us
-        self._served = 0
         self._served_us = now_us - QUIET_US
         self._usual_us = 0  # of a turn without a slice
 
-    def look(self, served: int, now_us: int) -> None:
-        """Take in a number that changes whenever work is done for clients."""
-        if served != self._served:
-            self._served, self._served_us = served, now_us
+    def served(self, now_us: int) -> None:
+        """Take in that work was done for clients."""
+        self._served_us = now_us
 
     def is_quiet(self, now_us: int) -> bool:
         """Return whether clients have wanted nothing for long."""

@@ -27,6 +27,21 @@ def follow_places(state: State) -> None:
             _follow_place(state, replica)
 
 
+def end_even_votes(state: State, seen: dict[int, tuple[int, int]]) -> None:
+    """Take the next step at once where voters have become even in number: two of four may stand in one zone.
+
+    `seen`: the partitions that move, each with the term and the membership at which that was last tried.
+    """
+    for partition, tried in seen.items():
+        replica = state.touched.get(partition)
+        if replica is None or len(replica.raft.membership.voters) % 2:
+            continue
+        present = replica.raft.term, replica.raft.membership_index
+        if present != tried and may_change(replica, state.now_us):
+            seen[partition] = present
+            _follow_place(state, replica)
+
+
 def may_change(replica: Replica, now_us: int) -> bool:
     """Return whether a replica leads, may propose a membership, and knows who answers."""
     raft = replica.raft

@@ -85,10 +85,22 @@ def test_beside_appends_a_copy_takes_its_share_of_the_time(move, slow, percent):
 @pytest.mark.parametrize("slow", ["sender", "receiver"])
 def test_a_copy_does_not_pause_while_no_client_has_work_done(move, slow):
     move.cluster.turns(2 * BUSY_US // 1000)
+    began_us = move.cluster.now_us
     move.begin(slow, percent=1)
     move.cluster.until(lambda: move.copied)
 
     move.cluster.until(lambda: move.copied >= EVENTS, 2 * EVENTS)
+    move.cluster.until(lambda: not move.slow.state.map.moving)
+
+    assert move.slow.core.chores._share._served_us < began_us, "what the move has logged was no client's"
+
+
+def test_voters_are_even_for_a_few_messages_only_and_the_controller_hears_of_the_end_at_once(move):
+    move.begin("sender", percent=100)
+    move.cluster.until(lambda: len(move.source.raft.membership.voters) == 4)
+
+    move.cluster.until(lambda: len(move.receiver.state.replicas[1].raft.membership.members) == 3, 20)
+    move.cluster.until(lambda: not move.receiver.state.map.moving, 250)
 
 
 @pytest.mark.parametrize("slow", ["sender", "receiver"])
@@ -132,7 +144,7 @@ def test_a_replica_is_deleted_within_the_share_or_else_a_slice_each_turn(move, m
 
 def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
     share = Share(0)
-    share.look(1, 0)
+    share.served(0)
     for _ in range(100):
         share.passed(3000)
 

@@ -24,8 +24,8 @@ class HybridClock:
 
     def observe(self, timestamp: int) -> None:
         """Take in a timestamp from another node, which is trusted unless it is beyond `CLOCK_MAX`."""
-        if timestamp <= CLOCK_MAX:
-            self.latest = max(self.latest, timestamp)
+        if self.latest < timestamp <= CLOCK_MAX:
+            self.latest = timestamp
 
     def observe_client(self, timestamp: int, wall_us: int) -> None:
         """Take in a timestamp from a client, at most `CLOCK_AHEAD_MAX_US` ahead of `wall_us`."""

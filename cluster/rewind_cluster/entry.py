@@ -73,7 +73,7 @@ class Entry(msgspec.Struct, frozen=True):
     @property
     def last_timestamp(self) -> int:
         """The timestamp of the last event, or the entry's own where it has none."""
-        return self.timestamp + max(0, self.event_count - 1)
+        return self.timestamp + (self.event_count or 1) - 1
 
     @classmethod
     def build(

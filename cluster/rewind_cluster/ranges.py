@@ -11,21 +11,19 @@ row always ascend.
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgpack
+import msgspec
 
 from rewind_cluster.client_messages import CLIENT_CODEC
-from rewind_cluster.columns import Counts, Events, are_counts, size_of, unpack_columns
+from rewind_cluster.columns import Column, Counts, Events, are_counts, size_of, unpack_columns
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.wire import UINT_MAX, Frame, message, unpack_frame
+from rewind_cluster.wire import Frame, message
 
-ROW_FIELDS = 7
 WINDOW_BYTES_MAX = 1024 * 1024  # of one subscription: more than a node sends it before it hears of what was consumed
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024  # of one connection's together: as much as a node keeps for a slow one
 SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # a subscription that has nothing to say says so
-_INTEGERS_ONLY = {int}
-_TEXTS_ONLY = {str}
 
 
 @message(CLIENT_CODEC, 24)
@@ -231,10 +229,24 @@ class EventRow(NamedTuple):
         return unpack_columns(self.events, self.event_count)
 
 
+class _PackedRow(msgspec.Struct, array_like=True):
+    """An `EventRow` as it is read. What a later version adds behind is passed over."""
+
+    position: int
+    timestamp: int
+    offsets: Column[int] | None
+    streams: Column[str]
+    first_versions: Column[Annotated[int, msgspec.Meta(ge=1)]]
+    counts: Column[int] | None
+    events: bytes
+
+
+_DECODER = msgspec.msgpack.Decoder(Column[_PackedRow])
+
+
 def pack_row(row: EventRow) -> bytes:
     """Return a row's bytes."""
-    packed: bytes = msgpack.packb(row)
-    return packed
+    return msgspec.msgpack.encode(row)
 
 
 def pack_rows(packed_rows: Sequence[bytes]) -> Frame:
@@ -244,26 +256,17 @@ def pack_rows(packed_rows: Sequence[bytes]) -> Frame:
 
 def unpack_rows(frame: Frame, first: int, last: int) -> list[EventRow]:
     """Return rows whose positions are all within `first` to `last`, their shape verified but not their events."""
-    rows = unpack_frame(frame)
-    if type(rows) is not list:
-        raise ProtocolError("the rows of a range are not an array")
-    return [_unpack_row(row, first, last) for row in rows]
+    try:
+        rows = _DECODER.decode(frame)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolError(f"the rows of a range cannot be read: {error}") from error
+    return [_check_row(EventRow._make(msgspec.structs.astuple(row)), first, last) for row in rows]
 
 
-def _unpack_row(fields: Any, first: int, last: int) -> EventRow:
-    if type(fields) is not list or len(fields) < ROW_FIELDS:
-        raise ProtocolError(f"a row of events is not an array of {ROW_FIELDS} or more")
-    row = EventRow._make(fields[:ROW_FIELDS])
-    length = len(row.streams) if type(row.streams) is list else 0
+def _check_row(row: EventRow, first: int, last: int) -> EventRow:
+    length = len(row.streams)
     if (
-        set(map(type, row[:2])) != _INTEGERS_ONLY
-        or not length
-        or type(row.first_versions) is not list
-        or len(row.first_versions) != length
-        or set(map(type, row.streams)) != _TEXTS_ONLY
-        or set(map(type, row.first_versions)) != _INTEGERS_ONLY
-        or not 1 <= min(row.first_versions) <= max(row.first_versions) <= UINT_MAX
-        or type(row.events) is not bytes
+        not len(row.first_versions) == length > 0
         or not are_counts(row.counts, length=length)
         or not (row.offsets is None or (row.counts is None and _are_offsets(row.offsets, length)))
     ):
@@ -275,8 +278,6 @@ def _unpack_row(fields: Any, first: int, last: int) -> EventRow:
     return row
 
 
-def _are_offsets(offsets: object, length: int) -> bool:
+def _are_offsets(offsets: Sequence[int], length: int) -> bool:
     """Whether these are `length` numbers that ascend from 0 or above."""
-    if type(offsets) is not list or len(offsets) != length or set(map(type, offsets)) != _INTEGERS_ONLY:
-        return False
-    return offsets[0] >= 0 and all(before < after for before, after in pairwise(offsets))
+    return len(offsets) == length and offsets[0] >= 0 and all(before < after for before, after in pairwise(offsets))

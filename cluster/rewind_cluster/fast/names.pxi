@@ -2,24 +2,27 @@
 
 cdef uint32_t CRC_POLYNOMIAL = 0xEDB88320  # zlib's, whose headers a build then does without
 cdef uint32_t CRC_START = 0xFFFFFFFF
-cdef uint32_t[256] CRC_TABLE = [crc_of_byte(byte) for byte in range(256)]  # only ever indexed by a byte
+# What a byte does to a checksum when none, one, two or three more follow it. Unchecked, so only indexed by `uint8_t`.
+cdef uint32_t[4][256] CRC_OF = [[shifted(byte, bits) for byte in range(256)] for bits in (8, 16, 24, 32)]
 
 
-cdef uint32_t crc_of_byte(uint32_t crc) noexcept:
-    for _ in range(8):
+cdef uint32_t shifted(uint32_t crc, int bits) noexcept:
+    for _ in range(bits):
         crc = crc >> 1 ^ (CRC_POLYNOMIAL if crc & 1 else 0)
     return crc
 
 
-cdef inline uint32_t crc_step(uint32_t crc, uint8_t byte) noexcept:
-    return crc >> 8 ^ CRC_TABLE[<uint8_t>(crc ^ byte)]
-
-
 cdef uint32_t crc32(bytes data):
     cdef uint32_t crc = CRC_START
-    cdef uint8_t byte
-    for byte in data:
-        crc = crc_step(crc, byte)
+    cdef Py_ssize_t place, in_fours = len(data) & ~3
+    cdef uint8_t a, b, c, d
+    for place in range(0, in_fours, 4):
+        a, b, c, d = data[place], data[place + 1], data[place + 2], data[place + 3]
+        a, b, c, d = a ^ crc, b ^ crc >> 8, c ^ crc >> 16, d ^ crc >> 24
+        crc = CRC_OF[3][a] ^ CRC_OF[2][b] ^ CRC_OF[1][c] ^ CRC_OF[0][d]
+    for place in range(in_fours, len(data)):
+        a = data[place]
+        crc = crc >> 8 ^ CRC_OF[0][<uint8_t>(a ^ crc)]
     return ~crc
 
 

@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, repeat, takewhile
-from typing import cast
+from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import twinned
@@ -44,6 +44,16 @@ class _Writing:
     slices: Iterator[Slice]
     writer: SegmentWriter
     written: bool = False
+
+
+def _new_table() -> Table:
+    """Return a dictionary that keeps the hashes of its keys, as one does that has ever had another key than a text.
+
+    Without them each collision, and each time that it grows, fetches names from all over the memory.
+    """
+    table: dict[Any, Held] = {None: b""}
+    del table[None]
+    return table
 
 
 def _rows(held: Held) -> list[bytes]:
@@ -126,7 +136,7 @@ class StreamIndex:
         """
         fresh = self._fresh.get(context)
         if fresh is None:
-            fresh = self._fresh[context] = {}
+            fresh = self._fresh[context] = _new_table()
         frozen = self._frozen.get(context, _NOTHING)
         streams = run.streams
         self._row_counts[context] = self._row_counts.get(context, 0) + len(streams)

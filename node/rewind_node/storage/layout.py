@@ -135,7 +135,7 @@ class SessionRun(msgspec.Struct, frozen=True):
     @property
     def last_sequence(self) -> int:
         """The number of its last append."""
-        return self.first_sequence + max(0, self.count - 1)
+        return self.first_sequence + (self.count or 1) - 1
 
 
 class GroupRow(NamedTuple):

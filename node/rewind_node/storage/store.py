@@ -204,13 +204,17 @@ class Store:
 
     def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
         """Add entries at the log's end."""
-        items = [(U64.pack(entry.index), entry.data) for entry in entries]
-        large = [entry for entry in entries if len(entry.data) > PIECE_BYTES] if self._in_pieces else ()
-        if not large:
-            self.engine.append(layout.log_table(partition), items)
-            return
-        self.engine.append(layout.log_table(partition), [(key, data[:PIECE_BYTES]) for key, data in items])
-        self.engine.put(layout.PIECES, [piece for entry in large for piece in further_pieces(partition, entry)])
+        rows: list[Pair] = []
+        pieces: list[Pair] = []
+        for entry in entries:
+            data = entry.data
+            if self._in_pieces and len(data) > PIECE_BYTES:
+                pieces += further_pieces(partition, entry)
+                data = data[:PIECE_BYTES]
+            rows.append((U64.pack(entry.index), data))
+        self.engine.append(layout.log_table(partition), rows)
+        if pieces:
+            self.engine.put(layout.PIECES, pieces)
 
     def truncate(self, partition: int, first_index: int) -> None:
         """Delete the entries from `first_index` on."""

@@ -37,7 +37,7 @@ function nodeCard(node, nodes) {
     element("div", "ends", name, element("span", node.state === "down" ? "quiet bad" : "quiet", stateText(node))),
     element("p", "", `leads ${node.leads}, holds ${counted(node.replicas, "partition")}`),
     element("p", "quiet", node.address),
-    element("p", "quiet", [node.version, node.pid && `pid ${node.pid}`].filter(Boolean).join(" · ")),
+    element("p", "quiet", [node.version && `v${node.version}`, node.pid && `pid ${node.pid}`].filter(Boolean).join(" · ")),
     ...disk(node));
 }
 
@@ -102,7 +102,7 @@ function showFigures() {
 }
 
 function showStatus(status) {
-  for (const id of ["attention", "work", "security"]) fill(id, (status[id] ?? []).map(line => element("p", "", visible(line))));
+  for (const id of ["attention", "work", "security"]) fill(id, status[id].map(line => element("p", "", visible(line))));
   fill("nodes", status.nodes.map(node => nodeCard(node, status.nodes)));
   find("consumers").hidden = !status.groups.length;
   fill("groups", status.groups.map(groupRow));

@@ -88,7 +88,8 @@ class Writer:
             self.session = request.result
         elif isinstance(request.error, AccessDenied):
             for append in self.waiting:
-                append.error = AccessDenied(f"{append.what()}: {request.error}")
+                denied = AccessDenied(f"{append.what()}: {request.error}")
+                append.error = outcome_unknown(append, str(request.error)) if self._is_in_doubt(append) else denied
             completed.extend(self.waiting)
             self.waiting.clear()
 
@@ -260,11 +261,7 @@ class Writer:
             return None
         if code in FINAL:
             self._close_copy(append, epoch)
-            if append.open:
-                append.error = outcome_unknown(append, f"a copy was refused: {answer[2]}")
-            else:
-                append.error = FINAL[code](f"{append.what()}: {answer[2]}; nothing was written")
-            return None
+            return self._refused_for_good(append, code, str(answer[2]))
         if code == Code.NOT_LEADER:
             self._close_copy(append, epoch)
             leader = str(answer[2])
@@ -283,6 +280,21 @@ class Writer:
         if code in SESSION_LOST and epoch == self.epoch:
             self._orphan(append)
         return Rejection(code)
+
+    def _refused_for_good(self, append: Append, code: int, text: str) -> Rejection | None:
+        """End an append, unless it is denied and in doubt: the right may come back, and with it the answer."""
+        if code == Code.ACCESS_DENIED and self._is_in_doubt(append):
+            self.refusal = code, text
+            return Rejection(code)
+        if append.open:
+            append.error = outcome_unknown(append, f"a copy was refused: {text}")
+        else:
+            append.error = FINAL[code](f"{append.what()}: {text}; nothing was written")
+        return None
+
+    def _is_in_doubt(self, append: Append) -> bool:
+        """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
+        return bool(append.open or append.repeats or _is_question(append) or self._doubts.concern(append))
 
     @staticmethod
     def _close_copy(append: Append, epoch: int) -> None:
@@ -364,9 +376,7 @@ class Writer:
     def deny(self, completed: list[Call], error: type[RewindError], why: str) -> None:
         """End the appends that no node can have taken. The others wait for their deadlines, or a way in."""
         held = (*self.unsettled.values(), *self.waiting, *self._orphans)
-        unsent = [
-            each for each in held if not (each.open or each.repeats or _is_question(each) or self._doubts.concern(each))
-        ]
+        unsent = [each for each in held if not self._is_in_doubt(each)]
         for append in unsent:
             append.error = append.error or error(f"{append.what()}: {why}; nothing was written")
         self._forget(unsent, 0)
@@ -393,7 +403,9 @@ class Writer:
 
     def failure(self, append: Append, why: str, *, is_asked: bool = False) -> RewindError:
         """Return how an append fails whose time is up. `is_asked`: whether its outcome, if unknown, is asked for."""
-        if append.open or append.repeats or self._doubts.concern(append):
+        if self._is_in_doubt(append):
+            if self.refusal and self.refusal[0] == Code.ACCESS_DENIED:
+                why = self.refusal[1]
             return outcome_unknown(append, why, is_asked=is_asked)
         return not_taken(append, append.refusal or self.refusal or self._session_refusal(), why)
 

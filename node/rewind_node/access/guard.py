@@ -94,7 +94,7 @@ class Guard:
         if code is Code.ACCESS_DENIED:
             self.audit("denied a request", client, reason=text)
         if isinstance(message, AppendBatch):
-            if code is Code.CONTEXT_LAGGING and message.partition in state.replicas:  # see `Client.refused`
+            if message.partition in state.replicas:  # see `Client.refused`
                 client.refused[message.partition] = max(message.epoch, client.refused.get(message.partition, -1))
             burst = Burst(client, message.partition, message.session, message.epoch)
             state.outbox.refuse(burst, unpack_runs(frames), denial, denial)

@@ -6,8 +6,8 @@ from uuid import UUID
 from appends_by_hand import unpack_batch
 
 from rewind import ANY, NewEvent
-from rewind.errors import OutcomeUnknown, Overloaded, Unavailable
-from rewind_cluster.client_messages import SESSION_WINDOW, Code
+from rewind.errors import AccessDenied, OutcomeUnknown, Overloaded, Unavailable
+from rewind_cluster.client_messages import SESSION_WINDOW, Code, Failed
 
 
 def named(number: int, data: bytes = b"") -> NewEvent:
@@ -238,3 +238,36 @@ def test_why_a_question_was_refused_is_not_told_of_what_comes_later(lab: Any) ->
     lab.run(late)
 
     assert type(late.error) is Unavailable
+
+
+def test_what_was_written_before_a_right_ended_stays_unknown_and_takes_effect_once_when_it_is_back(lab: Any) -> None:
+    lab.run(append(lab, named(1)))
+    leader = lab.leading()
+    lab.lossy.add(leader.address)
+    lab.run(append(lab, named(2), timeout=0.1))
+    leader.refuse = lambda _: Code.ACCESS_DENIED
+    lab.lossy.clear()
+    lab.drop(leader)
+
+    denied = append(lab, named(2), timeout=0.5)
+    lab.run(denied)
+    leader.refuse = None
+    again = append(lab, named(2))
+    lab.run(again)
+
+    assert (type(denied.error), again.result.version, lab.cluster.appended) == (OutcomeUnknown, 2, 2)
+
+
+def test_who_makes_it_again_and_is_denied_a_session_is_not_told_that_nothing_was_written(lab: Any) -> None:
+    lab.run(append(lab, named(1)))
+    leader = lab.leading()
+    give_up(lab, named(2))
+    lab.resume(leader)
+    lab.settle()
+    leader.refuse = lambda _: Code.SESSION_UNKNOWN
+    lab.cluster.on_OpenSession = lambda message: Failed(message.request, Code.ACCESS_DENIED, "no right", "", 0)
+
+    again, other = append(lab, named(2)), append(lab, named(3))
+    lab.run(again, other)
+
+    assert (type(again.error), type(other.error)) == (OutcomeUnknown, AccessDenied)

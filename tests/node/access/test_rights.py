@@ -187,3 +187,13 @@ def test_a_read_that_waits_is_not_answered_once_the_right_has_ended(three, named
 
     readers[1].await_message(lambda message: isinstance(message, VersionIs))
     assert not any(isinstance(message, VersionIs) for _, message, _ in readers[0].received)
+
+
+def test_no_append_overtakes_one_that_was_denied_and_may_be_sent_again(keyed, named):
+    user = keyed.user("writer", "append other")
+    assert user.append("a", named("first"), epoch=1)[0] == Code.ACCESS_DENIED
+
+    keyed.operate("user grant", name="writer", grants="append default")
+
+    assert user.append("a", named("second"), epoch=1)[0] == Code.EPOCH
+    assert user.append("a", named("second"), epoch=2)[0] == Code.OK

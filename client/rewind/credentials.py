@@ -19,6 +19,7 @@ from rewind_cluster.access.keys import (
     is_key,
     parse_secret_text,
     read_secret_file,
+    without_secrets,
 )
 from rewind_cluster.access.users import ADMINISTRATOR, ClientFile
 from rewind_cluster.errors import InvalidArgumentError
@@ -26,7 +27,6 @@ from rewind_cluster.names import CONTEXT_NAME
 
 VARIABLE = "REWIND_CREDENTIALS"
 TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # what no path has
-LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
 
 logger = logging.getLogger("rewind.client")
 
@@ -54,7 +54,7 @@ def load_credentials(source: object) -> Credentials | None:
     if not given:
         return None
     is_text = TEXT.search(given) is not None
-    name = "the credentials' text" if is_text else LIKE_A_SECRET.sub("…", given)
+    name = "the credentials' text" if is_text else without_secrets(given)
     try:
         if is_text:
             return _credentials(name, parse_secret_text(given))

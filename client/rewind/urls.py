@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote
 from rewind.arguments import check_context, check_timeout
 from rewind.credentials import TEXT, Credentials, load_credentials
 from rewind.errors import InvalidArgument
+from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.names import DEFAULT_CONTEXT
 
 SCHEME = "rewind"
@@ -80,7 +81,8 @@ def _parse_address(text: object) -> str:
         raise InvalidArgument(f"address {text!r} is not a text HOST:PORT")
     match = _ADDRESS.match(text.strip())
     if match is None:
-        raise InvalidArgument(f"address {text!r} is not HOST:PORT, such as db1:7070, 10.0.0.7:7070 or [::1]:7070")
+        shown = without_secrets(text)
+        raise InvalidArgument(f"address {shown!r} is not HOST:PORT, such as db1:7070, 10.0.0.7:7070 or [::1]:7070")
     if not 1 <= int(match["port"]) <= PORT_MAX:
         raise InvalidArgument(f"address {text!r} has a port outside 1 to {PORT_MAX}")
     host = f"[{match['ipv6']}]" if match["ipv6"] else match["host"]

@@ -17,6 +17,7 @@ TYPOGRAPHIC_QUOTES = "“”„‟‘’‚‛«»′″"  # noqa: RUF001 - what
 ODD_SPACE = re.compile(r"[^\S \t\r\n]|[\u200b-\u200d\u2060\ufeff]")  # looks like a space, or like nothing
 BARE_VALUE = re.compile(r"\s*[\w.-]+\s*=\s*(?P<value>[A-Za-z/~][^\s#]*)")
 PLACE = re.compile(r"(?P<why>.*) \(at line (?P<line>\d+), column \d+\)\Z", re.DOTALL)
+KEY_TEXT = re.compile(r"secrets\s*=\s*\[|PRIVATE KEY-----")
 COMMENT = re.compile(r"\s#(\s|\Z)")
 
 
@@ -82,6 +83,8 @@ def path_of(text: str) -> Path:
         raise ValueError(f"{text!r} is no path")
     if os.path.lexists(text):
         return Path(text)
+    if KEY_TEXT.search(text):
+        raise ValueError("that is the text of a key; put it into a file, and give the file's path")
     if text.startswith("$"):
         raise ValueError(f"{text!r} begins with a variable, which nothing replaces here; write the path out")
     if COMMENT.search(text):

@@ -37,6 +37,7 @@ def test_a_path_a_text_a_url_and_the_variable_give_the_same(tmp_path, monkeypatc
         ("a:1", TEXT + 'insecure = "false"'),
         ("a:1", TEXT.encode()),
         ("a:1", SECRET),
+        (TEXT.replace(', "b:1"', ""), None),
         (f"rewind://mailer:{SECRET}@a:1", None),
         (f"rewind://a:1?password={SECRET}", None),
         (f"rewind://a:1?credentials=secret-key={SECRET}", None),

@@ -20,6 +20,7 @@ from rewind_cluster.errors import InvalidArgumentError
 
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
+LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
 SECRETS_MAX = 2  # in a cluster's file: the one in use, and the one that comes or goes
 FILE_BYTES_MAX = 64 * 1024  # a client's file with a hundred long addresses has half of it
 OWNER_ONLY = 0o600
@@ -71,6 +72,11 @@ def new_secret() -> str:
 def is_key(value: object) -> bool:
     """Return whether something is written as keys are."""
     return isinstance(value, str) and KEY.match(value) is not None
+
+
+def without_secrets(text: str) -> str:
+    """Return what an error may repeat of a text: people give a secret where its path belongs."""
+    return LIKE_A_SECRET.sub("…", text)
 
 
 def cluster_keys_in(table: dict[str, Any]) -> tuple[ClusterKey, ...]:

@@ -14,6 +14,7 @@ from rewind_cluster.access.keys import (
     is_exposed,
     new_secret,
     read_secret_file,
+    without_secrets,
     write_secret_file,
 )
 from rewind_cluster.errors import InvalidArgumentError
@@ -30,7 +31,7 @@ def read_keys(path: Path) -> tuple[ClusterKey, ...]:
     try:
         return cluster_keys_in(read_secret_file(path))
     except InvalidArgumentError as error:
-        raise UsageError(f"{path}: {error}") from None
+        raise UsageError(f"{without_secrets(str(path))}: {error}") from None
 
 
 def make(path: Path) -> str:
@@ -61,7 +62,7 @@ def swap(path: Path) -> str:
 def drop(path: Path) -> str:
     """Take the second secret out, and return what to do next."""
     _replace(path, _both(path)[:1])
-    return f"{path} has lost its second secret. Copy it to each node."
+    return f"{path} has lost its second secret.\nCopy it to each node, once `rewind status` asks for no restart."
 
 
 def _both(path: Path) -> list[str]:
@@ -96,6 +97,7 @@ class KeyFile:
         self._path = path
         self._version = self._stat()
         self.keys = read_keys(path)
+        self._is_pipe = not path.is_file()  # to open it again would wait for a writer, and the node's loop with it
         self.trouble = ""
         if is_exposed(path):
             structlog.get_logger().warning("everybody on this machine may read the key: chmod o-r", file=str(path))
@@ -110,7 +112,7 @@ class KeyFile:
     def refresh(self) -> None:
         """Read the file again if it has changed, or could not be read."""
         version = self._stat()
-        if version == self._version and not self.trouble:
+        if self._is_pipe or (version == self._version and not self.trouble):
             return
         self._version = version
         try:

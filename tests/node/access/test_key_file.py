@@ -1,6 +1,8 @@
 """The file of a cluster's key, as people treat it; and the log of refusals."""
 
+import os
 import stat
+from base64 import b64encode
 
 import pytest
 from structlog.testing import CapturingLogger
@@ -9,6 +11,7 @@ from rewind_cluster.access.keys import ClusterKey
 from rewind_node.access import key_file
 from rewind_node.access.audit import LINES_MAX, QUIET_US, Audit
 from rewind_node.access.key_file import KeyFile, read_keys
+from rewind_node.config_text import path_of
 from rewind_node.exits import UsageError
 
 
@@ -82,6 +85,30 @@ def test_a_half_copied_file_changes_nothing_and_its_secret_is_not_repeated(path)
     file.refresh()
 
     assert (len(file.keys), file.trouble) == (2, "")
+
+
+def test_a_pipe_is_read_only_once(path):
+    reading, writing = os.pipe()
+    os.write(writing, path.read_bytes())
+    os.close(writing)
+    file = KeyFile(path_of(f"/dev/fd/{reading}"))
+    os.close(reading)
+
+    file.refresh()
+
+    assert (file.keys, file.trouble) == (read_keys(path), "")
+
+
+def test_a_secret_that_is_given_for_its_path_is_not_repeated(path):
+    text, secret = path.read_text(), read_keys(path)[0].secret
+    packed = b64encode(text.encode()).decode()
+
+    for given in (text, secret, packed, f"-----BEGIN PRIVATE KEY-----\n{secret[:20]}\n"):
+        with pytest.raises((ValueError, UsageError)) as refusal:
+            read_keys(path_of(given))
+
+        assert secret[:20] not in str(refusal.value)
+        assert packed[-60:-20] not in str(refusal.value)
 
 
 def test_a_flood_of_refusals_is_counted_and_hides_no_other_kind_of_line():

@@ -281,8 +281,10 @@ def reasons_not_ready(state: State) -> list[str]:
         for partition in state.replicas
         if not state.leaders.of(partition)[1] and not _is_given_away(state, partition)
     ]
-    if leaderless and (away := _away(state)):
+    leaders = {state.leaders.of(partition)[1] for partition in state.replicas} - {"", state.me.id}
+    if leaderless or not all(map(state.peers.is_up, leaders)):  # it may hear a leader that does not let it in
         lines += rebuff_lines(state)
+    if leaderless and (away := _away(state)):
         lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
     return lines

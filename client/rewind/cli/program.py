@@ -108,7 +108,9 @@ def run(arguments: Sequence[str]) -> int:
         result = cli.main(list(arguments), prog_name="rewind", standalone_mode=False)
     except click.ClickException as error:
         error.show()
-        if isinstance(error, click.NoSuchOption) and not error.possibilities:
+        if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
+            click.echo(f"It stands before the command: rewind {error.option_name} … COMMAND", err=True)
+        elif isinstance(error, click.NoSuchOption) and not error.possibilities:
             _hint_at_dashes(error.option_name, arguments)
         return error.exit_code
     except (KeyboardInterrupt, click.Abort):

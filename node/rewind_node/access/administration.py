@@ -9,8 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from rewind_cluster import levels
+from rewind_cluster.access.grants import Grant
 from rewind_cluster.access.operations import VERBS, Occasion, access_changes
-from rewind_cluster.access.users import Access, SecureChange
+from rewind_cluster.access.users import Access, SecureChange, User
 from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.control_records import Change
@@ -119,6 +120,8 @@ class Administration:
         name = message.arguments.get("name", "clients")
         does = f"serves {name}" if message.verb.endswith("remove") else "goes by what it knew before"
         lines = [f"{node} is away and {does} until it is back" for node in away]
+        if message.verb == "user revoke" and name in self._access.users and not message.dry_run:
+            lines += _still_allowed(self._access.users[name], message.arguments["grants"])
         self._state.outbox.send(client, OperateDone(message.request, lines, {"away": away, **self._told(message.verb)}))
 
     def _told(self, verb: str) -> dict[str, Any]:
@@ -132,3 +135,12 @@ class Administration:
             return {"rows": [{"token": name, "read": each.contexts} for name, each in sorted(access.tokens.items())]}
         servers = sorted({node.address for node in state.map.nodes.values()})
         return {"servers": servers, "cluster_keys": state.keyring.public, "insecure": self._is_open}
+
+
+def _still_allowed(user: User, revoked: str) -> list[str]:
+    """Return a line for each revoked grant that another one includes."""
+    return [
+        f"{user.name} may still {gone}, by the grant `{wider[0]}`"
+        for gone in map(Grant.parse, filter(None, revoked.split(",")))
+        if (wider := [grant for grant in user.grants if grant.allows(*gone)])
+    ]

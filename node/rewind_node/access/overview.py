@@ -62,7 +62,10 @@ def _of_nodes_keys(state: State, reports: dict[str, AccessReport]) -> Iterator[s
     own = keyed.get(state.me.name)
     if own and (others := [name for name, report in keyed.items() if report.in_file != own.in_file]):
         yield f"the key file of {state.me.name} differs from that of {_named(others)}: copy the newer one to each node"
-    if behind := [name for name, report in keyed.items() if report.listening != report.in_file[0]]:
+    if lost := [name for name, report in keyed.items() if report.locked and report.listening not in report.in_file]:
+        way_out = "copy the file from before, or restart all nodes at once"
+        yield f"the key file has lost the secret in use at {_named(lost)}: {way_out}"
+    elif behind := [name for name, report in keyed.items() if report.listening != report.in_file[0]]:
         yield f"restart {_named(behind)}, one at a time, to listen with the first secret of the key file"
     elif own and len(own.in_file) > 1:
         yield "the key file has two secrets: go on with `rewind-node key FILE --swap`, or end with --drop"
@@ -75,9 +78,9 @@ def _of_files(state: State) -> Iterator[str]:
     if lacking := [name for name, file in files if public - set(file.cluster_keys)]:
         yield f"files of {_named(lacking)} lack the new cluster key: rewind user renew NAME, later with --drop-old"
     if public and (stale := [name for name, file in files if set(file.cluster_keys) - public]):
-        yield f"files of {_named(stale)} still trust a dropped cluster key: rewind user renew NAME"
+        yield f"files of {_named(stale)} still trust a dropped cluster key: rewind user renew NAME, then --drop-old"
     if access.secure and (plain := [name for name, file in files if file.insecure]):
-        yield f"files of {_named(plain)} still allow plain connections: take `insecure = true` out"
+        yield f"files of {_named(plain)} still allow plain connections: take `insecure = true` out, and restart"
 
 
 def _file(state: State, key: UserKey) -> ClientFile:

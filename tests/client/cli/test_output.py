@@ -49,6 +49,11 @@ def test_who_names_a_stream_that_begins_with_a_dash_is_told_how(name: str, capsy
     assert f"put -- before it, behind all options: … -- {name}" in capsys.readouterr().err
 
 
+def test_who_gives_credentials_behind_the_command_is_told_where(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["status", "--credentials", "cluster.key"]) == 2
+    assert "before the command: rewind --credentials" in capsys.readouterr().err
+
+
 def test_a_mistyped_option_is_no_stream(capsys: pytest.CaptureFixture[str]) -> None:
     run(["read", "s", "--limt", "5"])
 

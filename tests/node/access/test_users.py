@@ -3,6 +3,7 @@
 import pytest
 
 from rewind_cluster import levels
+from rewind_cluster.access.dialling import Rebuff
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.client_messages import Code
 from rewind_node.exits import UsageError
@@ -113,3 +114,33 @@ def test_an_old_key_needs_attention_and_goes_on_working(keyed):
 
     assert "keys of reader are older than key-age" in status(keyed.host.state)["attention"][0]
     assert reader.version("a") == 0
+
+
+def test_who_revokes_a_right_is_told_if_another_grant_still_gives_it(keyed):
+    keyed.user("mailer", "read orders,append orders,consume ord*/mail")
+
+    answer = keyed.operate("user revoke", name="mailer", grants="read orders,append orders")
+
+    assert answer.lines == ["mailer may still read orders, by the grant `consume ord*/mail`"]
+
+
+def test_no_rolling_restart_is_advised_where_a_secret_was_dropped_too_early(three):
+    for host in three.cluster.hosts:
+        host.state.keyring.keys = (ClusterKey.of(ONE),)
+
+    three.cluster.turns(300)
+
+    (line,) = status(three.host.state)["security"]
+    assert "lost the secret in use at n1, n2, n3: copy the file from before" in line
+
+
+def test_a_node_that_hears_its_leader_but_does_not_get_in_there_is_not_ready(three):
+    leader = three.cluster.await_leader(0).state.me
+    state = next(host.state for host in three.cluster.hosts if host.state.me != leader)
+    three.cluster.until(lambda: status(state)["ready"])
+    state.keyring.rebuffs = {leader.peer_address: Rebuff.OTHER_KEY}
+    assert status(state)["ready"]
+
+    state.peers.is_up = lambda node: node != leader.id
+
+    assert "has another cluster key" in "".join(status(state)["reasons"])

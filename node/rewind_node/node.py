@@ -257,7 +257,7 @@ class Node:
         reached = set(state.reached.items())
         follow_places(state)
         if not reached.issuperset(state.reached.items()):
-            self._report_us = state.now_us  # the next copy waits until the controller knows
+            self.peer_protocol.report(with_places(state, report(state)))  # the next copy waits for it
         self._leads.work()
         self.departures.look()
         self.chores.look()

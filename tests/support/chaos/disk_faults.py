@@ -38,6 +38,11 @@ def _until_down(node: ChaosNode) -> Course:
 def fill(world: World, random: Random, seconds: float) -> Course:
     """Let something else fill the disks of some nodes, and give the space back."""
     nodes = world.pick(random, random.choice((1, 1, 2, len(world.cluster.nodes))))
+    yield from fill_disks(world, random, nodes, seconds)
+
+
+def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: float) -> Course:
+    """Let the disks of these nodes, each a mount of its own, be full for a while."""
     for node in nodes:
         size_bytes = shutil.disk_usage(node.disk.path).total
         reserve_bytes = max(size_bytes // DISK_RESERVE_SHARE, DISK_RESERVE_BYTES_MIN)

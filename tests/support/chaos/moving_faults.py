@@ -11,8 +11,11 @@ import sys
 import time
 from collections.abc import Callable, Generator
 from random import Random
+from typing import NamedTuple
 
+from chaos.disk_faults import fill_disks
 from chaos.faults import Course, Kind, Means, World
+from chaos.network_faults import halves
 from chaos.nodes import ChaosNode
 from chaos.places import Status, misplaced, movers
 from rewind_node.exits import RemovedNodeError
@@ -22,9 +25,17 @@ LOOK_S = 0.1
 CLOSE_LOOK_S = 0.02  # a small copy takes a part of a second
 PATIENCE_S = 120.0  # for replicas to move, whatever else is broken meanwhile
 DOWN_S = (0.3, 2.0)
+HINDERED_S = (2.0, 5.0)
 DEAD_CHANCE = 0.5
 PARTS = ("leads partition 0", "is being filled", "feeds it")
 COMMAND = (sys.executable, "-P", "-m", "rewind")
+
+
+class Strike(NamedTuple):
+    """What is done amid a copy to the node that has one of `PARTS` in it."""
+
+    part: str
+    course: Callable[[World, Random, ChaosNode], Course]
 
 
 def _expendable(world: World, random: Random) -> ChaosNode:
@@ -120,8 +131,8 @@ def _order_removal(world: World, node: ChaosNode) -> Generator[float, None, bool
     return False
 
 
-def _remove_one(world: World, random: Random, strikes: list[str]) -> Course:
-    """Remove a node, up or down, and wait until it has gone; whoever is named in `strikes` is killed meanwhile."""
+def _remove_one(world: World, random: Random, strikes: list[Strike]) -> Course:
+    """Remove a node, up or down, and wait until it has gone; whoever is named in `strikes` is struck meanwhile."""
     dead = random.random() < DEAD_CHANCE
     node = _expendable(world, random) if dead or _one_is_lost(world) else world.pick(random)[0]
     dead = dead or node in world.damaged
@@ -152,27 +163,45 @@ def _remove_one(world: World, random: Random, strikes: list[str]) -> Course:
     node.excuses.discard(RemovedNodeError.code)
 
 
-def _strike(world: World, random: Random, parts: list[str], complaint: Callable[[Status], str]) -> Course:
-    """Kill one node for each part in a copy that is under way, one after the other, and take the parts away."""
+def _strike(world: World, random: Random, strikes: list[Strike], complaint: Callable[[Status], str]) -> Course:
+    """Strike those who have a part in a copy that is under way, one after the other, and take the strikes away."""
     give_up = time.monotonic() + PATIENCE_S
-    while parts and time.monotonic() < give_up:
+    while strikes and time.monotonic() < give_up:
         status = world.cluster.status()
         if status is not None and not complaint(status):
             return
         found = movers(status) if status is not None else {}
-        part = next((part for part in parts if part in found), None)
-        if part is None:
+        strike = next((strike for strike in strikes if strike.part in found), None)
+        if strike is None:
             yield CLOSE_LOOK_S
             continue
-        parts.remove(part)
-        node = world.cluster.node(found[part])
-        world.note(f"kill -9 of {node.name}, which {part}")
-        world.cluster.hold(node)
-        yield random.uniform(*DOWN_S)
-        world.cluster.release(node)
+        strikes.remove(strike)
+        world.note(f"{found[strike.part]} {strike.part}")
+        yield from strike.course(world, random, world.cluster.node(found[strike.part]))
 
 
-def _come_and_go(world: World, random: Random, strikes: list[str]) -> Course:
+def _kill_briefly(world: World, random: Random, node: ChaosNode) -> Course:
+    world.note(f"kill -9 of {node.name}")
+    world.cluster.hold(node)
+    yield random.uniform(*DOWN_S)
+    world.cluster.release(node)
+
+
+def _fill_disk(world: World, random: Random, node: ChaosNode) -> Course:
+    if node.disk.path.is_mount():
+        yield from fill_disks(world, random, [node], random.uniform(*HINDERED_S))
+    else:
+        world.note("it has no disk of its own to fill")
+
+
+def _cut_in_two(world: World, random: Random, _: ChaosNode) -> Course:
+    if world.network is not None:
+        yield from halves(world, random, random.uniform(*HINDERED_S))
+    else:
+        world.note("there is no network to cut")
+
+
+def _come_and_go(world: World, random: Random, strikes: list[Strike]) -> Course:
     node = _add(world)
     if node is None:
         return
@@ -185,6 +214,8 @@ def _come_and_go(world: World, random: Random, strikes: list[str]) -> Course:
         if (yield from _until(world, f"the filling of {node.name}", complaint)):
             world.note(f"{node.name} has its share")
     yield from _remove_one(world, random, strikes)
+    for strike in strikes:
+        world.note(f"the copies were over before there was anybody to strike who {strike.part}")
 
 
 def _holds(status: Status, node: ChaosNode) -> bool:
@@ -199,14 +230,18 @@ def come_and_go(world: World, random: Random, _: float) -> Course:
 
 def kill_movers(world: World, random: Random, _: float) -> Course:
     """Let the fleet grow and shrink, and kill whoever has a part in it."""
-    strikes = random.sample(PARTS, len(PARTS))
-    yield from _come_and_go(world, random, strikes)
-    if strikes:
-        world.note(f"the copies were over before there was anybody to kill who {' or '.join(strikes)}")
+    yield from _come_and_go(world, random, [Strike(part, _kill_briefly) for part in random.sample(PARTS, len(PARTS))])
+
+
+def hinder_movers(world: World, random: Random, _: float) -> Course:
+    """Let the fleet grow and shrink; amid a copy its target's disk is full, and the network is cut in two."""
+    courses = random.sample((_fill_disk, _cut_in_two), 2)
+    yield from _come_and_go(world, random, [Strike("is being filled", course) for course in courses])
 
 
 KINDS = (
     Kind("disk lost", "disk", (1, 5), lose_disk, Means.MOVES),
     Kind("node added, one removed", "disk", (10, 20), come_and_go, Means.MOVES),
     Kind("killed while replicas move", "disk", (15, 30), kill_movers, Means.MOVES),
+    Kind("hindered while replicas move", "disk", (15, 30), hinder_movers, Means.MOVES),
 )

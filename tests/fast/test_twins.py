@@ -5,13 +5,14 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
-from fuzzing.twin_calls import CALLS, STRANGERS, USUAL
+from fuzzing.twin_calls import CALLS, ODD_APPENDS, STRANGERS, USUAL, at_limits
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -78,6 +79,27 @@ def test_a_twin_does_what_is_usual_without_its_reference(native: ModuleType, nam
 
     assert "Error" not in outcome(reference, USUAL[name])
     assert outcome(alone.twin(native), USUAL[name]) == outcome(reference, USUAL[name])
+
+
+@pytest.mark.parametrize("oddity", ODD_APPENDS, ids=str)
+def test_an_append_that_is_out_of_the_ordinary_is_sent_alike(native: ModuleType, oddity: dict[str, Any]) -> None:
+    pair, ((first, second),) = PAIRS["runs_of"], USUAL["runs_of"]
+    arguments = ([replace(first, **oddity), second],)
+
+    assert outcome(pair.twin(native), arguments) == outcome(pair.reference, arguments)
+
+
+@pytest.mark.parametrize("beyond", [0, 1])
+def test_limits_are_the_same_to_the_byte(native: ModuleType, beyond: int) -> None:
+    calls = at_limits(beyond)
+
+    differing = [
+        name
+        for name, arguments in calls
+        if outcome(PAIRS[name].twin(native), arguments) != outcome(PAIRS[name].reference, arguments)
+    ]
+
+    assert differing == []
 
 
 @pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "unpack_run"])

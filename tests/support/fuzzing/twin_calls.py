@@ -1,6 +1,7 @@
 """Arguments for the functions that have a native twin, by their names: one `USUAL` call each, and any `CALLS`."""
 
 from array import array
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
@@ -12,7 +13,7 @@ from rewind import NewEvent
 from rewind.core.append import RUN_BYTES_TARGET, Append, Single
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
-from rewind_cluster.names import DATA_BYTES_MAX, SLOTS
+from rewind_cluster.names import DATA_BYTES_MAX, SLOTS, STREAM_BYTES_MAX, TYPE_BYTES_MAX
 from rewind_cluster.ranges import EventRow
 from rewind_cluster.records import pack_record
 from rewind_node.storage.stream_blocks import ROW
@@ -63,8 +64,9 @@ NUMBERS = st.integers(0, (1 << 64) - 1)
 WORDS = some(NUMBERS | NUMBERS.map(lambda word: word ^ (1 << 64) - 1), 7).map(lambda words: array("Q", words))
 ROWS = st.binary(min_size=ROW.size, max_size=ROW.size)
 TABLES = st.dictionaries(PLAIN, st.just(b"held"))
-DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16, DATA_BYTES_MAX, DATA_BYTES_MAX + 1]).map(b"d".__mul__)
+DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16]).map(b"d".__mul__)
 ODD = st.sampled_from(STRANGERS)
+ODD_APPENDS = ({"sequence": 20}, {"single": None}, {"open": (1,)}, {"marks": {"m": 1}}, {"size": RUN_BYTES_TARGET})
 ORIGIN = Origin("0" * 32, 1)
 NEW_EVENTS = st.builds(NewEvent, NAMES, DATAS, st.none(), st.none()) | st.builds(
     NewEvent, PLAIN | ODD, st.just(b"d") | ODD, st.sampled_from([None, UUID(int=7)]), st.sampled_from([None, {"a": 1}])
@@ -101,10 +103,7 @@ def rows_with_events(draw: st.DrawFn) -> tuple[int, EventRow, Events]:
 def appends(draw: st.DrawFn) -> list[Numbered]:
     singles = draw(some(st.tuples(NAMES, NUMBERS, KEYS, NAMES, KEYS, st.none() | KEYS)))
     *others, last = (Numbered(*each) for each in enumerate(singles, 7))
-    oddities = [{}, {"sequence": 20}, {"single": None}, {"open": (1,)}, {"marks": {"m": 1}}]
-    if others:
-        others[0].size = draw(st.sampled_from([1, RUN_BYTES_TARGET]))
-    return [*others, replace(last, **draw(st.sampled_from(oddities)))]
+    return [*others, replace(last, **draw(st.sampled_from([{}, *ODD_APPENDS])))]
 
 
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
@@ -165,3 +164,15 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
 }
+
+
+def at_limits(beyond: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield names and arguments of calls with something that is so many bytes beyond its limit."""
+    stream = "s" * (STREAM_BYTES_MAX + beyond)
+    yield "check_stream", (stream,)
+    yield "are_plain_names", ([stream],)
+    yield "unpack_run", ([5, 1, 1, 0, [stream], [1], None, None],)
+    for kind, data in (("T" * (TYPE_BYTES_MAX + beyond), b""), ("T", b"d" * (DATA_BYTES_MAX + beyond))):
+        yield "checked_ids", (pack_events(Events(bytes(ID_BYTES), [kind], [data], None)), 1)
+        yield "only_event", (NewEvent(kind, data), Ids())
+        yield "_types_and_datas", ((NewEvent(kind, data),),)

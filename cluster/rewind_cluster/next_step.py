@@ -4,9 +4,10 @@ The next step is a function of who is a member, who should be one, and who is re
 wherever the one before it stopped. A voter is ready when it answers, a learner when it also has the log but for the
 last entries.
 
-What is wanted of a step, first things first: a majority that is ready; the most further failures survived; the smaller
-majority. So a live voter goes after its replacement has come and a dead one before. While one that should vote is not
-ready, votes change only where that leaves the group stronger than it is.
+What is wanted of a step, first things first: a majority that is ready; the most further failures survived; that who
+should vote keeps its vote; the smaller majority. So a live voter goes after its replacement has come and a dead one
+before. While one that should vote is not ready, votes change only where that leaves the group stronger than it is, and
+that one goes last: it may come back, and two voters alone do not survive the loss of one disk.
 """
 
 from collections.abc import Collection
@@ -61,8 +62,9 @@ def next_voters(voters: Replicas, wanted: Replicas, ready: Replicas, leader: Rep
     steps = [voters ^ {replica} for replica in sorted(voters ^ goal)]
     possible = [step for step in steps if step and _spare(step, ready) >= 0]
 
-    def worth(step: Replicas) -> tuple[int, int, int, bool]:
-        return _spare(step, ready), -majority(len(step)), -len((step ^ voters) & ready), leader in step
+    def worth(step: Replicas) -> tuple[int, bool, int, int, bool]:
+        spare, keeps = _spare(step, ready), voters & wanted <= step
+        return spare, keeps, -majority(len(step)), -len((step ^ voters) & ready), leader in step
 
     return max(possible, key=worth, default=voters)
 

@@ -1,5 +1,6 @@
 """Which replicas of a group its leader can count on."""
 
+from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import Progress, ProgressState
@@ -44,3 +45,17 @@ def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     """Return voters that answer, and learners that could vote from now on."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)
     return voters | complete_replicas(state, raft)
+
+
+def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
+    """Return whether a change that leaves an even number of voters, while one is silent, is to wait.
+
+    It counts from its proposal on, and may need all who answer for a majority. One that was heard a second ago may have
+    lost its disk since: so each must have answered the last heartbeat.
+    """
+    voters, answering = set(raft.membership.voters), answering_replicas(state, raft)
+    if len(change.voters) % 2 or voters == set(change.voters) or voters <= answering:
+        return False
+    since_us = state.now_us - state.options.heartbeat_ms * US_PER_MS
+    needed = map(raft.progress, answering.intersection(change.voters))
+    return any(progress is not None and progress.heard_us < since_us for progress in needed)

@@ -12,7 +12,7 @@ from rewind_cluster.next_step import has_arrived, next_step
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.readiness import complete_replicas, ready_replicas
+from rewind_node.placement.readiness import complete_replicas, is_too_bold, ready_replicas
 from rewind_node.state import State
 
 
@@ -62,6 +62,8 @@ def _follow_place(state: State, replica: Replica) -> None:
 def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> None:
     """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able."""
     raft = replica.raft
+    if is_too_bold(state, raft, change):
+        return
     state.touch(replica)
     if raft.replica in raft.membership.voters and raft.replica not in change.voters:
         able = complete_replicas(state, raft).intersection(change.voters)

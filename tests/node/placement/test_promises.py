@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster import levels
+from rewind_cluster import levels, next_step
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Place, Settled
@@ -152,3 +152,25 @@ def test_a_replica_that_comes_back_in_time_goes_on_with_its_log_unless_that_is_d
     assert new.logged_bytes // 10_000 == (1 if damage == "none" else 2)
     assert elastic.client().read("order", host=n3, fresh=False) == names
     assert not n3.core.departures._going
+
+
+@pytest.mark.parametrize(("stays", "lost_for_ms"), [(True, 0), (False, 400)])
+def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_group_its_majority(
+    elastic, monkeypatch, stays, lost_for_ms
+):
+    leader, n4 = elastic.await_leader(1), elastic.hosts[3]
+    away, lost = (host for host in elastic.hosts[:3] if host is not leader)
+    with monkeypatch.context() as patch:
+        patch.setattr(next_step, "next_voters", lambda voters, *_: voters)  # as during a long copy
+        place(elastic, leader, n4, away if stays else lost)
+        away.paused = True
+        elastic.turns(1200)
+        raft = leader.state.replicas[1].raft
+        elastic.until(lambda: raft.progress(lost.state.replicas[1].raft.replica).heard_us == elastic.now_us)
+        lost.paused = True
+        elastic.turns(lost_for_ms)
+    elastic.turns(1500)
+
+    away.paused = False
+
+    elastic.await_leader(1)

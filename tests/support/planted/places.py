@@ -100,7 +100,7 @@ PLANTS = (
             Change(
                 next_voters,
                 """
-                - return _spare(step, ready), -majority(len(step)), -len((step ^ voters) & ready), leader in step
+                - return spare, keeps, -majority(len(step)), -len((step ^ voters) & ready), leader in step
                 + return -len(step), _spare(step, ready), -len((step ^ voters) & ready), leader in step
                 """,
             ),

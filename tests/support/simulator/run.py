@@ -43,11 +43,12 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     world = World(plan.seed, plan.shape, keep_story=keep_story)
     leaderships = Leaderships(world)
     workload = Workload(world, plan, leaderships)
+    invariants = Invariants(world)
     try:
         with hurried(miniature=plan.shape.miniature) if plan.shape.elastic else nullcontext():
-            findings = _course(world, plan, workload, leaderships)
+            findings = _course(world, plan, workload, leaderships, invariants)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
-        findings = [of_exception(error)]
+        findings = [*invariants.findings, of_exception(error)]
     finally:
         logger.setLevel(level)
     return Outcome(
@@ -63,8 +64,9 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     )
 
 
-def _course(world: World, plan: Plan, workload: Workload, leaderships: Leaderships) -> list[Finding]:
-    invariants = Invariants(world)
+def _course(
+    world: World, plan: Plan, workload: Workload, leaderships: Leaderships, invariants: Invariants
+) -> list[Finding]:
     if plan.shape.elastic:
         world.turned.append(invariants.look)
     world.start()

@@ -60,15 +60,14 @@ class _Planner:
     # Nodes.
 
     def _succeed(self) -> list[Change]:
-        """Let an empty node that has come under the name of a silent one take its places."""
-        layout, joined = self._layout, self._layout.situation.map.joined
+        """Let a node take the places of a silent one of its name: it has a new disk, or its old one again."""
+        layout = self._layout
         for old in layout.situation.silent_us:
             if layout.states.get(old) not in (NodeState.ACTIVE, NodeState.DRAINED):
                 continue
             for new, node in layout.nodes.items():
                 if (
                     node.name == layout.nodes[old].name
-                    and joined.get(new, 0) > joined.get(old, 0)
                     and layout.states[new] is NodeState.ACTIVE
                     and layout.answers(new)
                 ):

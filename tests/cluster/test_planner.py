@@ -283,3 +283,13 @@ def test_replicas_that_the_founding_put_into_one_zone_part_without_a_command():
 
     for partition in cluster.map.partitions:
         assert sorted(name[0] for name in cluster.map.placement(partition).nodes) == ["a", "b", "c"]
+
+
+def test_a_new_disk_that_falls_silent_is_given_up_where_the_old_one_was_back_before_it_was_missed():
+    cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 4)))
+    cluster.join(node("n3", node_id="n3-anew"))
+    cluster.silent = {"n3-anew": 5_000_000}
+
+    cluster.run(Random(1))
+
+    assert cluster.map.removed == {"n3-anew": "n3"}

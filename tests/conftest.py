@@ -4,6 +4,7 @@ Side by side with others (`pytest -n`) a test process has a network of its own, 
 """
 
 import ctypes
+import gc
 import os
 import signal
 import subprocess
@@ -13,6 +14,9 @@ import pytest
 from hypothesis import settings
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
+GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread any row of neighbours evenly
+LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
+LONG_SHARE = 0.7  # of the run, within which tests begin that may take long: no core is to idle at the end
 
 # A machine that is shared by others is slow at times, which says nothing about the code under test.
 settings.register_profile("rewind", deadline=None, print_blob=True)
@@ -41,11 +45,27 @@ def _leave_the_shared_network() -> None:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # noqa: S607 - root's PATH
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Where tests run side by side, keep those in one process that share a fixture of their file."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Where tests run side by side, keep those in one process that share a fixture of their file, and mix the rest."""
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))
+    if hasattr(config, "workerinput"):
+        places = {item: _place(number, item) for number, item in enumerate(items)}
+        items.sort(key=places.__getitem__)
+
+
+def _place(number: int, item: pytest.Item) -> float:
+    """Return when a test begins, from 0 to 1: those that wait for processes run beside those that compute."""
+    if item.get_closest_marker("xdist_group"):
+        return 0
+    is_long = item.get_closest_marker("processes") or item.path.parent.name in LONG_FOLDERS
+    return number * GOLDEN_RATIO % 1 * (LONG_SHARE if is_long else 1)
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector the modules and thousands of tests, which live to the end."""
+    gc.freeze()
 
 
 def _shares_a_fixture(item: pytest.Item) -> bool:

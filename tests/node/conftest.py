@@ -131,13 +131,16 @@ class Host:
         self.engine = MemoryEngine()
         self.node_id = f"{self.cluster.random.getrandbits(128):032x}"
 
-    def turn(self) -> None:
-        """Run one turn of the loop."""
+    def turn(self, *, if_due: bool = False) -> None:
+        """Run one turn of the loop; with `if_due` only where the shipped loop would wake up."""
         node, now_us = self.node, self.cluster.now_us
         if node is None or self.paused:
             return
         node.set_storage_full(self.full, self.exhausted)
         node.state.room = self.room
+        if if_due and not self.inbox and not node.state.touched and now_us < node.deadline_us:
+            node.begin_turn(now_us, now_us + self.wall_ahead_us)
+            return
         turn(node, Wires(self), set(), node.state.store, now_us, now_us + self.wall_ahead_us, lambda: now_us)
 
 
@@ -214,19 +217,23 @@ class Cluster:
 
     def turns(self, count: int) -> None:
         """Let `count` milliseconds pass."""
-        for _ in range(count):
-            self.now_us += TURN_US
-            self._connect()
-            for host in self.hosts:
-                host.turn()
+        for number in range(count):
+            self._turn(first=number == 0)
+
+    def _turn(self, *, first: bool) -> None:
+        """Let a millisecond pass. In the first of several each host has a turn: a test may have reached into it."""
+        self.now_us += TURN_US
+        self._connect()
+        for host in self.hosts:
+            host.turn(if_due=not first)
 
     def until(self, condition: Callable[[], Any], turns: int = PATIENCE_TURNS) -> Any:
         """Let time pass until `condition` holds, and return what it returned."""
-        for _ in range(turns):
+        for number in range(turns):
             found = condition()
             if found:
                 return found
-            self.turns(1)
+            self._turn(first=number == 0)
         raise AssertionError(f"nothing of the kind happened within {turns} ms")
 
     # Network.
@@ -252,8 +259,10 @@ class Cluster:
             if host.node is None or host.paused:
                 continue
             for address in host.node.state.peers.dialled:
-                other = None if address in self.lost_addresses else self.host_at(address)
-                if (host.name + host.peer_address, address) in self._links or other is None or other.node is None:
+                if (host.name + host.peer_address, address) in self._links or address in self.lost_addresses:
+                    continue
+                other = self.host_at(address)
+                if other is None or other.node is None:
                     continue
                 self._numbers += 1
                 route = b"\0peer-%d" % self._numbers

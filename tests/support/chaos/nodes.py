@@ -31,7 +31,7 @@ from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, complaint_
 from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.errors import StorageError
 
-RESTART_S = 1.0  # RestartSec of the systemd unit in deploy/README.md
+RESTART_S = 1.0  # RestartSec of deploy/systemd/rewind-node.service
 STOP_S = 15.0
 DESCRIPTORS = 400  # of a node: enough for all that a run has, and few enough for a crowd to use up
 READ_S = 5.0  # for the reader of a log to come to its end, when its node has

@@ -1,0 +1,87 @@
+# Three nodes with a key on one machine, to develop and test against. In this folder:
+#
+#     docker compose up --detach --build
+#     docker compose exec n1 rewind --timeout 60 append greetings --type Said --data '"hello"'
+#     docker compose exec n1 rewind status
+#
+# An application gets a user, and a file that it names in REWIND_CREDENTIALS:
+#
+#     docker compose exec n1 rewind user add shop --read default --append default
+#     (umask 077; docker compose exec -T n1 cat shop.rewind > shop.rewind)
+#
+# It finds the nodes at n1:7070,n2:7070,n3:7070 from another service, and at the ports below from this machine.
+# `docker compose down` keeps events and key; with `--volumes` it deletes both.
+name: rewind
+
+x-confined: &confined
+  image: rewind
+  pull_policy: never
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *confined
+  depends_on:
+    key: {condition: service_completed_successfully}
+  restart: unless-stopped
+  stop_grace_period: 30s
+  ulimits: {nofile: 65536}
+  healthcheck:
+    test: [CMD, python3, -c, "import urllib.request as http; http.urlopen('http://127.0.0.1:7072/readyz')"]
+    interval: 5s
+    start_period: 1m
+
+x-environment: &environment
+  REWIND_SEEDS: n1:7071,n2:7071,n3:7071
+  # For `rewind` in a node's container.
+  REWIND_SERVERS: n1:7070,n2:7070,n3:7070
+  REWIND_CREDENTIALS: /etc/rewind/cluster.key
+
+services:
+  # Draws the cluster's key at the first start, and ends.
+  key:
+    <<: *confined
+    build: {context: ../.., dockerfile: deploy/container/Dockerfile}
+    command: [sh, -c, "test -e /etc/rewind/cluster.key || rewind-node key /etc/rewind/cluster.key"]
+    volumes: ["key:/etc/rewind"]
+
+  n1:
+    <<: *node
+    environment:
+      <<: *environment
+      REWIND_NAME: n1
+      REWIND_ADVERTISE: n1:7070
+      REWIND_PEER_ADVERTISE: n1:7071
+      REWIND_HTTP_ADVERTISE: n1:7072
+    ports: ["127.0.0.1:7070:7070"]
+    volumes: ["key:/etc/rewind:ro", "n1:/var/lib/rewind"]
+
+  n2:
+    <<: *node
+    environment:
+      <<: *environment
+      REWIND_NAME: n2
+      REWIND_ADVERTISE: n2:7070
+      REWIND_PEER_ADVERTISE: n2:7071
+      REWIND_HTTP_ADVERTISE: n2:7072
+    ports: ["127.0.0.1:7080:7070"]
+    volumes: ["key:/etc/rewind:ro", "n2:/var/lib/rewind"]
+
+  n3:
+    <<: *node
+    environment:
+      <<: *environment
+      REWIND_NAME: n3
+      REWIND_ADVERTISE: n3:7070
+      REWIND_PEER_ADVERTISE: n3:7071
+      REWIND_HTTP_ADVERTISE: n3:7072
+    ports: ["127.0.0.1:7090:7070"]
+    volumes: ["key:/etc/rewind:ro", "n3:/var/lib/rewind"]
+
+volumes:
+  key:
+  n1:
+  n2:
+  n3:

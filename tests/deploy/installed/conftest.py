@@ -1,0 +1,23 @@
+"""Fixtures for the tests that install Rewind as operators do. They need root, and the mirrors of Debian and PyPI."""
+
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent))
+sys.path.insert(0, str(Path(__file__).parents[2] / "processes"))
+
+from containers import Buildah
+
+
+@pytest.fixture(scope="module")
+def buildah(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Buildah]:
+    """Return buildah with a store of its own, which is deleted afterwards."""
+    directory = tmp_path_factory.mktemp("buildah")
+    buildah = Buildah(directory)
+    yield buildah
+    buildah("rm", "--all")
+    shutil.rmtree(directory)

@@ -1,0 +1,71 @@
+"""The files of `deploy/` as their readers take them: the commands at their tops, and what they tell an engine."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+ROOT = Path(__file__).parents[3]
+DEPLOY = ROOT / "deploy"
+UNIT = DEPLOY / "systemd/rewind-node.service"
+DOCKERFILE = DEPLOY / "container/Dockerfile"
+COMPOSE = DEPLOY / "container/compose.yaml"
+MANIFEST = DEPLOY / "kubernetes/rewind.yaml"
+MONITORING = DEPLOY / "monitoring"
+
+
+def _text(path: Path) -> str:
+    """Return a file's text, with lines joined that end in a backslash."""
+    return re.sub(r"\\\n#? *", "", path.read_text("utf-8"))
+
+
+def commands(path: Path) -> list[list[str]]:
+    """Return the commands that stand indented in a file's comments, paragraph by paragraph."""
+    paragraphs = re.findall(r"(?:^# {5}.*\n)+", _text(path), re.MULTILINE)
+    return [[line.lstrip("# ") for line in paragraph.splitlines()] for paragraph in paragraphs]
+
+
+def parsed(path: Path) -> Any:
+    """Return the document of a YAML file."""
+    return yaml.safe_load(path.read_text("utf-8"))
+
+
+def unit_words(setting: str) -> list[str]:
+    """Return the words of all lines of the unit that give a setting."""
+    return " ".join(re.findall(rf"^{setting}=(.*)", _text(UNIT), re.MULTILINE)).split()
+
+
+def unit_start(host: str) -> tuple[list[str], dict[str, str]]:
+    """Return the command that systemd starts on a machine, and its variables."""
+    variables = dict(word.replace("%H", host).split("=") for word in unit_words("Environment"))
+    return [re.sub(r"\$\{(\w+)}", lambda name: variables[name[1]], word) for word in unit_words("ExecStart")], variables
+
+
+def resource(kind: str) -> Any:
+    """Return the one resource of a kind that Kubernetes is given."""
+    (found,) = (each for each in yaml.safe_load_all(MANIFEST.read_text("utf-8")) if each["kind"] == kind)
+    return found
+
+
+def pod_variables(pod: str, namespace: str) -> dict[str, str]:
+    """Return the variables that Kubernetes gives a pod: each may use those before it."""
+    fields = {"metadata.name": pod, "metadata.namespace": namespace}
+    variables: dict[str, str] = {}
+    for each in resource("StatefulSet")["spec"]["template"]["spec"]["containers"][0]["env"]:
+        value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
+    return variables
+
+
+def alert_rules() -> dict[str, str]:
+    """Return the query of each alert."""
+    return {
+        rule["alert"]: rule["expr"] for each in parsed(MONITORING / "alerts.yml")["groups"] for rule in each["rules"]
+    }
+
+
+def grafana_dashboard() -> Any:
+    """Return the dashboard for Grafana."""
+    return json.loads((MONITORING / "grafana.json").read_text("utf-8"))

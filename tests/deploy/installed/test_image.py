@@ -1,0 +1,132 @@
+"""The image, and clusters of its containers with the variables, volumes and probes that Compose and Kubernetes give."""
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+from containers import Buildah, Container, Site, run, site_of
+from deploy_files import COMPOSE, DOCKERFILE, MANIFEST, commands, parsed, pod_variables, resource
+from real_cluster import PATIENCE_S
+
+IMAGE = "rewind"
+IMAGE_MB_MAX = 250
+APPEND = "rewind --timeout 60 append greetings --type Said --data"
+
+
+@pytest.fixture(scope="module")
+def default_command(buildah: Buildah) -> list[str]:
+    """Build the image as the top of its file says, and return what its containers run."""
+    buildah("commit", "--rm", buildah.debian(), "debian:12-slim")
+    ((build,),) = commands(DOCKERFILE)
+    buildah("build", "--pull-never", *build.removeprefix("docker build").split())
+    return json.loads(buildah("inspect", "--type=image", IMAGE))["OCIv1"]["config"]["Cmd"]
+
+
+def confined(site: Site, host: str, variables: Mapping[str, str], *volumes: str) -> Container:
+    """Return a container of the image that has no capabilities."""
+    options = [f"--env={name}={value}" for name, value in variables.items()] + [f"--volume={each}" for each in volumes]
+    return site.container(IMAGE, host, "--cap-drop=all", *options)
+
+
+def composed(site: Site, name: str, volumes: Path) -> Container:
+    """Return a new container of a service. A new volume begins as a copy of the folder that it covers."""
+    service = parsed(COMPOSE)["services"][name]
+    container = confined(site, name, service.get("environment", {}), *(f"{volumes}/{v}" for v in service["volumes"]))
+    for volume, target, *_ in (each.split(":") for each in service["volumes"]):
+        if not (volumes / volume).exists():
+            run("cp", "--archive", f"{container.root}{target}", volumes / volume)
+    return container
+
+
+def executed(path: Path, engine: str) -> list[str]:
+    """Return the commands at a file's top that an engine runs in a container, up to where their output is led."""
+    return [found[1] for lines in commands(path) for line in lines if (found := re.search(engine + "([^|>]*)", line))]
+
+
+@pytest.mark.usefixtures("default_command")
+def test_the_image_is_small_has_no_tools_and_is_not_root(buildah: Buildah) -> None:
+    with site_of(buildah, ["n1"]) as site:
+        container = site.container(IMAGE, "n1")
+
+        assert container.shell("id -u") == "10001\n"
+        assert container.shell("which gcc pip || true", "find /opt/rewind -writable") == ""
+        assert int(run("du", "-sm", container.root).split()[0]) < IMAGE_MB_MAX
+
+
+def test_a_container_without_a_key_does_not_serve(buildah: Buildah, default_command: list[str]) -> None:
+    with site_of(buildah, ["a.example"]) as site:
+        container = confined(site, "a.example", {"REWIND_NAME": "a.example", "REWIND_SEEDS": "a.example:7071"})
+
+        said = container.shell(f"timeout {PATIENCE_S} {' '.join(default_command)} 2>&1 || echo ended with $?")
+
+    assert "/etc/rewind/cluster.key" in said
+    assert said.endswith("ended with 2\n")
+
+
+def test_three_containers_found_a_cluster_lose_one_and_get_it_back(
+    buildah: Buildah, default_command: list[str], tmp_path: Path
+) -> None:
+    services = parsed(COMPOSE)["services"]
+    with site_of(buildah, list(services)) as site:
+        composed(site, "key", tmp_path).run(*services["key"]["command"])
+        n1, n2, n3 = nodes = [composed(site, name, tmp_path) for name in ("n1", "n2", "n3")]
+        for node in nodes:
+            node.start(*default_command)
+        n1.wait_for("all is well", "rewind status")
+        n1.shell(*executed(COMPOSE, "docker compose exec (?:-T )?n1 "))
+        n1.run(*services["n1"]["healthcheck"]["test"][1:])
+        n1.wait_for("wants credentials", "env -u REWIND_CREDENTIALS rewind status")
+
+        n3.kill()
+        n1.wait_for("n3:7070 is down", "rewind status")
+        n1.shell(f"{APPEND} '\"without n3\"'")
+
+        composed(site, "key", tmp_path).run(*services["key"]["command"])  # as at each `up`
+        composed(site, "n3", tmp_path).start(*default_command)
+        n1.wait_for("all is well", "rewind status")
+        assert n2.stop_node() == 0  # so that there is no majority without n3
+        n1.shell(f"{APPEND} '\"with n3\"'")
+
+        read = n1.shell("rewind --credentials shop.rewind --timeout 60 --json read greetings")
+
+    assert [json.loads(line)["data"] for line in read.splitlines()] == ["hello", "without n3", "with n3"]
+
+
+def test_pods_found_a_cluster_answer_their_probes_and_take_in_a_fourth(
+    buildah: Buildah, default_command: list[str], tmp_path: Path
+) -> None:
+    spec = resource("StatefulSet")["spec"]["template"]["spec"]
+    (node,) = spec["containers"]
+    mounts = {each["name"]: each["mountPath"] for each in node["volumeMounts"]}
+    ports = {each["name"]: each["containerPort"] for each in node["ports"]}
+    probes = [node[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")]
+    hosts = {f"rewind-{n}": f"rewind-{n}.{resource('Service')['metadata']['name']}.shop.svc" for n in range(4)}
+    for name in ("key", *hosts):
+        (tmp_path / name).mkdir()
+        os.chown(tmp_path / name, 0, spec["securityContext"]["fsGroup"])
+        (tmp_path / name).chmod(0o2775)
+
+    with site_of(buildah, ["operator", *hosts.values()]) as site:
+        site.container(IMAGE, "operator", "--user=root", f"--volume={tmp_path}/key:/root").shell(
+            commands(MANIFEST)[0][0]
+        )
+        (tmp_path / "key/cluster.key").chmod(spec["volumes"][0]["secret"]["defaultMode"])
+        key = f"{tmp_path}/key:{mounts['key']}:ro"
+        first, *others, fourth = (
+            confined(site, host, pod_variables(pod, "shop"), key, f"{tmp_path / pod}:{mounts['data']}")
+            for pod, host in hosts.items()
+        )
+        for pod in (first, *others):
+            pod.start(*default_command)
+        first.wait_for("all is well", "rewind status")
+        first.shell(*executed(MANIFEST, "kubectl exec rewind-0 -- "))
+
+        first.shell("unset REWIND_SERVERS", f"REWIND_CREDENTIALS=shop.rewind {APPEND} 1")
+        for probe in probes:
+            fourth.get(f"http://{site.address(hosts['rewind-0'])}:{ports[probe['port']]}{probe['path']}")
+
+        fourth.start(*default_command)
+        first.wait_for(f"{hosts['rewind-3']}:{ports['clients']}", "rewind --json status")

@@ -1,0 +1,158 @@
+"""Three fresh Debian machines and one with Prometheus, set up by the commands at the tops of the files.
+
+No systemd runs there. In place of `systemctl`, a node is started as the unit says, under strace, which shows whether
+the unit's confinement would have been in its way.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from containers import Buildah, Container, run, site_of
+from deploy_files import MONITORING, ROOT, UNIT, alert_rules, commands, grafana_dashboard, unit_start, unit_words
+from real_cluster import eventually
+
+HOSTS = ("a.example", "b.example", "c.example")
+CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")
+AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
+CONSUMER = """
+import rewind
+with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
+    store.append("order-1", rewind.NewEvent("Placed", b"{}"), expected=rewind.ANY)
+    with store.group("mailer") as group:
+        next(iter(group)).park("no address")
+"""
+
+
+@dataclass(frozen=True)
+class Machines:
+    nodes: dict[str, Container]
+    prometheus: Container
+
+    def start(self, host: str, *tracer: str) -> None:
+        """Start a node as systemd would."""
+        command, variables = unit_start(host)
+        (user,), (state,) = unit_words("User"), unit_words("StateDirectory")
+        self.nodes[host].run("install", "-d", "-o", user, "-m", *unit_words("StateDirectoryMode"), f"/var/lib/{state}")
+        self.nodes[host].start(
+            *("setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", "--no-new-privs"),
+            *("env", "--chdir=/", *(f"{name}={value}" for name, value in variables.items()), *tracer, *command),
+        )
+
+    def wait_well(self) -> None:
+        self.prometheus.wait_for("all is well", f"{AS_OPERATOR}rewind status")
+
+    def ask(self, query: str) -> list[dict[str, Any]]:
+        """Return the series that Prometheus has a number for."""
+        answer = json.loads(self.prometheus.get(f"http://127.0.0.1:9090/api/v1/query?{urlencode({'query': query})}"))
+        return [each["metric"] for each in answer["data"]["result"] if each["value"][1] != "NaN"]
+
+    def wait_answered(self, query: str) -> None:
+        eventually(lambda: bool(self.ask(query)), f"Prometheus has an answer to {query}")
+
+
+def before_systemctl(lines: list[str]) -> list[str]:
+    assert lines[-1].startswith("systemctl ")
+    return lines[:-1]
+
+
+@pytest.fixture(scope="module")
+def machines(buildah: Buildah, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    """Return the machines, set up. They share root's home, in place of copying files from one to another."""
+    install, draw_key, enable = commands(UNIT)
+    draw_token, certify, scrape = commands(MONITORING / "prometheus.yml")
+    fresh = buildah.debian("python3-venv", "openssl", "prometheus", "strace")
+    buildah("run", *CLONE, fresh, "--", "sh", "-ec", "\n".join(install))
+    buildah("commit", "--rm", fresh, "machine")
+    options = (*CLONE, f"--volume={tmp_path_factory.mktemp('home')}:/root")
+    with site_of(buildah, [*HOSTS, "prometheus"]) as site:
+        prometheus = site.container("machine", "prometheus", *options)
+        machines = Machines({host: site.container("machine", host, *options) for host in HOSTS}, prometheus)
+        prometheus.shell(*draw_key)
+        for host, node in machines.nodes.items():
+            node.shell(*before_systemctl(enable))
+            machines.start(host)
+        machines.wait_well()
+
+        prometheus.shell(*draw_token)
+        for host, node in machines.nodes.items():
+            node.shell(*before_systemctl(certify))
+            assert node.stop_node() == 0
+            machines.start(host)
+            machines.wait_well()
+        prometheus.shell("cd deploy/monitoring", *before_systemctl(scrape))
+        prometheus.start("setpriv", "--reuid=prometheus", "prometheus", "--log.level=warn")
+        prometheus.wait_for("=> 3", "promtool query instant http://localhost:9090 'sum(up)'")
+        prometheus.run("/opt/rewind/bin/python", "-c", CONSUMER)  # after a first scrape, so that there are rates
+        yield machines
+
+
+def test_each_query_of_the_dashboard_has_an_answer_with_the_labels_of_its_legend(machines: Machines) -> None:
+    targets = [target for panel in grafana_dashboard()["panels"] for target in panel.get("targets", ())]
+    metric, label = re.findall(r"\w+", grafana_dashboard()["templating"]["list"][1]["query"])[1:]
+    (job,) = {series[label] for series in machines.ask(metric)}
+
+    assert len(targets) > 20
+    for target in targets:
+        query = target["expr"].replace("$job", job).replace("$__rate_interval", "10m").removesuffix(" or vector(0)")
+        machines.wait_answered(query)
+        assert set(re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))) <= machines.ask(query)[0].keys()
+
+
+def test_each_series_that_an_alert_looks_at_is_there(machines: Machines) -> None:
+    selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
+
+    assert len(selectors) > 10
+    for selector in selectors:
+        machines.wait_answered(selector)
+
+
+def test_prometheus_raises_the_alert_for_a_parked_event(machines: Machines) -> None:
+    machines.wait_answered('ALERTS{alertname="RewindEventsParked", alertstate="firing", group="default/mailer"}')
+
+
+def test_prometheus_sees_a_machine_die_and_come_back(machines: Machines) -> None:
+    down, attention = alert_rules()["RewindNodeDown"], alert_rules()["RewindNeedsAttention"]
+
+    machines.nodes["c.example"].kill()
+    machines.wait_answered(f'{down} and up{{instance="c.example:7072"}}')
+    machines.wait_answered(attention)
+
+    machines.start("c.example")
+    machines.wait_answered(f"absent({down} or {attention})")
+
+
+@cache
+def system_calls(name: str) -> set[str]:
+    """Return the calls that systemd means by a name, which may be that of a group."""
+    if not name.startswith("@"):
+        return {name}
+    members = re.findall(r"^ +(@?[\w-]+)$", run("systemd-analyze", "syscall-filter", name), re.MULTILINE)
+    return {call for member in members for call in system_calls(member)}
+
+
+def test_a_node_does_nothing_that_the_unit_forbids(machines: Machines) -> None:
+    allowed, denied = unit_words("SystemCallFilter")
+    node = machines.nodes["a.example"]
+    node.stop_node()
+
+    machines.start("a.example", "strace", "--follow-forks", "--output=/tmp/trace")
+    machines.wait_well()
+    node.shell(f"{AS_OPERATOR}rewind --timeout 60 append greetings --type Said --data 1")
+    node.wait_for("TLSv1.3", "openssl s_client -brief -connect a.example:7072")
+    code = node.stop_node()
+    machines.start("a.example")
+
+    trace = (node.root / "tmp/trace").read_text("utf-8")
+    calls = set(re.findall(r"^\d+ +(\w+)\(", trace, re.MULTILINE))
+    written = re.findall(r'openat\(AT_FDCWD, "([^"]+)", O_(?:WRONLY|RDWR)', trace)
+    assert code == 0
+    assert {"fdatasync", "accept4"} <= calls <= system_calls(allowed) - system_calls(denied.removeprefix("~"))
+    assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies"))
+    assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) == []
+    assert [path for path in written if not path.startswith(("/var/lib/rewind/", "/dev/null"))] == []

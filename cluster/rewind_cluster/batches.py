@@ -16,7 +16,7 @@ import msgspec
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.columns import COLUMN_ITEMS_MAX, Column, Counts, Events, pack_events, starts
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.wire import UINT_MAX, Frame
+from rewind_cluster.wire import ENCODER, UINT_MAX, Frame
 
 BATCH_APPENDS_MAX = 4096  # appends in one message
 BATCH_EVENTS_MAX = COLUMN_ITEMS_MAX  # the mebibyte a client gathers has 32,768 at most, then one append of 4,096
@@ -40,7 +40,6 @@ class _Head(msgspec.Struct, array_like=True):
 
 
 _DECODER = msgspec.msgpack.Decoder(_Head)
-_ENCODER = msgspec.msgpack.Encoder()
 
 
 class AppendRun(msgspec.Struct):
@@ -106,7 +105,7 @@ def pack_runs(runs: Sequence[AppendRun]) -> list[Frame]:
     frames: list[Frame] = []
     for run in runs:
         head = (run.first_sequence, run.opens, run.streams, run.expected, run.counts, run.parts)
-        frames += (_ENCODER.encode(head if run.marks is None else (*head, run.marks)), run.events)
+        frames += (ENCODER.encode(head if run.marks is None else (*head, run.marks)), run.events)
     return frames
 
 

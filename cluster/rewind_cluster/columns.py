@@ -65,7 +65,6 @@ class _Columns(msgspec.Struct, array_like=True):
 
 
 _DECODER = msgspec.msgpack.Decoder(_Columns)
-_ENCODER = msgspec.msgpack.Encoder()
 
 
 def size_of(counts: Counts, length: int) -> int:
@@ -95,7 +94,7 @@ def are_counts(counts: object, *, length: int | None = None, whole: int | None =
 
 def pack_events(events: Events) -> bytes:
     """Return the bytes of events."""
-    return _ENCODER.encode(events)
+    return wire.ENCODER.encode(events)
 
 
 def unpack_events(packed: bytes | memoryview) -> Events:

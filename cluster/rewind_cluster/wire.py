@@ -62,7 +62,7 @@ class Codec:
 
     def encode(self, message: object) -> Frame:
         """Return the header frame of a message."""
-        return _ENCODER.encode(message)
+        return ENCODER.encode(message)
 
     def decode(self, frame: Frame, bytes_max: int = MESSAGE_BYTES_MAX) -> Any:
         """Return the message in a header frame of at most `bytes_max`, or raise `ProtocolError`."""
@@ -76,7 +76,8 @@ class Codec:
             raise ProtocolError(f"a header frame is not a known code and its fields: {error}") from error
 
 
-_ENCODER = msgspec.msgpack.Encoder()
+# Programs may give names of a class that is derived from `str`, which msgspec takes only through a hook.
+ENCODER = msgspec.msgpack.Encoder(enc_hook=str.__str__)
 
 
 @dataclass_transform(frozen_default=True)

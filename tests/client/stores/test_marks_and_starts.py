@@ -191,3 +191,19 @@ def test_all_that_uses_a_deleted_context_ends_though_its_name_is_taken_again(con
             shell.call(*call)
     with rewind.connect(memory.url, context=old.name) as new:
         assert (list(new.read_all()), new.marks()) == ([], {})
+
+
+def test_names_may_be_of_a_class_that_is_derived_from_str(connect):
+    class Name(str):
+        __slots__ = ()
+
+        def __str__(self):
+            return "what is shown"
+
+    shell = connect(ordered=True)
+
+    shell.call("append_many", [(Name("s"), NewEvent(Name("T"), b""), 0)], marks={Name("m"): 1})
+
+    events = shell.rest(shell.call("read_all", types=[Name("T")], prefix=Name("s")))
+    assert [(event.stream, event.type) for event in events] == [("s", "T")]
+    assert shell.call("mark", Name("m")) == 1

@@ -47,6 +47,7 @@ from rewind_cluster.names import (
     CLIENT_ID_MAX,
     CLUSTER_ID_SHOWN_MAX,
     CONTROL,
+    DEFAULT_CONTEXT,
     check_context_name,
     check_stream_name,
 )
@@ -290,10 +291,8 @@ class ClientProtocol:
 
     def _find_context(self, client: Client, message: FindContext, _frames: Frames) -> None:
         state = self._state
-        known = state.map.context_numbers.get(message.name) if state.map else None
-        if known is not None:
-            assert state.map is not None
-            context = state.map.contexts[known]
+        if state.map is not None and message.name == DEFAULT_CONTEXT:  # any other may be deleted, unheard of here
+            context = state.map.contexts[state.map.context_numbers[message.name]]
             state.outbox.send(client, ContextIs(message.request, context.number, context.name, context.partition))
         elif state.control is not None and state.control.leading:
             state.touch(state.control)

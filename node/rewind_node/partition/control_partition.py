@@ -74,15 +74,22 @@ class ControlPartition(Replica):
         """Create a context, or find it; return False if this replica does not lead."""
         if not self.leading or self.raft.transferring:
             return False
+        if message.name in self.map.context_numbers or self.applied < self.raft.log.last_index:
+            # It may be found in this log, and have been deleted by a later leader.
+            self._add_read(client, message, lambda: self._queue(client, message))
+        else:
+            self._queue(client, message)
+        return True
+
+    def _queue(self, client: Client, message: CreateContext) -> None:
         if len(self._creating) >= CREATING_MAX:
             text = "too many contexts are being created; retry later"
             self._outbox.send(client, Failed(message.request, Code.OVERLOADED, text, "", 0))
         else:
             self._creating.append((client, message))
-        return True
 
     def find(self, client: Client, message: FindContext) -> None:
-        """Answer with a context; that there is none is said only after a read-index round."""
+        """Answer with a context, or that there is none, after a read-index round."""
 
         def serve() -> None:
             number = self.map.context_numbers.get(message.name)
@@ -110,7 +117,9 @@ class ControlPartition(Replica):
 
         self._add_read(client, message, serve)
 
-    def _add_read(self, client: Client, message: FindContext | ListContexts, serve: Callable[[], None]) -> None:
+    def _add_read(
+        self, client: Client, message: CreateContext | FindContext | ListContexts, serve: Callable[[], None]
+    ) -> None:
         def fail(why: str) -> None:
             self._outbox.send(client, Failed(message.request, Code.NOT_READY, why, "", 0))
 

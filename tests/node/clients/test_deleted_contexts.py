@@ -3,7 +3,7 @@
 import pytest
 
 from rewind_cluster import cluster_map, levels
-from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext
+from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext, FindContext
 from rewind_cluster.group_messages import ClaimGroup, ClaimIs
 from rewind_cluster.names import CONTEXTS_MAX, CONTROL
 
@@ -77,3 +77,18 @@ def test_what_cannot_be_deleted_stays(client, name, number, why):
 
     assert (refusal.code, why in refusal.text) == (Code.INVALID, True)
     assert number in client.cluster.leader(CONTROL).state.map.contexts
+
+
+@pytest.mark.parametrize(("kind", "fields"), [(FindContext, ("c",)), (CreateContext, ("c", False))])
+def test_a_deposed_leader_that_has_missed_the_deletion_names_the_context_to_nobody(client, kind, fields):
+    cluster, number = client.cluster, ask(client, CreateContext, "c", False).number
+    old = cluster.leader(CONTROL)
+    old.paused = True
+    for host in cluster.hosts:
+        cluster.cut(old, host)
+    ask(client, DeleteContext, "c", number)
+    old.paused = False
+
+    answers = [client.ask(old, kind, *fields, client.deadline_us)[0] for _ in ("as it wakes", "as a follower")]
+
+    assert [getattr(answer, "code", answer) for answer in answers] == [Code.NOT_READY, Code.NOT_LEADER]

@@ -53,5 +53,5 @@ class Scenario:
 
 
 def all_scenarios() -> list[Path]:
-    """Return the files of all scenarios, by name."""
-    return sorted(FOLDER.glob("*.txt"))
+    """Return the files of all scenarios, by folder and name."""
+    return sorted(FOLDER.rglob("*.txt"))

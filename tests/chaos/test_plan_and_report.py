@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from chaos import report
-from chaos.faults import Fault, Kind, Means
+from chaos.faults.kinds import Fault, Kind, Means
 from chaos.journal import Told
 from chaos.nodes import hopeless_in
 from chaos.plan import ALL_KINDS, KINDS, available, draw, draw_each, scripted

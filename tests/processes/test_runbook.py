@@ -17,10 +17,10 @@ from urllib.error import HTTPError
 
 import pytest
 from chaos.disks import LoopDisk
-from chaos.faults import World
+from chaos.faults.kinds import World
+from chaos.faults.surroundings_faults import crowded
 from chaos.machines import Scratch, Shape, machines, missing_means, start_nodes
 from chaos.nodes import DISK_ENDS, ChaosNode
-from chaos.surroundings_faults import crowded
 from chaos.wishes import MARKER, new_event
 
 import rewind

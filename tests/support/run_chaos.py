@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 from chaos import report
-from chaos.faults import Means
+from chaos.faults.kinds import Means
 from chaos.machines import NotServingError, Scratch, Shape, missing_means
 from chaos.plan import ALL_KINDS, available, draw, draw_each, scripted
 from chaos.plants import PLANTS

@@ -13,7 +13,7 @@ from chaos import clocks, disks, network
 from chaos.clocks import Clock
 from chaos.commands import CommandError, run, try_all
 from chaos.disks import LoopDisk, MemoryDisk, PlainDisk
-from chaos.faults import Means, World
+from chaos.faults.kinds import Means, World
 from chaos.fleet import Fleet
 from chaos.network import Network
 from chaos.nodes import ChaosNode, Cluster

@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 from random import Random
 
-from chaos.faults import Course, Fault, World
+from chaos.faults.kinds import Course, Fault, World
 from chaos.work import now_us
 
 TURN_S = 0.05

@@ -8,13 +8,13 @@ it begins, for it likes leaders; what it draws depends on the seed and its numbe
 from collections.abc import Iterable, Sequence
 from random import Random
 
-from chaos.disk_faults import KINDS as DISK_KINDS
-from chaos.faults import Fault, Kind, Means
-from chaos.moving_faults import KINDS as MOVING_KINDS
-from chaos.network_faults import KINDS as NETWORK_KINDS
-from chaos.other_faults import KINDS as OTHER_KINDS
-from chaos.process_faults import KINDS as PROCESS_KINDS
-from chaos.surroundings_faults import KINDS as SURROUNDINGS_KINDS
+from chaos.faults.disk_faults import KINDS as DISK_KINDS
+from chaos.faults.kinds import Fault, Kind, Means
+from chaos.faults.moving_faults import KINDS as MOVING_KINDS
+from chaos.faults.network_faults import KINDS as NETWORK_KINDS
+from chaos.faults.other_faults import KINDS as OTHER_KINDS
+from chaos.faults.process_faults import KINDS as PROCESS_KINDS
+from chaos.faults.surroundings_faults import KINDS as SURROUNDINGS_KINDS
 
 KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *SURROUNDINGS_KINDS)  # all that can be short
 ALL_KINDS = (*KINDS, *MOVING_KINDS)

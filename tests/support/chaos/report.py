@@ -15,7 +15,7 @@ from typing import Any
 
 from histories.history import Outcome
 
-from chaos.faults import Fault, Means
+from chaos.faults.kinds import Fault, Means
 from chaos.journal import Told
 from chaos.verdict import Finding, Verdict
 

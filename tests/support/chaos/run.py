@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from chaos.faults import Fault, Means, World
+from chaos.faults.kinds import Fault, Means, World
 from chaos.harness_client import HarnessClient
 from chaos.machines import Shape, machines, start_nodes
 from chaos.nemesis import HEAL_S, TURN_S, Nemesis

@@ -13,7 +13,7 @@ from pathlib import Path
 from histories.checker import check
 from histories.logs import StoredLog
 
-from chaos.faults import World
+from chaos.faults.kinds import World
 from chaos.harness_client import HarnessClient
 from chaos.holdings import read_holding
 from chaos.journal import Told, read_journals

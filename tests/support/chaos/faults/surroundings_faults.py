@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from signal import SIGSTOP
 
-from chaos.faults import Course, Kind, World
+from chaos.faults.kinds import Course, Kind, World
 from chaos.nodes import ChaosNode
 from rewind_node.local.parent_death import dying_with_this_process
 

@@ -3,7 +3,7 @@
 from random import Random
 
 from chaos.clocks import RIGHT
-from chaos.faults import Course, Kind, Means, World
+from chaos.faults.kinds import Course, Kind, Means, World
 
 DAY_S = 86_400
 FAST = 3 * RIGHT

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from random import Random
 
-from chaos.faults import Course, Kind, Means, World, names
+from chaos.faults.kinds import Course, Kind, Means, World, names
 from chaos.nodes import ChaosNode
 
 FLAP_S = 1.0

@@ -14,7 +14,7 @@ from random import Random
 from signal import SIGKILL, SIGTERM
 
 from chaos.disks import LoopDisk
-from chaos.faults import Course, Kind, Means, World, names
+from chaos.faults.kinds import Course, Kind, Means, World, names
 from chaos.nodes import DISK_ENDS, ChaosNode
 from chaos.wishes import MARKER
 from rewind_node.local.parent_death import dying_with_this_process

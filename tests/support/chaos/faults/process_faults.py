@@ -3,7 +3,7 @@
 from random import Random
 from signal import SIGTERM
 
-from chaos.faults import Course, Kind, World, names
+from chaos.faults.kinds import Course, Kind, World, names
 from chaos.nodes import ChaosNode
 
 LOOP_UP_S = (0.2, 1.5)  # from before it has read its data to after it serves

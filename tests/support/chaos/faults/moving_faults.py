@@ -3,7 +3,7 @@
 Each of these is over when the cluster has all replicas where they should be. They count as faults of disks, so that no
 other one meets a disk that is being emptied; processes, network and clients are broken meanwhile.
 
-One node is damaged in a run at most (see `chaos.disk_faults`). From then on no other one loses its data.
+One node is damaged in a run at most (see `chaos.faults.disk_faults`). From then on no other one loses its data.
 """
 
 import subprocess
@@ -13,9 +13,9 @@ from collections.abc import Callable, Generator
 from random import Random
 from typing import NamedTuple
 
-from chaos.disk_faults import fill_disks
-from chaos.faults import Course, Kind, Means, World
-from chaos.network_faults import halves
+from chaos.faults.disk_faults import fill_disks
+from chaos.faults.kinds import Course, Kind, Means, World
+from chaos.faults.network_faults import halves
 from chaos.nodes import ChaosNode
 from chaos.places import Status, misplaced, movers
 from rewind_node.exits import RemovedNodeError

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from simulator import changes
+from simulator.faults import changes
 
 PARTITION = 1
 

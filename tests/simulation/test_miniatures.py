@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from simulator.ambushes import AMBUSHES
-from simulator.elastic import ELASTIC_KINDS
+from simulator.faults.ambushes import AMBUSHES
+from simulator.faults.elastic import ELASTIC_KINDS
 from simulator.findings import TOO_MANY_COPIES
 from simulator.flavours import draw_plan
 from simulator.miniatures import FIRST_SEED, FROM_US

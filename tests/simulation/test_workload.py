@@ -4,10 +4,10 @@ from collections import Counter
 
 import pytest
 from histories.history import Outcome as Answer
-from simulator.fates import fate_of
+from simulator.clients.fates import fate_of
+from simulator.clients.group_operations import GROUP_KINDS
+from simulator.clients.operations import BEGINNINGS, KINDS
 from simulator.flavours import FLAVOURS, draw_plan, flavour_of
-from simulator.group_operations import GROUP_KINDS
-from simulator.operations import BEGINNINGS, KINDS
 from simulator.plan import Operation
 from simulator.run import Outcome, run
 

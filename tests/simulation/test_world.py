@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from membership_steps import learners
-from simulator.faults import apply, draw_faults, heal_all
+from simulator.faults.kinds import apply, draw_faults, heal_all
 from simulator.randomness import source
 
 from rewind_cluster.names import CONTROL

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from simulator.connection import DIALLER
 from simulator.disk import FaultyEngine, Stopwatch
-from simulator.faults import apply
+from simulator.faults.kinds import apply
 from simulator.plan import Fault
 
 from rewind_node.storage.errors import StorageFailedError

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 from simulator.campaign import run_seed
-from simulator.elastic import ELASTIC_KINDS, FIRST_SEED, order
-from simulator.faults import apply
+from simulator.faults.elastic import ELASTIC_KINDS, FIRST_SEED, order
+from simulator.faults.kinds import apply
 from simulator.flavours import draw_plan
 from simulator.hurry import hurried
 from simulator.invariants import Invariants

@@ -4,9 +4,9 @@ import random
 from typing import Any
 
 import pytest
-from simulator.faults import FAULT_KINDS, apply, draw_faults, heal_all
+from simulator.faults.kinds import FAULT_KINDS, apply, draw_faults, heal_all
+from simulator.faults.promises import is_lost, is_missing, may_lose, may_miss
 from simulator.plan import Fault
-from simulator.promises import is_lost, is_missing, may_lose, may_miss
 
 from rewind.errors import RewindError
 from rewind_cluster.client_messages import Failed, ReadStream, StreamIs

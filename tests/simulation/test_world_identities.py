@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 from simulator.campaign import run_seed
-from simulator.faults import FAULT_KINDS, apply, heal_all
+from simulator.faults.identities import FIRST_SEED, IDENTITY_KINDS
+from simulator.faults.kinds import FAULT_KINDS, apply, heal_all
 from simulator.flavours import draw_plan
-from simulator.identities import FIRST_SEED, IDENTITY_KINDS
 from simulator.plan import Fault
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + 12)  # one of each flavour

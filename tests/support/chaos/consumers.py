@@ -14,7 +14,7 @@ from typing import Any
 
 from histories.group_history import ACK, NACK
 from histories.recording import scanned_event, seen_event
-from simulator.fates import fate_of
+from simulator.clients.fates import fate_of
 
 from chaos.journal import Journal
 from chaos.shells import Shell, origin_of, partitions_of

@@ -3,7 +3,7 @@
 from typing import Any, SupportsIndex
 
 from histories.group_history import GroupSaid
-from simulator.overhearing import Eavesdropper
+from simulator.clients.overhearing import Eavesdropper
 
 from chaos.journal import Journal
 from chaos.work import now_us

@@ -34,7 +34,7 @@ FILTERS = (
 
 
 class Group(NamedTuple):
-    """A consumer group. `fates`: how many of 10,000 events are of which kind, see `simulator.fates`."""
+    """A consumer group. `fates`: how many of 10,000 events are of which kind, see `simulator.clients.fates`."""
 
     context: str
     name: str

@@ -11,7 +11,9 @@ from dataclasses import dataclass
 from itertools import count, islice
 
 from histories.violations import Kind
-from simulator import elastic
+from simulator.clients.group_operations import has_groups
+from simulator.faults import elastic
+from simulator.faults.identities import FIRST_SEED
 from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
@@ -22,8 +24,6 @@ from simulator.findings import (
     TERMS_RISE,
 )
 from simulator.flavours import draw_plan, flavour_of
-from simulator.group_operations import has_groups
-from simulator.identities import FIRST_SEED
 from simulator.run import run
 
 from planted.plant import Plant, planted

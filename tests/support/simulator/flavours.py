@@ -8,12 +8,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from simulator import elastic, miniatures
-from simulator.faults import FAULT_KINDS, draw_faults
-from simulator.group_operations import draw_group_operations
-from simulator.identities import FIRST_SEED, draw_identity_faults
+from simulator import miniatures
+from simulator.clients.group_operations import draw_group_operations
+from simulator.clients.operations import draw_operations
+from simulator.faults import elastic
+from simulator.faults.identities import FIRST_SEED, draw_identity_faults
+from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
-from simulator.operations import draw_operations
 from simulator.plan import Plan, Shape
 from simulator.randomness import source
 

@@ -1,6 +1,6 @@
 """The machines of a world."""
 
-from simulator.client_machine import ClientMachine
+from simulator.clients.client_machine import ClientMachine
 from simulator.host import Host
 from simulator.machine import Machine
 

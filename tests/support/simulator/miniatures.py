@@ -7,10 +7,10 @@ Seeds from `FIRST_SEED` on are such. Their logs are short, and the limits of the
 from dataclasses import replace
 from random import Random
 
-from simulator.ambushes import AMBUSHES
-from simulator.elastic import ELASTIC_KINDS
+from simulator.faults.ambushes import AMBUSHES
+from simulator.faults.elastic import ELASTIC_KINDS
+from simulator.faults.sequels import SEQUELS
 from simulator.plan import Fault, Shape
-from simulator.sequels import SEQUELS
 
 FIRST_SEED = 100_001
 DURATION_US = 7_500_000

@@ -20,7 +20,7 @@ class Shape:
     `flavour` names the kind of trouble that prevails (`simulator.flavours`). `clients` counts client machines.
     `late_nodes` are not among the seeds and start later. `duration_us` is the time from the start to the last fault.
     `memberships`: replicas of data partitions are added and removed meanwhile, as a controller would. `elastic`: the
-    shipped controller does that itself, with `simulator.elastic`; `old_level`: its nodes begin with level 1.
+    shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: its nodes begin with level 1.
     `miniature`: see `simulator.miniatures`.
     """
 
@@ -51,7 +51,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One thing that a client does. `arguments` are what its kind needs, all of it JSON (`simulator.operations`).
+    """One thing that a client does. `arguments` are what its kind needs, as JSON (`simulator.clients.operations`).
 
     `number` is unique in its plan and kept when others are taken away: event IDs and data follow from it.
     """

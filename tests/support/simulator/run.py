@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from histories.checker import check
 from histories.history import History
 
-from simulator.faults import apply
+from simulator.clients.recording import Records
+from simulator.clients.workload import Workload
+from simulator.faults.kinds import apply
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.hurry import hurried
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.plan import Plan
-from simulator.recording import Records
 from simulator.verdict import Verdict
-from simulator.workload import Workload
 from simulator.world import World
 
 

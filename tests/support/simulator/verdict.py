@@ -14,8 +14,10 @@ from histories.logs import StoredLog, log_of_store, views_of
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.storage.layout import LOG_PREFIX, RAFT
-from simulator.elastic import settle_down
-from simulator.faults import heal_all
+from simulator.clients.workload import Workload
+from simulator.faults.elastic import settle_down
+from simulator.faults.kinds import heal_all
+from simulator.faults.promises import may_lose, partition_of
 from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
@@ -29,9 +31,7 @@ from simulator.findings import (
 )
 from simulator.machines import Host
 from simulator.plan import Plan
-from simulator.promises import may_lose, partition_of
 from simulator.settling import unsettled
-from simulator.workload import Workload
 from simulator.world import World
 
 # The longest timeout, 8 s, three times for an append that is made again twice, and once more to open the contexts.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from rewind_cluster.cluster_map import Founding
 from rewind_node.partition.replica import Replica
-from simulator.client_machine import ClientMachine
+from simulator.clients.client_machine import ClientMachine
 from simulator.host import Host
 from simulator.network import Network
 from simulator.randomness import source

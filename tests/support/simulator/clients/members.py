@@ -20,12 +20,12 @@ from rewind.core.group_deliveries import Deliveries
 from rewind.core.group_requests import Joining, Membership
 from rewind.core.requests import Call
 from rewind_cluster.group_messages import MEMBER_BYTES
-from simulator.fates import DEADLY, Fate, fate_of
+from simulator.clients.fates import DEADLY, Fate, fate_of
+from simulator.clients.recording import Tag
 from simulator.plan import Operation
-from simulator.recording import Tag
 
 if TYPE_CHECKING:
-    from simulator.applications import Application
+    from simulator.clients.applications import Application
 
 AGAIN_US = 200_000  # a member that could not join tries again
 PAUSED_US = 50_000  # how often the threads of a paused machine look whether it goes on

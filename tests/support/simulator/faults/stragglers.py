@@ -5,12 +5,12 @@ What a client sends again has then often taken effect, or has been refused, and 
 
 from typing import TYPE_CHECKING
 
-from simulator import changes
 from simulator.connection import DIALLER, LISTENER
+from simulator.faults import changes
 
 if TYPE_CHECKING:
+    from simulator.faults.misfortunes import Misfortune
     from simulator.host import Host
-    from simulator.misfortunes import Misfortune
 
 STALL_US = (200_000, 3_000_000)
 GIVE_UP_US = (20_000, 900_000)

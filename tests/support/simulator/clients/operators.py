@@ -7,7 +7,7 @@ from rewind.core.requests import Call
 from simulator.plan import Operation
 
 if TYPE_CHECKING:
-    from simulator.applications import Application
+    from simulator.clients.applications import Application
 
 
 def operate(application: "Application", operation: Operation) -> None:

@@ -5,10 +5,10 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_node.storage.layout import RAFT, U16
-from simulator.elastic import active_nodes, newest_map, order
+from simulator.faults.elastic import active_nodes, newest_map, order
+from simulator.faults.misfortunes import Misfortune
+from simulator.faults.promises import may_miss
 from simulator.host import Host
-from simulator.misfortunes import Misfortune
-from simulator.promises import may_miss
 from simulator.world import World
 
 LOOK_US = 100_000

@@ -19,11 +19,11 @@ from rewind.core.inbox import Inbox
 from rewind.core.requests import Call
 from rewind.errors import RewindError
 from rewind.tokens import read_checkpoint
+from simulator.clients.recording import Tag
 from simulator.plan import Operation
-from simulator.recording import Tag
 
 if TYPE_CHECKING:
-    from simulator.applications import Application
+    from simulator.clients.applications import Application
 
 AGAIN_US = 200_000  # a subscription that could not begin is tried again
 PAUSED_US = 10_000  # how often a consumer whose machine is paused looks whether it goes on

@@ -16,16 +16,16 @@ from rewind.engine.calls import Calls
 from rewind.errors import OutcomeUnknown, WrongExpectedVersion
 from rewind.events import ANY, Context
 from rewind.tokens import make_token
-from simulator.client_machine import ClientMachine
-from simulator.context_readers import ContextReader
-from simulator.members import Worker
-from simulator.operations import ORDERED_CONTEXT
-from simulator.operators import operate
-from simulator.pinning import PinnedReader
+from simulator.clients.client_machine import ClientMachine
+from simulator.clients.context_readers import ContextReader
+from simulator.clients.members import Worker
+from simulator.clients.operations import ORDERED_CONTEXT
+from simulator.clients.operators import operate
+from simulator.clients.pinning import PinnedReader
+from simulator.clients.progress import Progress
+from simulator.clients.recording import Recorder, Tag, new_events
+from simulator.clients.subscribers import Subscriber
 from simulator.plan import Operation
-from simulator.progress import Progress
-from simulator.recording import Recorder, Tag, new_events
-from simulator.subscribers import Subscriber
 from simulator.world import World
 
 OPENING_TIMEOUT_US = 5_000_000

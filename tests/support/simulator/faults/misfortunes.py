@@ -1,18 +1,18 @@
-"""How each kind of fault is done. `simulator.faults` says which kinds there are."""
+"""How each kind of fault is done. `simulator.faults.kinds` says which kinds there are."""
 
 from collections.abc import Callable
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, partition_range
-from simulator import changes
 from simulator.connection import DIALLER, LISTENER
-from simulator.contests import Hounding, Swing
-from simulator.duels import Duel
-from simulator.eights import FigureEight
+from simulator.faults import changes
+from simulator.faults.contests import Hounding, Swing
+from simulator.faults.duels import Duel
+from simulator.faults.eights import FigureEight
+from simulator.faults.promises import may_lose, may_miss
 from simulator.host import Host
 from simulator.machine import Machine
-from simulator.promises import may_lose, may_miss
 from simulator.randomness import source
 from simulator.world import World
 
@@ -116,7 +116,7 @@ def wipe(it: Misfortune) -> None:
         it.left_out("too much would be lost")
         return
     if any(host.moves for host in it.world.hosts):
-        it.left_out("hosts have moved, see `simulator.identities`")
+        it.left_out("hosts have moved, see `simulator.faults.identities`")
         return
     it.host.wipe(rename=it.random.random() < 0.3)
     it.host.stay_down(it.fault.for_us)

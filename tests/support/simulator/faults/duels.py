@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from membership_steps import demote
 
 from rewind_cluster.errors import ClusterError
-from simulator import changes
-from simulator.contests import Contest
+from simulator.faults import changes
+from simulator.faults.contests import Contest
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -8,12 +8,12 @@ membership that overlap, votes that split.
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from simulator import changes
-from simulator.promises import memberships
+from simulator.faults import changes
+from simulator.faults.promises import memberships
 
 if TYPE_CHECKING:
+    from simulator.faults.misfortunes import Misfortune
     from simulator.host import Host
-    from simulator.misfortunes import Misfortune
 
 
 class Contest:

@@ -10,11 +10,11 @@ from typing import Any
 
 from rewind.engine.calls import Calls
 from rewind_cluster.client_messages import Failed
-from simulator.client_machine import ClientMachine
+from simulator.clients.client_machine import ClientMachine
+from simulator.clients.recording import Recorder
 from simulator.host import Host
 from simulator.leaderships import Leaderships
 from simulator.plan import Operation
-from simulator.recording import Recorder
 from simulator.world import World
 
 ELECTION_US = 8_000  # a read amid an election is sent so long after its news at most

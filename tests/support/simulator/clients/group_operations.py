@@ -5,7 +5,7 @@ new), `types`, `prefix`, `max_attempts`. Kinds, and what their arguments tell be
 
 - `member`: one member, through all its `lives`. A life is for how many ms, and how it ends, "close" or "kill"; None: to
   the end of the run. Between two it rests for `rest_ms`. `hands`: how many events it works on at a time; `work_ms`: how
-  long on each. `fates`: how many events in 10,000 are flaky, hopeless, bad, slow, deadly (`simulator.members`).
+  long on each. `fates`: how many events in 10,000 are flaky, hopeless, bad, slow, deadly (`simulator.clients.members`).
 - `operate`: `what`: "replay" or "discard" all that is parked, or "reset" to `share` hundredths of what is known to be
   there.
 """
@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any
 
-from simulator.operations import FIRST_US, PREFIXES, TYPES
+from simulator.clients.operations import FIRST_US, PREFIXES, TYPES
 from simulator.plan import Operation, Shape
 
 GROUP_KINDS = ("member", "operate")

@@ -8,7 +8,7 @@ is newer than those, is back with the third. What the first committed must not b
 
 from typing import TYPE_CHECKING, Any
 
-from simulator.contests import Contest
+from simulator.faults.contests import Contest
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,9 +18,9 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.operations import changes_for
 from rewind_node.placement.situation import current_situation
+from simulator.faults.misfortunes import Misfortune
+from simulator.faults.promises import may_lose
 from simulator.host import Host
-from simulator.misfortunes import Misfortune
-from simulator.promises import may_lose
 from simulator.world import World
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def draw_elastic_faults(random: Random, shape: "Shape") -> list["Fault"]:
 
 
 def _draw(random: Random, shape: "Shape", kind: str) -> "Fault":
-    from simulator.plan import Fault  # noqa: PLC0415 - see `simulator.faults`
+    from simulator.plan import Fault  # noqa: PLC0415 - see `simulator.faults.kinds`
 
     node = random.randrange(shape.nodes + shape.late_nodes)
     at_us = random.randrange(int(shape.duration_us * FROM_SHARE), shape.duration_us)

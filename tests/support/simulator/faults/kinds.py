@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulator import ambushes, elastic, identities, misfortunes, sequels, stragglers
-from simulator.misfortunes import Misfortune
+from simulator.faults import ambushes, elastic, identities, misfortunes, sequels, stragglers
+from simulator.faults.misfortunes import Misfortune
 from simulator.world import World
 
 if TYPE_CHECKING:

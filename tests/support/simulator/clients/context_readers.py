@@ -15,7 +15,7 @@ from rewind.tokens import make_token, read_checkpoint
 from simulator.plan import Operation
 
 if TYPE_CHECKING:
-    from simulator.applications import Application
+    from simulator.clients.applications import Application
 
 
 class ContextReader:

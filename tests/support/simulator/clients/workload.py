@@ -6,16 +6,16 @@ from itertools import count
 from histories.history import History
 
 from rewind_node.partition.data_partition import DataPartition
-from simulator.applications import Application
-from simulator.client_machine import ClientMachine
-from simulator.group_operations import has_groups
+from simulator.clients.applications import Application
+from simulator.clients.client_machine import ClientMachine
+from simulator.clients.group_operations import has_groups
+from simulator.clients.operations import streams_of
+from simulator.clients.overhearing import Eavesdropper
+from simulator.clients.pinning import PinnedReader
+from simulator.clients.progress import Progress
+from simulator.clients.recording import Recorder, Records
 from simulator.leaderships import Leaderships
-from simulator.operations import streams_of
-from simulator.overhearing import Eavesdropper
-from simulator.pinning import PinnedReader
 from simulator.plan import Operation, Plan
-from simulator.progress import Progress
-from simulator.recording import Recorder, Records
 from simulator.world import World
 
 # Numbers of the operations that are no part of a plan.

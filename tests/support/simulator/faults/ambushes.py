@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 from rewind_cluster.names import CONTROL
-from simulator import elastic, misfortunes
+from simulator.faults import elastic, misfortunes
+from simulator.faults.misfortunes import Misfortune
 from simulator.host import Host
-from simulator.misfortunes import Misfortune
 
 PATIENCE_US = 3_000_000  # then an operator moves a replica, if the controller moves none
 ORDER_US = 500_000  # between the operator's attempts

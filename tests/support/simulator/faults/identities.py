@@ -19,8 +19,8 @@ from runs_by_hand import run_of
 from rewind_cluster.batches import pack_runs
 from rewind_cluster.client_messages import ANY_VERSION, AppendBatch
 from rewind_cluster.names import SLOTS, slot
+from simulator.faults.misfortunes import Misfortune
 from simulator.host import Host
-from simulator.misfortunes import Misfortune
 from simulator.plan import Fault
 from simulator.world import World
 

@@ -15,8 +15,8 @@ from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.replica import Replica
 from rewind_node.replicas import create_replica
+from simulator.faults.promises import has_majority, is_missing
 from simulator.host import Host
-from simulator.promises import has_majority, is_missing
 from simulator.world import World
 
 HEADER_BITS = 8 * HEADER_BYTES

@@ -1,0 +1,1 @@
+"""What goes wrong in a run. Begin with `kinds.py`, then `misfortunes.py`."""

@@ -14,7 +14,7 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 
-MAILER = Path(__file__).parents[2] / "client" / "examples" / "mailer.py"
+MAILER = Path(__file__).parents[3] / "client" / "examples" / "mailer.py"
 CUSTOMERS = 200
 BAD_ADDRESSES = CUSTOMERS // 10
 

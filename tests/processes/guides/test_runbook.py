@@ -28,7 +28,7 @@ from rewind_node.local import local_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
-RUNBOOK = Path(__file__).parents[2] / "deploy" / "RUNBOOK.md"
+RUNBOOK = Path(__file__).parents[3] / "deploy" / "RUNBOOK.md"
 SEED = 2  # with which no disk is in memory
 PATIENCE_S = 40.0
 LOOK_S = 0.05

@@ -61,7 +61,7 @@ def test_with_keys_an_application_needs_its_file_and_rights_in_its_own_contexts_
 
 
 def test_the_comparison_with_the_librarys_modules_writes_rates_and_their_ratios(tmp_path: Path) -> None:
-    program = Path(__file__).parents[2] / "deploy" / "benchmarks" / "persistence_modules.py"
+    program = Path(__file__).parents[3] / "deploy" / "benchmarks" / "persistence_modules.py"
     output = tmp_path / "results.md"
 
     subprocess.run(

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from group_worker import POISON
+from failover.group_worker import POISON
 from real_cluster import RealCluster, eventually
 
 import rewind

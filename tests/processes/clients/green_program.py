@@ -7,7 +7,7 @@ import gevent
 import gevent.monkey
 
 gevent.monkey.patch_all()
-sys.path.insert(0, str(Path(__file__).parents[1] / "load"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "load"))
 
 from rewind_user import close_stores, shared_store  # noqa: E402 - gevent comes first
 

@@ -16,7 +16,7 @@ from rewind_node.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 
-RUNBOOK = Path(__file__).parents[2] / "deploy" / "RUNBOOK.md"
+RUNBOOK = Path(__file__).parents[3] / "deploy" / "RUNBOOK.md"
 CUSTOMERS = ["customer-1", "customer-2", "customer-3"]
 
 

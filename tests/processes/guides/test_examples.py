@@ -21,7 +21,7 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
 
-EXAMPLES = Path(__file__).parents[2] / "client" / "examples"
+EXAMPLES = Path(__file__).parents[3] / "client" / "examples"
 PAID_IN_CENTS = 400_00
 
 

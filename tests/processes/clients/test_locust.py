@@ -13,7 +13,7 @@ import rewind
 
 pytestmark = pytest.mark.processes
 
-LOAD = Path(__file__).parents[1] / "load"
+LOAD = Path(__file__).parents[2] / "load"
 PATIENCE_S = 120.0
 
 

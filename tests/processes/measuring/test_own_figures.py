@@ -13,7 +13,7 @@ from real_cluster import eventually
 
 pytestmark = pytest.mark.processes
 
-FOLDER = Path(__file__).parents[2] / "deploy" / "benchmarks"
+FOLDER = Path(__file__).parents[3] / "deploy" / "benchmarks"
 PATIENCE_S = 200.0
 SCALING = ["--seconds", "0.3", "--idle-seconds", "0.2", "--rate", "50", "--partitions", "1,2", "--under-way", "600"]
 

@@ -13,7 +13,7 @@ from real_cluster import eventually
 
 pytestmark = pytest.mark.processes
 
-PROGRAM = Path(__file__).parents[2] / "deploy" / "benchmarks" / "compare.py"
+PROGRAM = Path(__file__).parents[3] / "deploy" / "benchmarks" / "compare.py"
 QUICK = ["--stores", "rewind", "--seconds", "0.3", "--warm-up", "0.1", "--events", "500"]
 PATIENCE_S = 200.0
 

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import click
-from catching_up import BATCH, CaughtUp, Sizes, miss_and_catch_up
-from documents import this_machine
+from maintenance.catching_up import BATCH, CaughtUp, Sizes, miss_and_catch_up
 from own_cluster import MEGABYTE, check_room, running
 from programs import ended_in_one_line, say
-from rewind_servers import RewindServers
+from reports.documents import this_machine
 from rich.console import Console
 from rich.text import Text
+from stores.rewind_servers import RewindServers
 
 from rewind.bench.machine import MachineLoad, look_at_machine
 from rewind.bench.report import shown

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from system import Client
+from stores.system import Client
 
 from rewind.bench.driver import Driver, Operation, calm_collector, paced_loop
 from rewind.bench.fleet import BenchError
@@ -30,7 +30,7 @@ def main() -> None:
 
 async def _work(greeting: dict[str, Any], lines: Lines) -> None:
     name = greeting["store"]
-    made: type[Client] = getattr(import_module(f"{name}_client"), f"{name.capitalize()}Client")
+    made: type[Client] = getattr(import_module(f"stores.{name}_client"), f"{name.capitalize()}Client")
     try:
         await _use(await made.connect(greeting["address"], greeting["in_flight"]), lines)
     except TimeoutError as error:

@@ -14,14 +14,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import click
-from nats_servers import NatsServers
-from postgresql_servers import PostgresqlServers
 from programs import ended_in_one_line, rotated, say
-from redis_servers import RedisServers
-from results import Results, write
-from rewind_servers import RewindServers
-from system import Servers
-from umadb_servers import UmadbServers
+from reports.results import Results, write
+from stores.nats_servers import NatsServers
+from stores.postgresql_servers import PostgresqlServers
+from stores.redis_servers import RedisServers
+from stores.rewind_servers import RewindServers
+from stores.system import Servers
+from stores.umadb_servers import UmadbServers
 from workloads import Sizes, measure
 
 from rewind.bench.machine import look_at_machine

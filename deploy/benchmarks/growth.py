@@ -14,9 +14,9 @@ from dataclasses import asdict
 from pathlib import Path
 
 import click
-from growth_document import Found, Step, write
 from own_cluster import MEGABYTE, check_room, running, status_of, uses_of
 from programs import ended_in_one_line, say
+from reports.growth_document import Found, Step, write
 from workloads import BATCHES, ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind import NewEvent, connect

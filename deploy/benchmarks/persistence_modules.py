@@ -20,14 +20,14 @@ from tempfile import TemporaryDirectory
 from uuid import UUID, uuid4
 
 import click
-from documents import cell, markdown_table, points, prose, this_machine
 from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import StoredEvent, Tracking
 from eventsourcing.system import Follower
-from postgresql_servers import BINARIES, PostgresqlServers
 from programs import ended_in_one_line, rotated, say
-from rewind_servers import RewindServers
-from server_processes import output_of, program
+from reports.documents import cell, markdown_table, points, prose, this_machine
+from stores.postgresql_servers import BINARIES, PostgresqlServers
+from stores.rewind_servers import RewindServers
+from stores.server_processes import output_of, program
 
 from rewind.bench.figures import spreads_of
 from rewind.bench.fleet import BenchError

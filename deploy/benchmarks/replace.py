@@ -14,13 +14,13 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
-from catching_up import BYTES_ON_DISK
-from draining import drain_in_turn
+from maintenance.catching_up import BYTES_ON_DISK
+from maintenance.draining import drain_in_turn
+from maintenance.replacing import Sizes, fill, replace_beside, replace_idle
+from maintenance.spreading import spread
 from own_cluster import MEGABYTE, check_room, running
 from programs import ended_in_one_line, say
-from replacing import Sizes, fill, replace_beside, replace_idle
-from replacing_document import Found, write
-from spreading import spread
+from reports.replacing_document import Found, write
 
 from rewind.bench.machine import look_at_machine
 from rewind_cluster.names import PARTITIONS_MAX

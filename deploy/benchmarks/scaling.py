@@ -16,7 +16,7 @@ import click
 from cluster_model import Cost
 from own_cluster import NODES, NodeUse, led_by, running, uses_of
 from programs import ended_in_one_line, rotated, say
-from scaling_document import Found, with_under_way, write
+from reports.scaling_document import Found, with_under_way, write
 from workloads import ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind.bench.figures import Run, figures_of

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from system import Servers
+from stores.system import Servers
 
 from rewind.bench.figures import Run, figures_of
 from rewind.bench.fleet import BenchError, Fleet, soon

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 from catch_up import as_object, is_rate_kept, show
-from catching_up import CaughtUp, Sizes
+from maintenance.catching_up import CaughtUp, Sizes
+from maintenance.steady_load import Slice, figures_between
 from own_cluster import check_room
 from rich.console import Console
-from steady_load import Slice, figures_between
 
 from rewind.bench.fleet import BenchError
 from rewind.bench.latencies import Latencies

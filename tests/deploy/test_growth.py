@@ -4,7 +4,7 @@ from itertools import pairwise, repeat
 from pathlib import Path
 
 from growth import EVENT_BYTES, GIGABYTE, sizes_until
-from growth_document import Found, Step, write
+from reports.growth_document import Found, Step, write
 
 
 def step(held: int, nodes_us: float, one_ms: float) -> Step:

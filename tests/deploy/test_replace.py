@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from commit_times import CommitTimes
-from group_changes import changes_in, count_copies, even_spans_s, least_moves, vote_changes
-from pauses import pauses_ms
-from replacing import Replaced, Sizes
-from replacing_document import Found, write
-from spreading import Commits, Spread
+from maintenance.commit_times import CommitTimes
+from maintenance.group_changes import changes_in, count_copies, even_spans_s, least_moves, vote_changes
+from maintenance.pauses import pauses_ms
+from maintenance.replacing import Replaced, Sizes
+from maintenance.spreading import Commits, Spread
+from reports.replacing_document import Found, write
 
 NOON_S = datetime(2026, 1, 1, 12, tzinfo=UTC).timestamp()
 LOG = """\

@@ -8,8 +8,8 @@ import compare
 import pytest
 from compare import STORES
 from programs import rotated
-from results import MEASURES, Results, write
-from system import Facts, Servers
+from reports.results import MEASURES, Results, write
+from stores.system import Facts, Servers
 from workloads import Sizes
 
 from rewind.bench.fleet import BenchError

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from scaling_document import Found, bound_of, write
+from reports.scaling_document import Found, bound_of, write
 
 APART = {
     "leader, µs/event": 12.0,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from server_processes import Processes, free_ports, listens
+from stores.server_processes import Processes, free_ports, listens
 
 from rewind.bench.fleet import BenchError
 
@@ -19,7 +19,7 @@ PARENT = """
 import sys, time
 from pathlib import Path
 sys.path.insert(0, sys.argv[1])
-from server_processes import Processes
+from stores.server_processes import Processes
 processes = Processes()
 processes.start([sys.executable, "-c", "import time; time.sleep(600)"], Path(sys.argv[2]))
 print(processes.pids()[0], flush=True)
@@ -52,7 +52,7 @@ def test_a_server_that_ends_at_once_is_told_with_its_last_words(tmp_path: Path) 
 
 
 def test_a_server_that_does_not_end_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("server_processes.STOP_PATIENCE_S", 0.2)
+    monkeypatch.setattr("stores.server_processes.STOP_PATIENCE_S", 0.2)
     processes = Processes()
     log = tmp_path / "log"
     processes.start([sys.executable, "-c", STUBBORN], log)

@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
-from documents import DPI, OTHER_COLOUR, OUR_COLOUR, THIRD_COLOUR, markdown_table, points, prose, this_machine
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from own_cluster import MEGABYTE, NODES
 
+from reports.documents import DPI, OTHER_COLOUR, OUR_COLOUR, THIRD_COLOUR, markdown_table, points, prose, this_machine
 from rewind.bench.report import shown
 
 INCHES = (12.0, 3.8)

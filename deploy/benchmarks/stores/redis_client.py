@@ -8,10 +8,10 @@ from typing import Any, Self
 from zlib import crc32
 
 import redis.asyncio
-from redis_servers import KEY
-from system import PARTITIONS, Client
 
 from rewind.bench.fleet import BenchError
+from stores.redis_servers import KEY
+from stores.system import PARTITIONS, Client
 
 CONNECTIONS = 4  # pipelines under way: while one waits for fsync and replica, others gather and parse
 PIPELINE_EVENTS_MAX = 1000

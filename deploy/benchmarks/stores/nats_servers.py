@@ -10,8 +10,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import ProxyHandler, build_opener
 
-from server_processes import HOST, free_ports, output_of, program
-from system import PARTITIONS, Facts, Servers
+from stores.server_processes import HOST, free_ports, output_of, program
+from stores.system import PARTITIONS, Facts, Servers
 
 SERVERS = 3
 STREAM = "events{}"  # numbered; its subjects are p{}.STREAM

@@ -8,15 +8,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from catching_up import CONTEXT
-from commit_times import CommitTimes, commit_times
-from group_changes import changes_told_by, count_copies, even_spans_s, least_moves, vote_changes
 from own_cluster import NODES, status_of
-from pauses import NEAR_S, SightedLoad, acknowledged, pauses_ms
 from programs import say
-from replacing import POLL_S, Sizes, Status, wait_until
-from steady_load import Slice, figures_between
 
+from maintenance.catching_up import CONTEXT
+from maintenance.commit_times import CommitTimes, commit_times
+from maintenance.group_changes import changes_told_by, count_copies, even_spans_s, least_moves, vote_changes
+from maintenance.pauses import NEAR_S, SightedLoad, acknowledged, pauses_ms
+from maintenance.replacing import POLL_S, Sizes, Status, wait_until
+from maintenance.steady_load import Slice, figures_between
 from rewind.bench.plan import Where
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalCluster, LocalNode

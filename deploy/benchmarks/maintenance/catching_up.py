@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from own_cluster import cpu_s_of
 from programs import say
-from steady_load import SteadyLoad, figures_between
 
+from maintenance.steady_load import SteadyLoad, figures_between
 from rewind.bench.fleet import BenchError, Fleet, soon
 from rewind.bench.plan import LoadPlan, Where, new_tag
 from rewind.bench.tasks import AppendTask

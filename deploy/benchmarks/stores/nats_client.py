@@ -10,8 +10,9 @@ import nats
 from nats.aio.client import Client as Connection
 from nats.aio.msg import Msg
 from nats.js.api import DeliverPolicy
-from nats_servers import STREAM
-from system import PARTITIONS, Client
+
+from stores.nats_servers import STREAM
+from stores.system import PARTITIONS, Client
 
 EXPECTED_SUBJECT_SEQUENCE = "Nats-Expected-Last-Subject-Sequence"
 NEW = {EXPECTED_SUBJECT_SEQUENCE: "0"}

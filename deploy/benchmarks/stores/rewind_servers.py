@@ -5,11 +5,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from server_processes import output_of
-from system import PARTITIONS, Facts, Servers
-
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import LocalCluster
+from stores.server_processes import output_of
+from stores.system import PARTITIONS, Facts, Servers
 
 NODES = 3
 

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from documents import DPI, OTHER_COLOUR, OUR_COLOUR, cell, markdown_table, reach, this_machine
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
-from system import Facts
+from stores.system import Facts
 from workloads import APPENDS, BATCHES, DEEP_BATCHES, FILLING, ONE, READ, SINGLES, Sizes
 
+from reports.documents import DPI, OTHER_COLOUR, OUR_COLOUR, cell, markdown_table, reach, this_machine
 from rewind.bench.figures import Spread, spreads_of
 from rewind.bench.report import shown
 

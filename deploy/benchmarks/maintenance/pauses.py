@@ -5,8 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
-from steady_load import IN_FLIGHT, PROCESSES, SLICE_S, Slice, SteadyLoad
-
+from maintenance.steady_load import IN_FLIGHT, PROCESSES, SLICE_S, Slice, SteadyLoad
 from rewind.bench.plan import ENDLESS
 from rewind.bench.sightings import decoded
 from rewind.bench.tasks import AppendTask, Events, Pace

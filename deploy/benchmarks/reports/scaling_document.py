@@ -7,7 +7,12 @@ from pathlib import Path
 
 import psutil
 from cluster_model import ROUND_TRIP_MS, US, Bound, Measured, Shape
-from documents import (
+from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
+from own_cluster import NODES
+
+from reports.documents import (
     DPI,
     OTHER_COLOUR,
     OUR_COLOUR,
@@ -19,11 +24,6 @@ from documents import (
     reach,
     this_machine,
 )
-from matplotlib.axes import Axes
-from matplotlib.backends.backend_agg import FigureCanvasAgg
-from matplotlib.figure import Figure
-from own_cluster import NODES
-
 from rewind.bench.figures import Spread, spreads_of
 from rewind.bench.report import shown
 

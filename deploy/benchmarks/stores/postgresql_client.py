@@ -7,8 +7,9 @@ from typing import Any, Self
 from uuid import uuid4
 
 import asyncpg
-from postgresql_servers import CONNECTIONS
-from system import Client
+
+from stores.postgresql_servers import CONNECTIONS
+from stores.system import Client
 
 EVENT_TYPE = "Happened"
 INSERT_ONE = "INSERT INTO events (stream, version, type, id, data) VALUES ($1, 1, $2, $3, $4)"

@@ -3,9 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from system import Client
-
 from rewind import NO_STREAM, AsyncStore, NewEvent, connect, connect_async
+from stores.system import Client
 
 if TYPE_CHECKING:
     from asyncio import Future

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from documents import markdown_table, points, prose, this_machine
+from maintenance.replacing import Replaced, Sizes
+from maintenance.spreading import Commits, Spread
 from own_cluster import MEGABYTE, NODES
-from replacing import Replaced, Sizes
-from rewind_servers import RewindServers
-from spreading import Commits, Spread
+from stores.rewind_servers import RewindServers
 
+from reports.documents import markdown_table, points, prose, this_machine
 from rewind.bench.report import shown
 from rewind_cluster.settings import Settings
 

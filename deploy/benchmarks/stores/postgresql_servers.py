@@ -11,10 +11,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from server_processes import HOST, POLL_S, START_PATIENCE_S, free_ports, output_of, program, run, succeeds
-from system import Facts, Servers
-
 from rewind.bench.fleet import BenchError
+from stores.server_processes import HOST, POLL_S, START_PATIENCE_S, free_ports, output_of, program, run, succeeds
+from stores.system import Facts, Servers
 
 BINARIES = "/usr/lib/postgresql/15/bin"  # Debian keeps the servers of all its versions apart
 OWNER = "postgres"  # PostgreSQL refuses to run as root

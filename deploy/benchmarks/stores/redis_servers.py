@@ -6,8 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from server_processes import HOST, free_ports, output_of, program
-from system import PARTITIONS, Facts, Servers
+from stores.server_processes import HOST, free_ports, output_of, program
+from stores.system import PARTITIONS, Facts, Servers
 
 REPLICAS = 2
 KEY = "events:{}"  # numbered

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from catching_up import CONTEXT
 from own_cluster import status_of
 from programs import say
-from steady_load import SteadyLoad, figures_between
 from workloads import BATCHES, clients_of, tasks_of
 
+from maintenance.catching_up import CONTEXT
+from maintenance.steady_load import SteadyLoad, figures_between
 from rewind.bench.fleet import BenchError
 from rewind.bench.plan import ENDLESS_S, Where
 from rewind_node.local.local_cluster import LocalCluster, LocalNode

@@ -3,13 +3,13 @@
 import sys
 import time
 
-from catching_up import CONTEXT
-from group_changes import changes_told_by
-from pauses import SightedLoad, acknowledged, pauses_ms
 from programs import say
-from replacing import Sizes, wait_until, watch
-from server_processes import run
+from stores.server_processes import run
 
+from maintenance.catching_up import CONTEXT
+from maintenance.group_changes import changes_told_by
+from maintenance.pauses import SightedLoad, acknowledged, pauses_ms
+from maintenance.replacing import Sizes, wait_until, watch
 from rewind.bench.plan import Where
 from rewind_node.local.local_cluster import LocalCluster
 

@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Self
 
 import umadb
-from system import Client
-from umadb_servers import THREADS_MAX
+
+from stores.system import Client
+from stores.umadb_servers import THREADS_MAX
 
 EVENT_TYPE = "Happened"
 

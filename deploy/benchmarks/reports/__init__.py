@@ -1,0 +1,1 @@
+"""What was measured, as documents: prose, tables and charts."""

@@ -12,11 +12,11 @@ from typing import Protocol
 
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
-from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.node import Node
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
+from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 SPACE_INTERVAL_US = 100_000
 SNAPSHOT_INTERVAL_US = 500_000

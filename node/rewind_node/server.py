@@ -23,7 +23,6 @@ from rewind_node.admin.http_options import http_options
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.snapshots import snapshot
-from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.group_report import measure_groups
 from rewind_node.log_writer import lines_lost
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
@@ -35,6 +34,7 @@ from rewind_node.peers.founding import Plan
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
+from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 NODE_ID_KEY = "node-id"
 GC_ALLOCATIONS = 100_000  # containers made and not freed between two looks for cycles: several turns at full load

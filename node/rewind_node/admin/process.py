@@ -31,7 +31,7 @@ from rewind_node.admin.certificates import read_certificate
 from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.admin.http_options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
-from rewind_node.listening import listen
+from rewind_node.transport.listening import listen
 
 PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
 BACKLOG = 128  # connections that wait while the process starts again

@@ -20,8 +20,8 @@ from rewind_node.access.gate import CLIENTS, PEERS, Gate
 from rewind_node.access.keyring import Keyring
 from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
 from rewind_node.exits import AddressUnavailableError, NodeExit
-from rewind_node.listening import QUEUE_MAX, admit, listen
 from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links
+from rewind_node.transport.listening import QUEUE_MAX, admit, listen
 from rewind_node.transport.poller import Poller
 
 CLIENT_QUEUE_MESSAGES = 16  # in ZeroMQ's hands for one client: with the largest answers that is 16 MiB

@@ -12,7 +12,6 @@ from pathlib import Path
 from planted.plant import Change, Plant, planted
 
 from rewind.core.inbox import Inbox
-from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.log_writer import LogWriter
 from rewind_node.loop import turn
 from rewind_node.node import Node
@@ -21,6 +20,7 @@ from rewind_node.peers.peer_protocol import PeerProtocol
 from rewind_node.peers.peers import Peers
 from rewind_node.storage.journal import Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
+from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 NODE_PROGRAM = (sys.executable, "-P", str(Path(__file__).with_name("node_program.py")))
 

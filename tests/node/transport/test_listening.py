@@ -8,8 +8,8 @@ import pytest
 
 from rewind_node.admin.process import bind
 from rewind_node.exits import AddressUnavailableError, NodeExit, UsageError
-from rewind_node.listening import listen
 from rewind_node.transport import Transport
+from rewind_node.transport.listening import listen
 
 NOT_HERE = "192.0.2.1:7070"  # of a range for documentation
 

@@ -15,7 +15,7 @@ import resource
 from collections.abc import Callable
 
 from rewind_node.exits import UsageError
-from rewind_node.listening import QUEUE_MAX
+from rewind_node.transport.listening import QUEUE_MAX
 
 DESCRIPTORS_WANTED = 8192  # the most clients that a node serves, twice: they may connect anew before the old ones end
 RESERVE_MAX = 256  # a cluster of nine takes 40 for its links, the admin process a handful; and see `queue_max`

@@ -11,10 +11,9 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import zmq
 
-from rewind_node import descriptor_reserve
-from rewind_node.descriptor_reserve import DescriptorReserve
 from rewind_node.exits import UsageError
-from rewind_node.transport import Transport
+from rewind_node.transport import Transport, descriptor_reserve
+from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 PATIENCE_S = 30.0
 LIMIT = 200

@@ -4,13 +4,14 @@ A search goes by order, so one such row, wherever a search looks at it, hides fr
 always stands beside the place where that search ends. Whoever deletes the rows of a partition, and finds no more of
 them, so looks around there: of rows that contradict each other those are damaged whose value says so, by its checksum
 in most tables. They are deleted by their place, for no search finds one under the key that it had, and the search is
-repeated.
+repeated. Whoever reads rows that nothing else would miss looks there, too.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
-from rewind_node.storage.layout import is_sound
+from rewind_cluster.errors import DamagedError
+from rewind_node.storage.layout import U16, is_sound, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
 Proof = Callable[[bytes, bytes], bool]  # whether a value belongs to a key
@@ -26,6 +27,40 @@ def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_soun
         if engine.run(table, before, 1) == [rows[place]]:  # else it is beyond reach
             deleted += engine.delete_run(table, before, 1)
     return deleted
+
+
+def delete_estranged(engine: Tables, table: str, key: bytes) -> int:
+    """Delete the rows around a key that are of its partition and name another; return how many."""
+    count = engine.count(table)
+    if keys := [row[0] for row in engine.around(table, key, REACH) if _is_estranged(row, key)]:
+        engine.delete(table, keys)
+    return count - engine.count(table)
+
+
+def scan_whole(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
+    """Yield all rows of a partition, or raise `DamagedError` where a damaged key may hide some."""
+    start, stop = partition_range(partition)
+    check_beside(engine, table, start)
+    key = start
+    for key, value in engine.scan(table, start, stop):
+        yield key, value
+    check_beside(engine, table, key + b"\0")
+
+
+def check_beside(engine: Tables, table: str, key: bytes) -> None:
+    """Raise `DamagedError` where a search for a key is led astray, or ends beside a damaged row of its partition."""
+    for row in engine.around(table, key, 1):
+        if is_sound(*row):
+            continue
+        rows = engine.around(table, key, REACH)
+        is_own = row[0][: U16.size] == key[: U16.size] or _is_estranged(row, key)
+        if is_own or rows.index(row) in _out_of_order(rows, is_sound):
+            raise DamagedError(f"the row {row[0].hex()} of table {table} fails its checksum, and may hide others")
+
+
+def _is_estranged(row: Pair, key: bytes) -> bool:
+    """Return whether a row is damaged, and would be sound if it named the partition that a key does."""
+    return not is_sound(*row) and is_sound(key[: U16.size] + row[0][U16.size :], row[1])
 
 
 def _out_of_order(rows: Sequence[Pair], proof: Proof) -> list[int]:

@@ -142,7 +142,8 @@ class LmdbReader:
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
         """Return the pairs that stand around the place where a search for a key ends, `count` on each side at most."""
         try:
-            cursor = self._cursor(table)
+            # A new cursor, as a scan has: a used one looks at its page's ends first, and past damage ends elsewhere.
+            cursor = self._transaction.cursor(self._tables[table])
             before = 0
             found = cursor.prev() if cursor.set_range(key) else cursor.last()
             while found and before < count:

@@ -1,5 +1,7 @@
 """Keys of index rows that are damaged on their pages: a dropped index is gone, and what others hold is not."""
 
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -8,7 +10,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.layout import U16
 from rewind_node.storage.lmdb_engine import LmdbEngine
-from rewind_node.storage.store import MarkRow, PositionRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
 
 PARTITIONS = (1, 2, 3)
 ROWS = 300  # of each partition, on several pages
@@ -158,3 +160,43 @@ def test_a_mark_that_its_key_hides_is_missed_until_the_index_is_made_anew(tmp_pa
     assert store.drop_partition(2, 1 << 20)
     assert store.marks(2) == []
     store.engine.close()
+
+
+def group(partition: int, number: int) -> tuple[bytes, bytes]:
+    return layout.pack_group(partition, GroupRow(1, f"g{number}", b""))
+
+
+COUNTED = {
+    layout.SESSIONS: (session, lambda store, partition: len([*store.session_runs(partition)])),
+    layout.GROUPS: (group, lambda store, partition: len([*store.groups(partition)])),
+    layout.POSITIONS: (position, lambda store, partition: store.position_head(partition, 1)),
+}
+
+
+@pytest.mark.parametrize("said", [0, 2, 258])
+@pytest.mark.parametrize("place", range(9))
+@pytest.mark.parametrize("table", COUNTED)
+def test_rows_that_a_key_hides_are_missed_until_the_index_is_made_anew(
+    tmp_path: Path, table: str, place: int, said: int
+) -> None:
+    pack, count = COUNTED[table]
+    rows = {partition: [pack(partition, number) for number in (1, 2, 3)] for partition in PARTITIONS}
+    store = Store(LmdbEngine.open(tmp_path))
+    store.engine.put(table, [*chain(*rows.values())])
+    row, file = b"".join(left(store, table)[place]), tmp_path / "data.mdb"
+    store.commit()
+    store.engine.close()
+    file.write_bytes(file.read_bytes().replace(row, U16.pack(said) + row[U16.size :]))
+    store = Store(LmdbEngine.open(tmp_path))
+
+    found = {}
+    for partition in PARTITIONS:
+        with suppress(DamagedError):
+            found[partition] = count(store, partition)
+    for partition in sorted(rows.keys() - found):
+        drop(store, partition)
+        store.engine.put(table, rows[partition])
+        found[partition] = count(store, partition)
+    store.engine.close()
+
+    assert found == dict.fromkeys(PARTITIONS, 3)

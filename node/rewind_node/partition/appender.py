@@ -10,26 +10,14 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
 
-import msgspec
-
 from rewind_cluster import levels
 from rewind_cluster.batches import AppendRun
-from rewind_cluster.client_messages import ANY_VERSION, SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
+from rewind_cluster.client_messages import SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
-from rewind_cluster.columns import ID_BYTES, checked_ids, starts, unpack_columns
+from rewind_cluster.columns import ID_BYTES, starts, unpack_columns
 from rewind_cluster.entry import Entry
-from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
-from rewind_cluster.names import (
-    APPEND_BYTES_MAX,
-    APPEND_EVENTS_MAX,
-    are_plain_names,
-    check_marks,
-    check_stream_name,
-    checksums_of,
-    slot,
-)
-from rewind_cluster.obstacles import level_obstacle
+from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError, TooLargeError
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.records import (
     NO_SESSION,
@@ -45,29 +33,17 @@ from rewind_cluster.records import (
 from rewind_node.clients.clients import Burst, Client, Outbox
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
+from rewind_node.partition.judging import Judge, Judged, WrongPartitionError
 from rewind_node.partition.overlay import Draft, Ended, Overlay, Pending, TailSession, Waiters
 from rewind_node.partition.sessions import answer_of
 from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
-from rewind_node.partition.version_conflicts import Conflict, Conflicts, Mismatch, stale_mark
+from rewind_node.partition.version_conflicts import Conflict, Conflicts
 
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted at one leader; beyond it appends are refused as `OVERLOADED`
 CONFLICTS_MAX = 4096  # refusals under way at one leader, each with its request's event IDs
 OPENING_MAX = 1000  # sessions asked for in one turn; each is an entry, and a client needs one
 _BODY_BYTES = attrgetter("body_bytes")
-
-
-class Judged(msgspec.Struct, frozen=True):
-    """A run judged against the tail: each part's first version, the versions it would leave, its events' IDs."""
-
-    first_versions: list[int]
-    heads: dict[str, int]
-    ids: bytes
-    mismatch: Mismatch | None
-
-
-class WrongPartitionError(ClusterError):
-    """A stream belongs to another partition."""
 
 
 class Appender:
@@ -98,6 +74,7 @@ class Appender:
         self._opening: list[tuple[Client, int]] = []
         self._conflicts = Conflicts()
         self._overlay = Overlay(index, tail)
+        self._judge = Judge(index, self._overlay, cluster_map)
 
     @property
     def tail_bytes(self) -> int:
@@ -193,7 +170,7 @@ class Appender:
         if run.last_sequence >= tail.low + SESSION_WINDOW or run.marks:
             return False
         try:
-            judged = self._judge(context, run)
+            judged = self._judge.run(context, run)
         except DamagedError:
             raise
         except ClusterError:
@@ -249,7 +226,7 @@ class Appender:
     def _take_single(self, burst: Burst, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
         sequence = single.first_sequence
         try:
-            judged = self._judge_marked(context, single) if single.marks else self._judge(context, single)
+            judged = self._judge.marked(context, single) if single.marks else self._judge.run(context, single)
         except DamagedError:
             raise  # of this replica, not of the append
         except TooLargeError as error:
@@ -281,74 +258,6 @@ class Appender:
                     single.marks or {},
                 )
             )
-
-    def _judge_marked(self, context: ContextInfo, single: AppendRun) -> Judged:
-        """Judge an append that sets marks. A stale one is told before a wrong version: the work has been done."""
-        if obstacle := level_obstacle(self._map, levels.MARKS):
-            raise InvalidArgumentError(f"marks need level {levels.MARKS}: {obstacle}")
-        marks = check_marks(single.marks)
-        for name in marks:
-            self._check_owner(context, name)
-        judged = self._judge(context, single) if single.streams else Judged([], {}, b"", None)
-        stale = stale_mark(marks, self._overlay.marks(context.number))
-        return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
-
-    def _judge(self, context: ContextInfo, run: AppendRun) -> Judged:
-        """Judge a run against the tail. Raises `ClusterError` where an append is outside the rules."""
-        counts = run.counts
-        total = run.event_count
-        if total > APPEND_EVENTS_MAX and run.largest_append > APPEND_EVENTS_MAX:
-            raise TooLargeError(f"an append of {run.largest_append} events is over the limit of {APPEND_EVENTS_MAX}")
-        if len(run.events) > APPEND_BYTES_MAX:
-            raise TooLargeError(f"an append of {len(run.events)} bytes is over the limit of {APPEND_BYTES_MAX}")
-        ids = checked_ids(run.events, total)
-        tail_heads = self._overlay.heads[context.number]
-        if self._are_new(context, run, tail_heads):
-            streams = run.streams
-            return Judged([1] * len(streams), dict.fromkeys(streams, 1), ids, None)
-        heads: dict[str, int] = {}
-        first_versions: list[int] = []
-        mismatch = None
-        applied_head = self._index.streams.head
-        for place, (stream, expected) in enumerate(zip(run.streams, run.expected, strict=True)):
-            version = heads.get(stream)
-            if version is None:
-                version = tail_heads.get(stream)  # only of streams that were checked
-            if version is None:
-                self._check_owner(context, check_stream_name(stream))
-                version = applied_head(context.number, stream)
-            if expected not in (version, ANY_VERSION) and mismatch is None:
-                mismatch = Mismatch(stream, expected, version)
-            first_versions.append(version + 1)
-            heads[stream] = version + (1 if counts is None else counts[place])
-        return Judged(first_versions, heads, ids, mismatch)
-
-    def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
-        """Return whether a run begins as many streams as it has events, as it expects: the rule where much is appended.
-
-        What is judged one by one otherwise is asked of all at once. A False says nothing.
-        """
-        streams = run.streams
-        if run.counts is not None or any(run.expected) or len(set(streams)) < len(streams):
-            return False
-        if not are_plain_names(streams):
-            return False
-        checksums = checksums_of(streams)  # both the owner and the index go by them
-        if context.partition is None:
-            if not self._map.owns_all(self._partition, checksums):
-                return False
-        elif context.partition != self._partition:
-            return False
-        if not tail_heads.keys().isdisjoint(streams):
-            return False
-        return self._index.streams.knows_none_of(context.number, streams, checksums)
-
-    def _check_owner(self, context: ContextInfo, stream: str) -> None:
-        owner = context.partition
-        if owner is None:
-            owner = self._map.partition_of_slot(slot(stream))
-        if owner != self._partition:
-            raise WrongPartitionError(f"stream {stream!r} belongs to partition {owner}, not {self._partition}")
 
     def _write(self, burst: Burst, run: AppendRun, context: int, tail: TailSession, judged: Judged) -> None:
         draft = self._draft(context)

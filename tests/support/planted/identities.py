@@ -30,7 +30,7 @@ PLANTS = (
             Change(
                 Appender.take,
                 """
-                - elif self._owner(batch.session, tail) not in ("", client.id):
+                - elif not client.may_use(self._owner(batch.session, tail)):
                 + elif self._owner(batch.session, tail) is None:
                 """,
             ),

@@ -374,7 +374,7 @@ class StatusIs:
 
 @message(CLIENT_CODEC, 42)
 class Operate:
-    """Asks partition 0's leader for what an operator wants: see `rewind_cluster.operations` for verbs and arguments.
+    """Asks partition 0's leader for what an operator wants: `rewind_cluster.planning.operations` has the verbs.
 
     `dry_run`: only tell what would be done.
     """

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rewind_cluster import fast, levels
 from rewind_cluster.clock import COUNTER_BITS
-from rewind_cluster.layout import Layout
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus
+from rewind_cluster.planning.layout import Layout
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.progress import NEVER_US
 from rewind_node.access.overview import key_attention, rebuff_lines, security_lines

@@ -7,9 +7,9 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster.control_records import NodeState, Place, SettingChange, StateChange
-from rewind_cluster.layout import Layout
 from rewind_cluster.next_step import has_arrived, next_step
-from rewind_cluster.planner import plan
+from rewind_cluster.planning.layout import Layout
+from rewind_cluster.planning.planner import plan
 from rewind_cluster.raft.quorum import majority
 
 HOUR_US = 3_600_000_000

@@ -10,9 +10,9 @@ from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingChange, StateChange
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.forecast import Forecast
-from rewind_cluster.obstacles import obstacles
-from rewind_cluster.operations import changes_for
+from rewind_cluster.planning.forecast import Forecast
+from rewind_cluster.planning.obstacles import obstacles
+from rewind_cluster.planning.operations import changes_for
 
 GIGABYTE = 10**9
 HOUR_US = 3_600_000_000

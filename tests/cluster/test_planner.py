@@ -7,8 +7,8 @@ from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import levels
 from rewind_cluster.control_records import NodeState, Place, SettingChange, StateChange
-from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.planner import next_changes, plan
+from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.planning.planner import next_changes, plan
 from rewind_cluster.settings import Settings
 
 HOUR_US = 3_600_000_000

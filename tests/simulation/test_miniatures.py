@@ -12,7 +12,7 @@ from simulator.network import CALM
 from simulator.plan import Fault, Plan
 from simulator.run import run
 
-from rewind_cluster.layout import Layout
+from rewind_cluster.planning.layout import Layout
 
 
 def growing(*faults: Fault) -> Plan:

@@ -23,7 +23,7 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """What an operator asks for: see `rewind_cluster.operations`."""
+    """What an operator asks for: see `rewind_cluster.planning.operations`."""
 
     verb: str
     arguments: Mapping[str, str]

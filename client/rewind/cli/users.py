@@ -19,7 +19,7 @@ from rewind.urls import ADDRESSES_MAX
 from rewind_cluster.access.grants import Grant, Right
 from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.obstacles import shown_age
+from rewind_cluster.planning.obstacles import shown_age
 
 RIGHTS = {
     Right.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),

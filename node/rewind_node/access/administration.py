@@ -16,7 +16,7 @@ from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.obstacles import level_obstacle
+from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_node.access.overview import current_reports, user_rows
 from rewind_node.clients.clients import Client
 from rewind_node.partition.control_partition import ControlPartition

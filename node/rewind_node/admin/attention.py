@@ -7,7 +7,7 @@ from typing import Any
 from rewind_cluster.cluster_map import odd
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.obstacles import shown_age
+from rewind_cluster.planning.obstacles import shown_age
 from rewind_node.peers.founding import claimed_twice
 
 LAG_MAX = 10_000  # entries a replica may be behind before that is worth a line

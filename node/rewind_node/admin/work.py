@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
+from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
 RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.PROGRAM + 1), "0.2")  # by level
 UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"

@@ -11,7 +11,7 @@ from rewind_cluster.control_records import Change, ContextDeletion
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.group_records import Delete, pack_operation
 from rewind_cluster.names import DEFAULT_CONTEXT
-from rewind_cluster.obstacles import level_obstacle
+from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_node.partition.group_table import GroupTable
 
 DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; connect anew once there is another of its name")

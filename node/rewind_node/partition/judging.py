@@ -20,7 +20,7 @@ from rewind_cluster.names import (
     checksums_of,
     slot,
 )
-from rewind_cluster.obstacles import level_obstacle
+from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.overlay import Overlay
 from rewind_node.partition.version_conflicts import Mismatch, stale_mark

@@ -10,7 +10,7 @@ from rewind_cluster import levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.control_group import next_control_step
 from rewind_cluster.control_records import Change, LevelRise, Settled
-from rewind_cluster.planner import next_changes
+from rewind_cluster.planning.planner import next_changes
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.rows import told

@@ -7,7 +7,7 @@ Another leader hands over once that node has been connected and caught up for a 
 """
 
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.leads import next_hand_overs
+from rewind_cluster.planning.leads import next_hand_overs
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import complete_replicas
 from rewind_node.placement.steps import may_change

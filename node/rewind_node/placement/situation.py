@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from rewind_cluster.layout import Situation
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.layout import Situation
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.placement.readiness import complete_replicas
 from rewind_node.placement.reporting import own_replicas

@@ -4,7 +4,7 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import levels
-from rewind_cluster.operations import changes_for
+from rewind_cluster.planning.operations import changes_for
 from rewind_node.admin.work import Work, ranges, work_of
 
 GIGABYTE = 10**9

@@ -7,7 +7,7 @@ import pytest
 from rewind_cluster import levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.names import CONTROL
-from rewind_cluster.operations import changes_for
+from rewind_cluster.planning.operations import changes_for
 from rewind_node.exits import RemovedNodeError
 from rewind_node.placement import departures
 from rewind_node.placement.situation import current_situation

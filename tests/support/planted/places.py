@@ -6,7 +6,7 @@ from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.next_step import next_step, next_voters
 from rewind_cluster.placements import PartitionPlaces
-from rewind_cluster.planner import _Planner
+from rewind_cluster.planning.planner import _Planner
 from rewind_cluster.raft.membership import Membership
 from rewind_node.peers.admission import judge
 from rewind_node.peers.peer_protocol import PeerProtocol

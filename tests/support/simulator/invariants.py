@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS

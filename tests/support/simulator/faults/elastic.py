@@ -16,7 +16,7 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.operations import changes_for
+from rewind_cluster.planning.operations import changes_for
 from rewind_node.placement.situation import current_situation
 from simulator.faults.misfortunes import Misfortune
 from simulator.faults.promises import may_lose

@@ -13,8 +13,8 @@ from itertools import chain
 
 from rewind_cluster import levels
 from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
-from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.leads import next_hand_overs
+from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.planning.leads import next_hand_overs
 
 
 def next_changes(situation: Situation) -> list[Change]:

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from rewind_cluster.control_records import Change, Place, SettingChange, StateChange
-from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.obstacles import listed, obstacles_of, shown_bytes
-from rewind_cluster.planner import plan
+from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.planning.obstacles import listed, obstacles_of, shown_bytes
+from rewind_cluster.planning.planner import plan
 
 MINUTE = 60
 

@@ -21,8 +21,8 @@ from rewind_cluster import levels
 from rewind_cluster.cluster_map import NodeInfo, odd
 from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange, holds_level
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.layout import Layout, Situation
-from rewind_cluster.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
+from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
 

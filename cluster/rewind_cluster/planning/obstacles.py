@@ -2,7 +2,7 @@
 
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.layout import Layout, Situation
+from rewind_cluster.planning.layout import Layout, Situation
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000

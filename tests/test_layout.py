@@ -15,7 +15,12 @@ WALLS = {  # what begins so imports nothing that begins so
     "rewind_cluster": ("rewind", "rewind_node"),
     "rewind_node": ("rewind",),
     "rewind": ("rewind_node",),
-    "rewind_cluster.raft": ("rewind_cluster.batches", "rewind_cluster.cluster_map", "rewind_cluster.records"),
+    "rewind_cluster.raft": (
+        "rewind_cluster.batches",
+        "rewind_cluster.cluster_map",
+        "rewind_cluster.founding",
+        "rewind_cluster.records",
+    ),
     "rewind_node.storage": ("rewind_node.clients", "rewind_node.partition", "rewind_node.peers", "rewind_node.state"),
     "rewind_node.partition": ("rewind_node.peers", "rewind_node.replicas", "rewind_node.state"),
     "rewind.core": ("rewind.aio", "rewind.bench", "rewind.blocking", "rewind.cli", "rewind.engine"),

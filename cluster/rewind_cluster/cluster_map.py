@@ -4,12 +4,9 @@ The map is a state machine: a founding record, then the records of partition 0's
 all that have applied the same index hold the same.
 """
 
-import re
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
-
-import msgpack
 
 from rewind_cluster import levels
 from rewind_cluster.access.users import Access, AccessChange
@@ -26,142 +23,23 @@ from rewind_cluster.control_records import (
     holds_level,
     unpack_change,
 )
-from rewind_cluster.errors import ClusterError, DamagedError, InvalidArgumentError, ProtocolError
+from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo, odd
 from rewind_cluster.names import (
     CONTEXT_NUMBER_MAX,
     CONTEXTS_MAX,
-    CONTROL,
     DEFAULT_CONTEXT,
-    PARTITIONS_MAX,
     SLOTS,
     are_in_slots,
     check_context_name,
 )
 from rewind_cluster.placements import IDS_PER_RECORD, PartitionPlaces, Placement
-from rewind_cluster.raft.membership import NODE_BYTES_MAX, Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.settings import Settings
-from rewind_cluster.wire import check_shape, unpack
+from rewind_cluster.wire import check_shape
 
 _GOING = (NodeState.LEAVING, NodeState.REMOVED)
-CONTROL_VOTERS_MAX = 5  # more voters would make partition 0 slower without making it safer in practice
-NODES_MAX = 1000
-FIELD_BYTES_MAX = 1024
-NODE_FIELDS = 6  # and since level 2 a 7th, which others ignore
-LABELS_MAX = 32  # of one node: all of them are in every node's memory and in the map
-# What every node can try to dial: ZeroMQ takes no host that begins with anything but a letter or a digit.
-ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5}\Z")
-
-
-@dataclass(frozen=True, slots=True)
-class NodeInfo:
-    """One node, as it describes itself. Addresses are `host:port` texts, resolved at each connection.
-
-    `level`: what its program knows, see `rewind_cluster.levels`.
-    """
-
-    id: str
-    name: str
-    address: str
-    peer_address: str
-    http_address: str
-    labels: Mapping[str, str] = field(default_factory=dict)
-    level: int = levels.FIRST
-
-    def pack(self) -> list[Any]:
-        """Return the node as a msgpack array."""
-        return [self.id, self.name, self.address, self.peer_address, self.http_address, dict(self.labels), self.level]
-
-    @classmethod
-    def unpack(cls, fields: Any) -> "NodeInfo":
-        """Return the node in an array from the network or the log, or raise `ProtocolError`."""
-        if type(fields) is not list or len(fields) < NODE_FIELDS:
-            raise ProtocolError("a node is not an array of 6 or more")
-        texts, labels = fields[:5], fields[5]
-        if not all(type(text) is str and 0 < len(text) <= FIELD_BYTES_MAX for text in texts):
-            raise ProtocolError("a node's ID, name or address is not a short text")
-        if any(len(text.encode()) > NODE_BYTES_MAX for text in texts[:2]):
-            raise ProtocolError(f"a node's ID or name is over the limit of {NODE_BYTES_MAX} bytes")
-        if not all(ADDRESS.match(text) for text in texts[2:]):
-            raise ProtocolError("a node's address is not HOST:PORT")
-        if type(labels) is not dict or not all(type(k) is str and type(v) is str for k, v in labels.items()):
-            raise ProtocolError("a node's labels are not a map of texts")
-        if len(labels) > LABELS_MAX or any(len(text) > FIELD_BYTES_MAX for pair in labels.items() for text in pair):
-            raise ProtocolError(f"a node has more than {LABELS_MAX} labels, or a longer one than any can be")
-        level = fields[NODE_FIELDS] if len(fields) > NODE_FIELDS else levels.FIRST
-        if type(level) is not int or level < levels.FIRST:
-            raise ProtocolError("a node's level is no positive number")
-        return cls(texts[0], texts[1], texts[2], texts[3], texts[4], labels, level)
-
-
-@dataclass(frozen=True, slots=True)
-class Founding:
-    """The record that made a cluster: written once, by one node, and never changed."""
-
-    cluster_id: str
-    partitions: int
-    replication_factor: int
-    nodes: tuple[NodeInfo, ...]
-
-    def pack(self) -> bytes:
-        """Return the record's bytes."""
-        packed: bytes = msgpack.packb(
-            (self.cluster_id, self.partitions, self.replication_factor, [node.pack() for node in self.nodes])
-        )
-        return packed
-
-    @classmethod
-    def unpack(cls, packed: bytes) -> "Founding":
-        """Return the record in `packed`, or raise `ProtocolError`."""
-        try:
-            cluster_id, partitions, factor, nodes = unpack(packed)[:4]
-            founding = cls(cluster_id, partitions, factor, tuple(NodeInfo.unpack(node) for node in nodes))
-        except ClusterError:
-            raise
-        except Exception as error:
-            raise ProtocolError(f"a founding record cannot be read: {error}") from error
-        if type(cluster_id) is not str or type(partitions) is not int or type(factor) is not int:
-            raise ProtocolError("a founding record has fields of the wrong kind")
-        if len(cluster_id) > FIELD_BYTES_MAX:
-            raise ProtocolError(f"a founding record names a cluster in {len(cluster_id)} characters")
-        if not (1 <= partitions <= PARTITIONS_MAX and factor >= 1 and 1 <= len(nodes) <= NODES_MAX):
-            raise ProtocolError("a founding record is outside the limits")
-        return founding
-
-    def placement(self, partition: int) -> Membership:
-        """Return the first membership of a partition: replica k is that of the k-th node.
-
-        Partition 0 has a replica on every node, the first five of them voters. Any other has as many as the replication
-        factor allows, dealt out in turn, all voters. Voters are always odd in number: an even one bears no more faults.
-        """
-        count = len(self.nodes)
-        if partition == CONTROL:
-            voters = odd(min(CONTROL_VOTERS_MAX, count))
-            places = list(range(count))
-        else:
-            voters = odd(min(self.replication_factor, count))
-            places = [(partition - 1 + step) % count for step in range(voters)]
-        return Membership(
-            {ReplicaId(place + 1): Member(self.nodes[place].id, rank < voters) for rank, place in enumerate(places)}
-        )
-
-    def first_leader(self, partition: int) -> str:
-        """Return the node ID of the voter that should campaign first, so that leaders are spread from the start."""
-        return self.places(partition).nodes[0]
-
-    def places(self, partition: int) -> Placement:
-        """Return where a partition's voters were placed, in the order in which they should lead."""
-        voters = [
-            (member.node, replica) for replica, member in self.placement(partition).members.items() if member.voter
-        ]
-        first = partition % len(voters)
-        return Placement(0, dict(voters[first:] + voters[:first]))
-
-
-def odd(number: int) -> int:
-    """Return how many of a number of replicas can vote: an even number of voters bears no more faults."""
-    return number if number % 2 else number - 1
 
 
 @dataclass(frozen=True, slots=True)

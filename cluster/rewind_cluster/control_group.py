@@ -6,9 +6,10 @@ It says where all others go, so its own members follow from the map: there is no
 from collections.abc import Collection
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import CONTROL_VOTERS_MAX, NODES_MAX, ClusterMap, odd
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.domains import Domains
+from rewind_cluster.founding import CONTROL_VOTERS_MAX, NODES_MAX, odd
 from rewind_cluster.next_step import next_voters
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId

@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any
 from rewind_cluster import levels
 from rewind_cluster.client_messages import LeaderIs
 from rewind_cluster.clock import COUNTER_BITS, HybridClock
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.access.keyring import Keyring

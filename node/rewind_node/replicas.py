@@ -11,8 +11,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from rewind_cluster.client_messages import Code
-from rewind_cluster.cluster_map import Founding
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.membership import Membership

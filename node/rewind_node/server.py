@@ -14,7 +14,7 @@ import uuid
 import structlog
 
 from rewind_cluster import fast, levels
-from rewind_cluster.cluster_map import NodeInfo
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.access.key_file import KeyFile
 from rewind_node.access.keyring import Keyring

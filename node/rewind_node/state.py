@@ -5,7 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rewind_cluster.clock import HybridClock
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId

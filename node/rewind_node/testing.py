@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from rewind_cluster import levels
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch, AppendsDone
-from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_cluster.raft.options import RaftOptions

@@ -2,7 +2,8 @@
 
 import pytest
 
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import PARTITIONS_MAX, SLOTS
 
 NODE = NodeInfo("id", "name", "h:1", "h:2", "h:3")

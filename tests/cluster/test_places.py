@@ -5,9 +5,10 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo, node_record
+from rewind_cluster.cluster_map import ClusterMap, node_record
 from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingChange, Settled, StateChange
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.records import RecordKind, iterate_body
 

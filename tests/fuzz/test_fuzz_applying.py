@@ -14,9 +14,10 @@ from fuzzing.stored import ANY_BODIES, COLUMN, GROUP_RECORDS
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.records import RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
 from rewind_node.partition.applying import SLICE_ROWS, EventIndex
 from rewind_node.partition.overlay import Overlay

@@ -49,8 +49,8 @@ from rewind_cluster.client_messages import (
     ReadStream,
     Refused,
 )
-from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
     EntriesAre,

@@ -25,10 +25,11 @@ from fuzzing.stored import BODIES, ODD_RECORDS, PAYLOADS, RECORDS, REFUSALS, RUN
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.columns import Events, check_events, pack_events, unpack_columns, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, Entry, EntryKind, read_place
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import STREAM_BYTES_MAX, check_context_name, check_stream_name, slot
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId

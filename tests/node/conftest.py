@@ -29,8 +29,8 @@ from rewind_cluster.client_messages import (
     Welcome,
     unpack_chunk,
 )
-from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.columns import Events, pack_events, unpack_events
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import slot
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions

@@ -5,8 +5,9 @@ from random import Random
 from typing import Any
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import ClusterMap, Founding, NodeInfo
+from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, NodeState, Place, Settled
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Situation
 from rewind_cluster.planning.planner import next_changes
 from rewind_cluster.records import RecordKind, iterate_body

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import NodeInfo, odd
 from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange, holds_level
 from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.founding import NodeInfo, odd
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
 

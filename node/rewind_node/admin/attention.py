@@ -4,8 +4,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from rewind_cluster.cluster_map import odd
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.founding import odd
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.obstacles import shown_age
 from rewind_node.peers.founding import claimed_twice

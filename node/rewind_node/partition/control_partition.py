@@ -16,10 +16,11 @@ from rewind_cluster.client_messages import (
     ListContexts,
 )
 from rewind_cluster.clock import HybridClock
-from rewind_cluster.cluster_map import NODES_MAX, ClusterMap, NodeInfo, context_record, node_record
+from rewind_cluster.cluster_map import ClusterMap, context_record, node_record
 from rewind_cluster.control_records import Change
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, InvalidArgumentError
+from rewind_cluster.founding import NODES_MAX, NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.clients.clients import Client, Outbox

@@ -1,7 +1,7 @@
 """Who is let in: what a node tells another that does not belong to its cluster, or not under its name."""
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import NodeInfo
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import PeerHello, PeerRefused
 from rewind_node.peers.founding import Plan, contradiction
 from rewind_node.state import State

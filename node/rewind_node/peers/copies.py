@@ -34,7 +34,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn, Protocol
 
-from rewind_cluster.cluster_map import NodeInfo
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import PeerHello, PeerRefused, PeerWelcome
 from rewind_node.peers.peers import Link, Question, Speaker
 from rewind_node.state import State

@@ -12,8 +12,8 @@ any other seed had its record, nobody had; if after, that seed is no longer empt
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_node.options import DEFAULTS
 
 NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"

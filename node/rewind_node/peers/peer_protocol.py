@@ -8,8 +8,8 @@ done anything.
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import ClusterError, ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,

@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from rewind_cluster.cluster_map import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.founding import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerStatus, PeerWelcome
 from rewind_cluster.raft.progress import NEVER_US

@@ -12,7 +12,7 @@ the leader goes by its hello.
 from collections.abc import Iterator
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import ADDRESS, NodeInfo
+from rewind_cluster.founding import ADDRESS, NodeInfo
 from rewind_node.state import State
 
 ALIVE_US = 2_500_000  # since its last report, of which one comes each second

@@ -6,7 +6,7 @@ Never from the map alone: the group may still need the vote of the replica befor
 from collections.abc import Callable
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import NODES_MAX
+from rewind_cluster.founding import NODES_MAX
 from rewind_cluster.names import CONTROL
 from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.raft.messages import ReplicaId

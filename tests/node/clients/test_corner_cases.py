@@ -20,7 +20,7 @@ from rewind_cluster.client_messages import (
     StatusIs,
     Welcome,
 )
-from rewind_cluster.cluster_map import Founding, NodeInfo
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import APPEND_EVENTS_MAX
 from rewind_cluster.peer_messages import PeerStatus, RaftBatch
 from rewind_cluster.raft.elections import Role

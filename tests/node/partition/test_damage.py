@@ -12,9 +12,9 @@ from rewind_cluster.client_messages import (
     Failed,
     GetVersion,
 )
-from rewind_cluster.cluster_map import NodeInfo
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import FetchEntries
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId

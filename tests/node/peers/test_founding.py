@@ -5,7 +5,7 @@ import itertools
 import pytest
 from membership_steps import learners
 
-from rewind_cluster.cluster_map import NodeInfo
+from rewind_cluster.founding import NodeInfo
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.options import DEFAULTS
 from rewind_node.peers.founding import Founder, Plan, Seed

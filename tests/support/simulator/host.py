@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rewind_cluster import levels
-from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.exits import NodeExit, RemovedNodeError
 from rewind_node.loop import SPACE_INTERVAL_US, Stopping, turn

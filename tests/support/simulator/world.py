@@ -11,7 +11,7 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
-from rewind_cluster.cluster_map import Founding
+from rewind_cluster.founding import Founding
 from rewind_node.partition.replica import Replica
 from simulator.clients.client_machine import ClientMachine
 from simulator.host import Host

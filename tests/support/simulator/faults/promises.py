@@ -7,8 +7,8 @@ may still go by.
 
 from collections.abc import Iterator
 
-from rewind_cluster.cluster_map import Founding, NodeInfo
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.membership import Membership
 from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, unpack_state
 from simulator.disk import Flip

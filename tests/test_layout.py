@@ -1,7 +1,6 @@
-"""How the files of the three packages may know each other: in no circle, and never through a wall."""
+"""The layout: source files know each other in no circle and never through a wall, and no folder is crowded."""
 
 import ast
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,7 +8,8 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("cluster/rewind_cluster", "node/rewind_node", "client/rewind")
-ENTRIES_MAX = 30  # modules and rooms in a folder: more are not taken in at a glance
+TOP_FOLDERS = ("client", "cluster", "deploy", "node", "tests")  # beside them lie environments, builds and nodes' data
+ENTRIES_MAX = 30  # files and folders in a folder: more are not taken in at a glance
 
 WALLS = {  # what begins so imports nothing that begins so
     "rewind_cluster": ("rewind", "rewind_node"),
@@ -95,9 +95,23 @@ def test_rooms_know_only_what_lies_below_them(graph: dict[str, set[str]]) -> Non
     assert broken == []
 
 
-def test_each_folder_can_be_taken_in_at_a_glance(graph: dict[str, set[str]]) -> None:
-    entries = Counter(name.rpartition(".")[0] for name in graph)
+def entries(folder: Path) -> list[Path]:
+    """Return what is in a folder, without what tools leave there."""
+    return [path for path in folder.glob("[!.]*") if path.name != "__pycache__" and path.suffix != ".so"]
 
-    crowded = {folder: count for folder, count in entries.items() if count > ENTRIES_MAX}
 
-    assert crowded == {}
+def folders(top: Path) -> Iterator[Path]:
+    """Yield a folder and all below it."""
+    yield top
+    for path in entries(top):
+        if path.is_dir():
+            yield from folders(path)
+
+
+def test_each_folder_can_be_taken_in_at_a_glance() -> None:
+    found = [ROOT, *(folder for top in TOP_FOLDERS for folder in folders(ROOT / top))]
+
+    counts = {str(folder.relative_to(ROOT)): len(entries(folder)) for folder in found}
+
+    assert len(counts) > 50
+    assert {folder: count for folder, count in counts.items() if count > ENTRIES_MAX} == {}

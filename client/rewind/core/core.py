@@ -192,8 +192,7 @@ class Core:
         if now_us >= self.wake_us:
             self._judge_time(now_us)
         writers = self._writers
-        while writers.dirty:
-            writers.feed(writers.dirty.popitem()[0], self._work.completed, now_us)
+        writers.send(self._under_way, self._work.completed, now_us)
         if (self._stirred or writers.stirred) and (shut_out := self._connections.shut_out()):
             self._fail_all(*shut_out)
         work, self._work = self._work, Work()

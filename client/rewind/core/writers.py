@@ -14,6 +14,7 @@ from rewind.core.refusals import Rejection
 from rewind.core.request_types import open_session
 from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
+from rewind.core.rounds import Rounds
 from rewind.core.routing import Leader, Routing
 from rewind.core.writer import Writer
 from rewind_cluster.client_messages import AppendsDone
@@ -54,6 +55,7 @@ class Writers:
         self._opening: dict[Request, Writer] = {}
         self._stalled: dict[Writer, None] = {}  # with work, and no leader, session or patience yet
         self._gathering: dict[Writer, int] = {}  # what waits to become larger batches, and until when
+        self._rounds = Rounds()
         self._epochs = count(1)  # of all writers together: a node compares those of one partition
 
     def __iter__(self) -> Iterator[Writer]:
@@ -78,7 +80,14 @@ class Writers:
 
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
+    def send(self, under_way: int, completed: list[Call], now_us: int) -> None:
+        """Send what is due. `under_way`: how many calls the core has, those `completed` included."""
+        if self._rounds.look(now_us, under_way, len(self.by_place), some_ended=bool(completed)):
+            self.dirty.update(dict.fromkeys(self._gathering))
+        while self.dirty:
+            self._feed(self.dirty.popitem()[0], completed, now_us)
+
+    def _feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
         self._stalled.pop(writer, None)
         self.stirred |= self._gathering.pop(writer, None) is not None
@@ -91,12 +100,17 @@ class Writers:
         if target is None:
             return
         due_us = writer.due_us(now_us)
+        in_round = self._rounds.due_us != 0 and writer.has_little
+        if in_round:
+            due_us = self._rounds.join(now_us)
         if due_us > now_us:
             self._gathering[writer] = due_us
             self.stirred = True
             return
         for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
+            if in_round:
+                self._rounds.awaited.add(writer)
 
     def _begin_burst(self, writer: Writer, now_us: int) -> Connection | None:
         """Aim a writer that has work at its partition's leader and return that, or None while it cannot be."""
@@ -139,6 +153,7 @@ class Writers:
         writer = self._by_session.get((message.partition, message.session))
         if writer is None:
             return
+        self._rounds.awaited.discard(writer)
         rejection = writer.answered(message.epoch, message.answers, completed)
         if rejection is not None:
             self._rejected(writer, rejection, now_us)

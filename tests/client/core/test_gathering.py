@@ -4,7 +4,9 @@ from typing import Any
 
 import pytest
 
-from rewind.core.writer import BEHIND_US, GATHER_US
+from rewind.core.rounds import APPENDS_MIN
+from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, GATHER_US, SMALL_BYTES
+from rewind.packing import EVENT_BYTES
 
 
 def batches(lab: Any) -> int:
@@ -129,3 +131,62 @@ def test_appends_that_gather_keep_their_order(after_ten: Any) -> None:
     lab.run(*appends)
 
     assert [append.result.version for append in appends] == list(range(12, 21))
+
+
+def spread(lab: Any, count: int) -> list[Any]:
+    """Begin appends to as many streams, and send what is due."""
+    appends = [lab.append(f"s-{number}") for number in range(count)]
+    lab.settle()
+    return appends
+
+
+@pytest.fixture
+def amid_a_round(make_lab: Any) -> Any:
+    """Return a lab of many partitions in which all nodes have answered many small batches, but the first."""
+    lab = make_lab(partitions=16).connect()
+    lab.run(*spread(lab, 2 * APPENDS_MIN))
+    lab.cluster.nodes[0].paused = True
+    spread(lab, 2 * APPENDS_MIN)
+    lab.ended.clear()
+    return lab
+
+
+def test_small_batches_to_many_partitions_leave_when_all_before_them_are_answered(amid_a_round: Any) -> None:
+    lab = amid_a_round
+    appends = spread(lab, APPENDS_MIN)
+    lab.advance(2 * GATHER_US)
+    assert not lab.ended
+
+    lab.resume(lab.cluster.nodes[0])
+    lab.settle()
+
+    assert all(append in lab.ended for append in appends)
+
+
+def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round: Any) -> None:
+    lab = amid_a_round
+    for _ in range(BATCHES_IN_FLIGHT_MAX):
+        spread(lab, 2 * APPENDS_MIN)
+        lab.advance(BEHIND_US - 1)
+        assert not lab.ended
+        lab.advance(1)
+        assert lab.ended
+        lab.ended.clear()
+
+    spread(lab, 2 * APPENDS_MIN)
+
+    assert lab.ended
+
+
+def test_large_batches_wait_for_no_round(amid_a_round: Any) -> None:
+    spread(amid_a_round, 16 * SMALL_BYTES // EVENT_BYTES)
+
+    assert amid_a_round.ended
+
+
+def test_few_appends_wait_for_no_round(amid_a_round: Any) -> None:
+    spread(amid_a_round, 6)
+
+    amid_a_round.advance(GATHER_US)
+
+    assert amid_a_round.ended

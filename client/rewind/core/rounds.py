@@ -1,0 +1,45 @@
+"""When small batches leave that go to many partitions: together, once those before them have been answered.
+
+A batch costs an entry on every replica, whatever it holds. A program with a few hundred appends under way begins one
+for each that is answered, and these are for any partition. Sent at once, the answer to one batch would become many
+smaller ones. So they leave in rounds, and share their commits as well.
+
+The rule: a round is put off for no longer than `BEHIND_US`, so a partition that is slow or gone stops no other.
+"""
+
+from rewind.core.writer import BEHIND_US, GATHER_US, Writer
+
+APPENDS_MIN = 64  # under way: with fewer there is little to gather, and each wait is felt
+WRITERS_MIN = 8  # with fewer, batches stay large by themselves
+
+
+class Rounds:
+    """The rounds of one core. `due_us`: when small batches leave, 0 while each writer decides for itself."""
+
+    def __init__(self) -> None:
+        self.awaited: set[Writer] = set()  # have sent in the last round, and had no answer since
+        self.due_us = 0
+        self._latest_us = 0  # of the next round, once something waits for it
+
+    def look(self, now_us: int, appends: int, writers: int, *, some_ended: bool) -> bool:
+        """Set `due_us`, and return whether it has come, or come closer, for those who wait.
+
+        `some_ended`: their callers are yet to be told, and may begin others in their place.
+        """
+        have_waited = self._latest_us != 0
+        if appends < APPENDS_MIN or writers < WRITERS_MIN:
+            self.due_us = self._latest_us = 0
+            return have_waited
+        due_us = now_us + (BEHIND_US if self.awaited else GATHER_US if some_ended else 0)
+        self.due_us = min(due_us, self._latest_us) if have_waited else due_us
+        if self.due_us > now_us:
+            return have_waited and self.due_us < self._latest_us
+        self.awaited.clear()
+        self._latest_us = 0
+        return have_waited
+
+    def join(self, now_us: int) -> int:
+        """Return when a small batch leaves that is ready now."""
+        if self.due_us > now_us:
+            self._latest_us = self.due_us
+        return self.due_us

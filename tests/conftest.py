@@ -14,6 +14,7 @@ import pytest
 from hypothesis import settings
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
+GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread any row of neighbours evenly
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
 LONG_SHARE = 0.7  # of the run, within which tests begin that may take long: no core is to idle at the end
@@ -59,13 +60,14 @@ def _place(number: int, item: pytest.Item) -> float:
     """Return when a test begins, from 0 to 1: those that wait for processes run beside those that compute."""
     if item.get_closest_marker("xdist_group"):
         return 0
-    is_long = item.get_closest_marker("processes") or item.path.parent.name in LONG_FOLDERS
+    is_long = item.get_closest_marker("processes") or LONG_FOLDERS.intersection(item.nodeid.split("/"))
     return number * GOLDEN_RATIO % 1 * (LONG_SHARE if is_long else 1)
 
 
 def pytest_collection_finish() -> None:
     """Spare the garbage collector the modules and thousands of tests, which live to the end."""
     gc.freeze()
+    gc.set_threshold(GC_ALLOCATIONS)
 
 
 def _shares_a_fixture(item: pytest.Item) -> bool:

@@ -8,6 +8,7 @@ shows it must find nothing in the code as it is.
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import cache
 from itertools import count, islice
 
 from histories.violations import Kind
@@ -69,6 +70,12 @@ def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
     return hunt_on(plant, islice(seeds_of(plant, lowest), seeds_max))
 
 
+@cache
+def _is_clean(seed: int) -> bool:
+    """Return whether a seed finds nothing in the code as it is; many bugs show on the same few seeds."""
+    return not run(draw_plan(seed)).findings
+
+
 def hunt_on(plant: Plant, seeds: Iterable[int]) -> Catch:
     """Look for a bug on some seeds."""
     started = time.monotonic()
@@ -81,7 +88,7 @@ def hunt_on(plant: Plant, seeds: Iterable[int]) -> Catch:
         shown = [finding for finding in findings if finding.kind in COUNTED]
         if shown:
             kinds = tuple(dict.fromkeys(finding.kind for finding in shown))
-            clean = not run(draw_plan(seed)).findings
+            clean = _is_clean(seed)
             seconds = round(time.monotonic() - started, 1)
             return Catch(plant.name, tried, seed, flavour_of(seed).name, kinds, shown[0].text, crashes, clean, seconds)
         if findings:

@@ -21,6 +21,8 @@ SEEDS = {  # each has failed once
     20_014: "a node begins anew when one that came late leads partition 0",
     20_019: "two nodes lose their disks, and each has a copy that the other's waits for",
     20_043: "a node has to repair partition 0, which one leads that it has not heard of",
+    110_037: "a learner gets its next ID in the turn in which it learns that the last one is done with",
+    110_060: "a replica that was placed by hand loses its vote",
 }
 
 

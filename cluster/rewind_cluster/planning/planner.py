@@ -91,7 +91,7 @@ class _Planner:
         for partition, node in sorted(layout.lost):
             if node in layout.places[partition] and layout.answers(node):
                 if not layout.is_busy(node, partition):
-                    return [Place(partition, layout.places[partition], (node,))]
+                    return [Place(partition, layout.places[partition], (node,), partition in layout.fixed)]
                 self._waits = True
         due = {(partition, node) for node in gone for partition in layout.held[node]}
         due |= {(partition, node) for partition, comers in layout.comers.items() for node in comers if node in full}

@@ -148,9 +148,10 @@ class Invariants:
     def _is_needed(self, partition: int, replica: ReplicaId) -> bool:
         """Return whether a replica is a member by the newest committed membership that any host has."""
         known = [found.raft for host in self._world.hosts if (found := self._world.replica(host, partition))]
-        committed = [raft for raft in known if raft.membership_index <= raft.commit]
-        newest = max(committed, key=lambda raft: raft.membership_index, default=None)
-        return newest is not None and replica in newest.membership.members
+        committed = {raft.previous_index: raft.previous_membership for raft in known}  # else none had followed it
+        committed |= {raft.membership_index: raft.membership for raft in known if raft.membership_index <= raft.commit}
+        newest = max((index for index, membership in committed.items() if membership is not None), default=None)
+        return newest is not None and replica in committed[newest].members
 
     # Steps of a group.
 

@@ -23,6 +23,7 @@ from rewind_node.partition.replica import Replica
 
 SIMULATE = Path(__file__).parents[1] / "support" / "simulate.py"
 FOUNDING_SEED, DISKS_SEED = 5, 3
+SHORT_SEEDS = "100001-100002"
 
 
 def simulate(*arguments: str, hash_seed: int = 0) -> "subprocess.CompletedProcess[str]":
@@ -69,13 +70,13 @@ def test_a_plan_survives_being_written_down():
 
 def test_a_campaign_goes_on_where_it_stopped(tmp_path):
     results = tmp_path / "results.jsonl"
-    whole = simulate("--seeds", "9-10", "--json", str(results))
+    whole = simulate("--seeds", SHORT_SEEDS, "--json", str(results))
     assert whole.returncode == 0, whole.stderr
     lines = results.read_text().splitlines(keepends=True)
     kept = lines[0].replace(lines[0].split('"trace_hash":"')[1][:32], "kept")
     results.write_text(kept + lines[1][:40])
 
-    again = simulate("--seeds", "9-10", "--json", str(results))
+    again = simulate("--seeds", SHORT_SEEDS, "--json", str(results))
 
     assert again.returncode == 0, again.stderr
     resumed = results.read_text().splitlines(keepends=True)
@@ -87,8 +88,8 @@ def test_a_campaign_goes_on_where_it_stopped(tmp_path):
 def test_two_jobs_come_to_the_same_as_one(tmp_path):
     results = tmp_path / "results.jsonl"
 
-    parallel = simulate("--seeds", "19-20", "--jobs", "2", "--json", str(results))
-    serial = simulate("--seeds", "19-20", "--json", "-")
+    parallel = simulate("--seeds", SHORT_SEEDS, "--jobs", "2", "--json", str(results))
+    serial = simulate("--seeds", SHORT_SEEDS, "--json", "-")
 
     assert parallel.returncode == 0, parallel.stderr
     assert results_of(results.read_text()) == results_of(serial.stdout)

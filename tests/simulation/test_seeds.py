@@ -4,7 +4,7 @@ import pytest
 from simulator.campaign import run_seed
 
 SEEDS = 200
-SEEDS_PER_TEST = 10
+SEEDS_PER_TEST = 2
 FIRSTS = range(1, SEEDS + 1, SEEDS_PER_TEST)
 
 

@@ -144,7 +144,7 @@ def subscribing(store: Store) -> None:
     subscription.close()
     store.subscribe(after="checkpoint")
     store.subscribe(after=None)
-    store.subscribe(after=7)  # type: ignore[arg-type]
+    store.subscribe(after=7.5)  # type: ignore[arg-type]
 
 
 def sharing(store: Store) -> None:

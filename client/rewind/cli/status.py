@@ -20,6 +20,7 @@ from rewind.cli.output import result_console, result_table, shown_text
 from rewind.errors import RewindError
 
 WATCH_S = 1.0
+RUNS = {True: "which has the native module", False: "which runs in pure Python"}
 
 Status = dict[str, Any]
 
@@ -74,6 +75,7 @@ def render(found: Status, *, plain: bool) -> RenderableType:
     lines = [_text(f"attention: {note}", style="" if plain else "bold red") for note in found.get("attention", ())]
     return Group(
         _text(f"cluster {found.get('cluster_id') or 'unknown'}"),
+        *([_text(f"told by {found.get('node')}, {RUNS[bool(found['native'])]}")] if "native" in found else []),
         Text(""),
         _nodes(found, plain=plain),
         Text(""),

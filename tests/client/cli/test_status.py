@@ -54,3 +54,9 @@ def test_nobody_says_how_far_a_node_is_that_is_down() -> None:
     said = printed(nodes=nodes, partitions=[{"partition": 1, "leader": "n1", "commit": 1466, "replicas": replicas}])
 
     assert "n1, n2 (6 behind), n3 (down)\n" in said
+
+
+def test_it_tells_whether_the_node_has_its_native_module() -> None:
+    assert "told by n1, which has the native module" in printed(node="n1", native=True)
+    assert "told by n1, which runs in pure Python" in printed(node="n1", native=False)
+    assert "told by" not in printed(node="n1")

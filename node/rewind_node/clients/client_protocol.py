@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, get_args
 
+from rewind_cluster import levels
 from rewind_cluster.batches import AppendRun, unpack_runs
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
@@ -70,6 +71,7 @@ REQUEST_BYTES_MAX = 64 * 1024  # of a header: its largest texts are a few names 
 CLIENTS_MAX = 4096  # connections with a state; a process of an application needs one
 SILENT_US = 2 * PING_INTERVAL_US  # who has been silent for longer is asked after, with each further interval
 SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s
+LEADER_SEARCH_US = 500_000  # a client that still asks a follower so long after its `Hello` reaches no leader
 DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
 
 Handler = Callable[[Client, Any, Frames], None]
@@ -291,7 +293,7 @@ class ClientProtocol:
 
     def _find_context(self, client: Client, message: FindContext, _frames: Frames) -> None:
         state = self._state
-        if state.map is not None and message.name == DEFAULT_CONTEXT:  # any other may be deleted, unheard of here
+        if state.map is not None and message.name in state.map.context_numbers and self._map_will_do(client, message):
             context = state.map.contexts[state.map.context_numbers[message.name]]
             state.outbox.send(client, ContextIs(message.request, context.number, context.name, context.partition))
         elif state.control is not None and state.control.leading:
@@ -299,6 +301,18 @@ class ClientProtocol:
             state.control.find(client, message)
         else:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
+
+    def _map_will_do(self, client: Client, message: FindContext) -> bool:
+        """Return whether a context is told from this node's map, though only the leader knows that it is not deleted.
+
+        Who cannot get at a leader must still be able to read what is here.
+        """
+        state = self._state
+        assert state.map is not None
+        if message.name == DEFAULT_CONTEXT or state.map.level < levels.MARKS:
+            return True
+        leads = state.control is not None and state.control.leading
+        return not leads and state.now_us - client.since_us >= LEADER_SEARCH_US
 
     def _create_context(self, client: Client, message: CreateContext, _frames: Frames) -> None:
         state = self._state

@@ -58,6 +58,7 @@ class Client:
         "program",
         "refused",
         "route",
+        "since_us",
         "user",
     )
 
@@ -70,7 +71,7 @@ class Client:
         self.file: ClientFile | None = None
         self.contexts: set[int] = set()  # that its user has used
         self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
-        self.heard_us = self.asked_after_us = now_us
+        self.since_us = self.heard_us = self.asked_after_us = now_us
         self.refused: dict[int, int] = {}
         self._bursts: dict[int, Burst] = {}  # the newest of each partition
 

@@ -3,7 +3,7 @@
 import pytest
 
 from rewind_cluster import cluster_map, levels
-from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext, FindContext
+from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext, FindContext, Hello
 from rewind_cluster.group_messages import ClaimGroup, ClaimIs
 from rewind_cluster.names import CONTEXTS_MAX, CONTROL
 
@@ -80,7 +80,7 @@ def test_what_cannot_be_deleted_stays(client, name, number, why):
 
 
 @pytest.mark.parametrize(("kind", "fields"), [(FindContext, ("c",)), (CreateContext, ("c", False))])
-def test_a_deposed_leader_that_has_missed_the_deletion_names_the_context_to_nobody(client, kind, fields):
+def test_a_deposed_leader_that_has_missed_the_deletion_names_the_context_to_no_new_client(client, kind, fields):
     cluster, number = client.cluster, ask(client, CreateContext, "c", False).number
     old = cluster.leader(CONTROL)
     old.paused = True
@@ -88,7 +88,20 @@ def test_a_deposed_leader_that_has_missed_the_deletion_names_the_context_to_nobo
         cluster.cut(old, host)
     ask(client, DeleteContext, "c", number)
     old.paused = False
+    client.send(old, Hello([1], "", "", 0, {}, None))
 
     answers = [client.ask(old, kind, *fields, client.deadline_us)[0] for _ in ("as it wakes", "as a follower")]
 
     assert [getattr(answer, "code", answer) for answer in answers] == [Code.NOT_READY, Code.NOT_LEADER]
+
+
+def test_a_context_is_found_at_a_node_that_has_lost_the_others(client):
+    cluster, number = client.cluster, ask(client, CreateContext, "c", False).number
+    cluster.turns(10)
+    left = next(host for host in cluster.hosts if host is not cluster.leader(CONTROL))
+    for host in set(cluster.hosts) - {left}:
+        host.crash()
+    client.hello(left)
+    cluster.turns(500)
+
+    assert client.ask(left, FindContext, "c", client.deadline_us)[0].number == number

@@ -27,7 +27,9 @@ def let_propose(cluster, leader, partition):
     """Let a leader log what it was sent and tell its followers, of whom it hears no more; return the entry."""
     log = log_of(leader, partition)
     before = log.last_index
+    give_up_us = cluster.now_us + 10_000_000
     while log.last_index == before:
+        assert cluster.now_us < give_up_us, "nothing is proposed"
         cluster.now_us += 1000
         leader.turn()
     for host in cluster.hosts:

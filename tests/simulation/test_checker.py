@@ -162,14 +162,19 @@ def a_timestamp_that_goes_back(case: Case) -> None:
 
 
 @PLANTS.breaks(Kind.PIPELINED_ORDER)
-def two_appends_in_the_other_order_than_submitted(case: Case) -> None:
+def two_appends_in_the_other_order_than_submitted(case: Case, again_after: int = 0) -> None:
     space = busiest(case)
     made = Counter(append.parts[0].events for append in case.history.appends)  # of what looks alike nobody can tell
     own = [append for append in case.history.appends if append_space(append) == space and append.places]
     first, second = [append for append in own if made[append.parts[0].events] == 1][:2]
     anywhere = tuple(part._replace(expected=ANY) for part in second.parts)
-    case.change(first, client=CLIENT, number=2)
-    case.change(second, client=CLIENT, number=1, parts=anywhere)
+    case.change(first, client=CLIENT, number=3)
+    case.change(second, client=CLIENT, number=1, parts=anywhere, again_after=again_after)
+
+
+@PLANTS.breaks(Kind.PIPELINED_ORDER)
+def an_append_that_overtakes_the_last_attempt_at_another(case: Case) -> None:
+    two_appends_in_the_other_order_than_submitted(case, again_after=2)
 
 
 # Refusals.

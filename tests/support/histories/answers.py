@@ -144,15 +144,19 @@ def check_pipelines(authors: Authors) -> Iterator[Violation]:
 
     Left out are those of which several look alike: which of them is where is not known. One that expects a version says
     itself where it wants to stand, be it after a later one; so nobody is in its way but appends that took any version.
+    One that was submitted again may have taken effect only then: it is in the way of what follows its last time.
     """
     latest: dict[tuple[int, Space], tuple[AppendDone, int]] = {}
-    for append in sorted(authors.alone, key=lambda append: (append.client, append.number)):
+    firsts = [(append.number, False, append) for append in authors.alone]
+    lasts = [(max(append.number, append.again_after), True, append) for append in authors.alone]
+    for _, is_last, append in sorted(firsts + lasts, key=lambda each: (each[2].client, each[:2])):
         place = authors.groups[id(append)].place
         for stream in dict.fromkeys(part.stream for part in append.parts):
             key = (append.client, (append.context, stream))
             before, taken = latest.get(key, (append, 0))
-            if place < taken:
+            takes_any = all(part.expected == ANY for part in append.parts if part.stream == stream)
+            if not is_last and place < taken:
                 text = f"two appends to {stream!r} stand in the other order than they were submitted in"
                 yield Violation(Kind.PIPELINED_ORDER, text, (before, append))
-            elif all(part.expected == ANY for part in append.parts if part.stream == stream):
+            elif is_last and takes_any and place >= taken:
                 latest[key] = append, place

@@ -97,6 +97,7 @@ class AppendDone:
     """An append and its end. `places`: one for each part if `outcome` is OK. `refusal`: set if it is REFUSED.
 
     `ended_us` is None where the client was never told; an append whose outcome is unknown may take effect after it.
+    `again_after`: where it was submitted more than once, the number that its client had come to by the last time.
     """
 
     client: int
@@ -109,6 +110,7 @@ class AppendDone:
     outcome: Outcome
     places: tuple[Place, ...] = ()
     refusal: Refusal | None = None
+    again_after: int = 0
 
 
 @dataclass(frozen=True, slots=True)

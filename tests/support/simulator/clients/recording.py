@@ -6,7 +6,7 @@ submitted; `operations` leads from them back to the plan.
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from uuid import UUID
 
@@ -46,6 +46,7 @@ class OpenAppend:
     partition: int
     begun_us: int
     parts: tuple[Part, ...]
+    again_after: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +138,9 @@ class Recorder:
 
         It is another client's, for it may stand after what was submitted later.
         """
+        opened = self.open[tag]
+        assert isinstance(opened, OpenAppend)
+        self.open[tag] = replace(opened, again_after=self._numbers)
         if tag[0] % LIVES_MAX >= REPEATING:
             return tag
         again = tag[0] + REPEATING, tag[1]
@@ -154,7 +158,7 @@ class Recorder:
         opened = self.open[tag]
         assert isinstance(opened, OpenAppend)
         done = append_done(*tag, opened.context, opened.partition, opened.begun_us, ended_us, opened.parts, answer)
-        self._records.appends.append(done)
+        self._records.appends.append(replace(done, again_after=opened.again_after))
         self._end(tag, done.outcome)
 
     # Reads.

@@ -24,6 +24,7 @@ SEEDS = {  # each has failed once
     110_037: "a learner gets its next ID in the turn in which it learns that the last one is done with",
     110_060: "a replica that was placed by hand loses its vote",
     101_696: "two appends of unknown outcome are made again, the later one first",
+    101_829: "the only node that knows a membership to be committed loses its disk",
 }
 
 

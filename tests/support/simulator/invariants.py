@@ -71,6 +71,7 @@ class Invariants:
         self._gone: set[tuple[int, ReplicaId]] = set()
         self._here: dict[Host, tuple[int, dict[int, ReplicaId]]] = {}  # in service after the last turn, and its start
         self._groups: dict[tuple[Host, int], Group] = {}  # of leaders
+        self._committed: dict[int, dict[int, Membership]] = {}  # by partition and index, as leaders have seen them
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
         self._decisions: dict[Host, Decision] = {}
@@ -146,10 +147,11 @@ class Invariants:
                     self._note(WITHDRAWN_TOO_SOON, partition, text)
 
     def _is_needed(self, partition: int, replica: ReplicaId) -> bool:
-        """Return whether a replica is a member by the newest committed membership that any host has."""
+        """Return whether a replica is a member by the newest committed membership that a host has or a leader had."""
         known = [found.raft for host in self._world.hosts if (found := self._world.replica(host, partition))]
         committed = {raft.previous_index: raft.previous_membership for raft in known}  # else none had followed it
         committed |= {raft.membership_index: raft.membership for raft in known if raft.membership_index <= raft.commit}
+        committed |= self._committed.get(partition, {})
         newest = max((index for index, membership in committed.items() if membership is not None), default=None)
         return newest is not None and replica in committed[newest].members
 
@@ -157,6 +159,8 @@ class Invariants:
 
     def _see_steps(self, host: Host, partition: int, replica: Replica) -> None:
         raft = replica.raft
+        if raft.membership_index <= raft.commit:
+            self._committed.setdefault(partition, {})[raft.membership_index] = raft.membership
         group = self._groups.get((host, partition))
         if group is not None and group.membership is raft.membership and group.term == raft.term:
             return

@@ -25,6 +25,7 @@ SEEDS = {  # each has failed once
     110_060: "a replica that was placed by hand loses its vote",
     101_696: "two appends of unknown outcome are made again, the later one first",
     101_829: "the only node that knows a membership to be committed loses its disk",
+    101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",
 }
 
 

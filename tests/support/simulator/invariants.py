@@ -4,12 +4,13 @@
 """
 
 from collections.abc import Collection
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout
+from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout, Situation
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
@@ -17,6 +18,7 @@ from rewind_cluster.raft.quorum import majority
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.situation import current_situation
+from rewind_node.state import State
 from rewind_node.storage import dropping
 from simulator.findings import (
     HALF_COPIED,
@@ -241,7 +243,7 @@ class Invariants:
             if decision.term == control.raft.term:
                 self._judge(decision, control.map)
         if control.applied < last and host not in self._decisions:
-            layout = Layout(current_situation(state))
+            layout = Layout(_situation(state))
             led_us = state.now_us - self._controls_us[control.raft.term]
             self._decisions[host] = Decision(control.raft.term, last, led_us, layout, _intended(control.map))
 
@@ -261,6 +263,14 @@ class Invariants:
                 copies[node] += 1
                 if copies[node] > limit:
                     self._note(TOO_MANY_COPIES, CONTROL, f"{copies[node]} copies at once at {node}; {limit} may be")
+
+
+def _situation(state: State) -> Situation:
+    """Return a controller's situation after its turn. A copy that it has given a vote is over, lag as it may since."""
+    situation = current_situation(state)
+    led = [replica for replica in state.replicas.values() if replica.leading]
+    voters = {(replica.partition, voter) for replica in led for voter in replica.raft.membership.voters}
+    return replace(situation, complete=voters.union(situation.complete))
 
 
 def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:

@@ -26,6 +26,7 @@ SEEDS = {  # each has failed once
     101_696: "two appends of unknown outcome are made again, the later one first",
     101_829: "the only node that knows a membership to be committed loses its disk",
     101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",
+    101_233: "a successor takes over a replica of a partition whose leader was chosen by hand",
 }
 
 

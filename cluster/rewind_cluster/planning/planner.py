@@ -128,7 +128,7 @@ class _Planner:
         order = [target if other == node else other for other in nodes]
         if node == nodes[0] and target != layout.successors[node]:
             order = self._led_evenly(order)
-        return [Place(partition, tuple(order))]
+        return [Place(partition, tuple(order), by_hand=partition in layout.fixed)]
 
     def _best(self, partition: int, others: list[str], targets: list[str], copies: int = 1) -> str | None:
         """Return the best of the nodes that can take a replica, None where there is none or all must wait."""

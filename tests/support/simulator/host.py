@@ -250,13 +250,13 @@ class Host(Machine):
         self.engine = original.engine.copy(source(self.world.seed, f"disk-{self.name}"), self.watch, self.world.now_us)
         self.reserve = SimulatedReserve(self.engine)
 
-    def take_disk(self, engine: FaultyEngine, name: str) -> None:
-        """Have the disk of another machine, and the name of its node; it must be down."""
+    def take_disk(self, engine: FaultyEngine, name: str, level: int) -> None:
+        """Have the disk of another machine, the name of its node and the level of its program; it must be down."""
         assert not self.up
         self._retired = False
         engine.plug_into(self.watch)
         self.engine, self.reserve = engine, SimulatedReserve(engine)
-        self.node_name = name
+        self.node_name, self.level = name, level
 
     def retire(self) -> None:
         """End for good."""

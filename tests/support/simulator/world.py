@@ -45,7 +45,7 @@ class World:
         self._lines: list[tuple[Any, ...]] = []
         self._random = source(seed, "world")
         self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # told what nodes say
-        self.old_disks: list[tuple[str, FaultyEngine]] = []  # taken out of hosts, with the names of their nodes
+        self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.ambushes: Counter[str] = Counter()  # that have struck, by kind
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off

@@ -158,7 +158,7 @@ def replace_disk(it: Misfortune) -> None:
         it.left_out("too much would be lost")
     else:
         host.crash(notice=False)
-        it.world.old_disks.append((host.node_name, host.engine))
+        it.world.old_disks.append((host.node_name, host.engine, host.level))
         host.wipe(rename=it.world.level < levels.PLACES)  # only from then on may it come under the old name
         host.stay_down(it.fault.for_us)
 
@@ -169,8 +169,8 @@ def old_disk(it: Misfortune) -> None:
     if not it.world.old_disks or not spares:
         it.left_out("there is no old disk, or no machine for it")
         return
-    name, engine = it.world.old_disks.pop()
-    spares[0].take_disk(engine, name)
+    name, engine, level = it.world.old_disks.pop()
+    spares[0].take_disk(engine, name, level)
     spares[0].start()
 
 

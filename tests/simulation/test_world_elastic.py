@@ -29,6 +29,7 @@ SEEDS = {  # each has failed once
     101_233: "a successor takes over a replica of a partition whose leader was chosen by hand",
     101_250: "an old disk starts elsewhere while the level rises",
     101_813: "the disk of a node that came late starts elsewhere while the level rises",
+    101_452: "welcomes of a process that has stopped arrive together with the end of their connection",
 }
 
 

@@ -51,6 +51,8 @@ class SimulatedTransport:
             if dial.events:
                 events, dial.events = dial.events, []
                 for is_up in events:
+                    while not is_up and dial.messages:
+                        on_message(dial.address, dial.messages.popleft())
                     (on_up if is_up else on_down)(dial.address)
             if dial.messages:
                 for _ in range(min(len(dial.messages), DRAIN_MESSAGES_MAX)):

@@ -31,6 +31,7 @@ PLANS = {
     "leaving": plan_of(fault(3, "leave", 1)),
     "outrun": plan_of(fault(2.5, "outrun")),
     "silent controller": plan_of(fault(2, "impatience"), fault(2.5, "cut-off", for_s=9), duration_us=11_000_000),
+    "half upgraded": plan_of(fault(1, "upgrade"), old_level=True),
     "two at once": plan_of(
         *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=True
     ),
@@ -44,6 +45,7 @@ SHOWN_BY = {
     "log that goes on is deleted all the same": "returning",
     "older place obeyed": "outrun",
     "silence not counted anew": "silent controller",
+    "level raised over an old node": "half upgraded",
     "balance from reports": "two at once",
 }
 

@@ -63,6 +63,9 @@ class Administration:
 
         if control.map.first_changes():
             fail(Code.NOT_READY, "the cluster is being founded")
+        elif message.verb == "unsecure" and (unheard := control.map.nodes.keys() - current_reports(self._state).keys()):
+            names = ", ".join(sorted(map(self._state.name_of, unheard)))  # a node that has just started tells soon
+            fail(Code.NOT_READY, f"all nodes must be up, and nothing is heard of {names}")
         else:
             control.change(lambda: self._judge(client, message), told)
 

@@ -144,3 +144,13 @@ def test_a_node_that_hears_its_leader_but_does_not_get_in_there_is_not_ready(thr
     state.peers.is_up = lambda node: node != leader.id
 
     assert "has another cluster key" in "".join(status(state)["reasons"])
+
+
+def test_going_back_waits_for_a_node_that_is_not_heard_of(three):
+    away = next(host for host in three.cluster.hosts if host is not three.cluster.leader(0))
+    away.crash()
+
+    answer = three.ask("unsecure")
+
+    assert answer.code == Code.NOT_READY
+    assert away.name in answer.text

@@ -435,14 +435,13 @@ def test_nothing_a_stranger_says_to_a_peers_address_ends_a_node(data: st.DataObj
     frames = peer_frames(cluster)
     for host in cluster.hosts:
         tell(host, b"\0stranger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
-    for number, message in data.draw(st.lists(st.tuples(st.integers(0, 2), frames), min_size=5, max_size=25)):
-        tell(cluster.hosts[number], b"\0stranger", message)
-        try:
+    try:
+        for number, message in data.draw(st.lists(st.tuples(st.integers(0, 2), frames), min_size=5, max_size=25)):
+            tell(cluster.hosts[number], b"\0stranger", message)
             cluster.turns(data.draw(st.integers(0, 1)))
-        except DataDirectoryInUseError:
-            return  # who says that it has run on the same data for longer is believed
-
-    cluster.turns(ALIVE_TURNS)
+        cluster.turns(ALIVE_TURNS)
+    except DataDirectoryInUseError:
+        return  # without a key, who says that it has run on the same data for longer is believed
 
     assert all(host.node is not None for host in cluster.hosts)
     check_serving(cluster)

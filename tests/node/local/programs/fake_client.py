@@ -20,8 +20,8 @@ def say(**message: object) -> None:
 
 def main() -> None:
     assert sys.argv[1] == "--servers"
-    assert sys.argv[3] == "--json"
-    command, *arguments = sys.argv[4:]
+    assert sys.argv[3:5] == ["--credentials=", "--json"]  # none, whatever the variable says
+    command, *arguments = sys.argv[5:]
     if command == "export":
         sys.stdout.write(store.read_text())
         return

@@ -111,6 +111,8 @@ def measure(env: Mapping[str, str], load: str, seconds: float) -> float:
     class Measured(Follower[UUID]):
         name = f"bench{uuid4().hex[:12]}"
 
+    if "SQLITE_DBNAME" in env:  # all applications in one file would share their tables
+        env = {**env, "SQLITE_DBNAME": f"{env['SQLITE_DBNAME']}.{Measured.name}"}
     with closing(Measured(env)) as application:
         step = prepare(application)
         rate(step, threads, seconds * WARM_UP_SHARE)

@@ -14,6 +14,8 @@ from rewind_cluster.next_step import next_voters
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 
+SAFE_VOTERS = 3  # the fewest that survive a failure
+
 
 def next_control_step(
     membership: Membership,
@@ -55,14 +57,16 @@ def _wanted_voters(
 ) -> frozenset[ReplicaId]:
     """Return who should vote: who does and can, then learners that share the fewest domains with these.
 
-    A node that leaves votes for as long as it has data and there is nobody else: it may take days.
+    A node that leaves votes for as long as it has data and there is nobody else: it may take days. It counts as one
+    with its successor: else the group would grow for a while, through an even number, just when a voter is dead.
     """
     there = {
         replica: member.node
         for replica, member in membership.members.items()
         if member.node in cluster_map.nodes and not _is_gone(cluster_map, member.node)
     }
-    count = odd(min(CONTROL_VOTERS_MAX, len(there)))
+    names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in there.values()}
+    count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), SAFE_VOTERS)))
     domains = Domains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     wanted: dict[ReplicaId, str] = {}
     while len(wanted) < count:

@@ -1,5 +1,6 @@
 """Who has a replica of partition 0, and who of them votes, follows from the map."""
 
+import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import levels
@@ -87,13 +88,27 @@ def test_a_node_that_leaves_loses_its_vote_first_and_its_replica_when_it_is_empt
     assert {member.node for member in without.members.values()} == set(cluster.map.nodes) - {holder}
 
 
-def test_a_node_that_leaves_votes_as_long_as_it_has_data_and_nobody_else_could():
+@pytest.mark.parametrize("successor", ["", "n2"])
+def test_a_node_that_leaves_votes_as_long_as_it_has_data_and_nobody_else_could(successor):
     cluster = PlacedCluster(*nodes(3))
-    cluster.write(StateChange("n1", NodeState.LEAVING))
+    cluster.write(StateChange("n1", NodeState.LEAVING, successor))
 
     membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
 
     assert voting(membership) == {"n1", "n2", "n3"}
+
+
+@pytest.mark.parametrize("name", ["n2", "n5"])
+def test_a_node_and_its_successor_count_as_one(name):
+    cluster = PlacedCluster(*nodes(4))
+    cluster.join(node(name, node_id="new"))
+    if name != "n2":
+        cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
+
+    _, way = arrive(cluster, cluster.map.founding.placement(CONTROL), silent={"n2"})
+
+    assert max(len(each.voters) for each in way) == 3
+    assert "n2" not in voting(way[-1])
 
 
 def test_voters_are_in_different_zones_where_that_is_possible():

@@ -263,6 +263,18 @@ def test_what_an_operator_has_placed_stays_until_the_next_event():
     assert not cluster.map.is_placed_by_hand(1)
 
 
+@pytest.mark.parametrize("replicas", [1, 5])
+def test_what_an_operator_has_placed_stays_so_with_another_number_of_replicas(replicas):
+    cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5), partitions=2)
+    cluster.write(SettingChange("replicas", str(replicas)))
+    cluster.write(Place(1, cluster.map.placement(1).nodes[::-1], by_hand=True))
+
+    cluster.run(Random(1))
+
+    assert len(cluster.map.placement(1).nodes) == replicas
+    assert cluster.map.is_placed_by_hand(1)
+
+
 def test_a_plan_says_what_will_come():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5))
     leaves = [StateChange("n2", NodeState.LEAVING), SettingChange("balance", "no")]

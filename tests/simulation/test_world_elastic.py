@@ -23,6 +23,7 @@ SEEDS = {  # each has failed once
     20_043: "a node has to repair partition 0, which one leads that it has not heard of",
     110_037: "a learner gets its next ID in the turn in which it learns that the last one is done with",
     110_060: "a replica that was placed by hand loses its vote",
+    100_060: "of four nodes one is replaced, and the one without a vote loses its disk meanwhile",
     101_696: "two appends of unknown outcome are made again, the later one first",
     101_829: "the only node that knows a membership to be committed loses its disk",
     101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",

@@ -162,7 +162,8 @@ class _Planner:
                 left = list(nodes)
                 while len(left) > layout.settings.replicas:
                     left.remove(max(left, key=lambda node: self._dispensable(node, left)))
-                return [Place(partition, tuple(left if left[0] == nodes[0] else self._led_evenly(left)))]
+                order = left if left[0] == nodes[0] else self._led_evenly(left)
+                return [Place(partition, tuple(order), by_hand=partition in layout.fixed)]
         return []
 
     def _dispensable(self, node: str, nodes: list[str]) -> tuple[object, ...]:
@@ -189,7 +190,8 @@ class _Planner:
                 grown.append(target)
                 targets.remove(target)
             else:
-                return [Place(partition, tuple(self._led_evenly(grown)))]
+                by_hand = partition in layout.fixed
+                return [Place(partition, tuple(grown if by_hand else self._led_evenly(grown)), by_hand=by_hand)]
         return []
 
     # Balance.

@@ -26,7 +26,7 @@ class Situation:
     its reserve left alone; who has not told yet gets nothing. `full`: nodes that take nothing at this moment. `sizes`:
     bytes of a replica, by partition. `complete` and `lost`: replicas, as `(partition, replica ID)`, that have the log
     but for the last entries, and that have lost their vote for good. `pace`: bytes a second of a copy, 0 where none has
-    been seen.
+    been seen. `unconfirmed`: nodes that are not connected at this moment, or with another level than the map has.
     """
 
     map: ClusterMap
@@ -38,6 +38,7 @@ class Situation:
     complete: Collection[tuple[int, ReplicaId]] = ()
     lost: Collection[tuple[int, ReplicaId]] = ()
     pace: int = 0
+    unconfirmed: Collection[str] = ()
 
 
 class Layout:

@@ -49,16 +49,26 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
         return []
     gone = {change.node for change in changes if isinstance(change, StateChange) and change.state not in _STAYING}
     gone.intersection_update(situation.silent_us)
-    if old := [node for node in cluster_map.nodes.values() if node.level < levels.PLACES and node.id not in gone]:
+    others = [node for node in cluster_map.nodes.values() if node.id not in gone]
+    old = [node for node in others if node.level < levels.PLACES]
+    away = [node for node in others if node.id in situation.silent_us or node.id in situation.unconfirmed]
+    in_the_way = {node.id for node in (*old, *away)}
+    or_remove = ""
+    if gone and in_the_way <= situation.silent_us.keys():
+        together = ",".join(sorted(cluster_map.nodes[node].name for node in gone | in_the_way))
+        or_remove = f", or remove all at once: {together}"
+    if old:
         names = listed([node.name for node in old])
-        if gone and situation.silent_us.keys() >= {node.id for node in old}:
-            together = ",".join(cluster_map.nodes[node].name for node in (*sorted(gone), *(node.id for node in old)))
-            raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first, or remove all at once: {together}")
-        raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first")
+        raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first{or_remove}")
     if not gone:  # a dead node would hold the rise up for ever
         raise InvalidArgumentError(level_obstacle(cluster_map, levels.PLACES))
     if cluster_map.settings.hold_level:
         raise InvalidArgumentError(LEVEL_HELD)
+    if away:  # the map knows what a node ran last, not what it will be started with
+        raise InvalidArgumentError(
+            f"{listed([node.name for node in away])} may be going back to an older version, which this would lock "
+            f"out: start with this version first{or_remove}"
+        )
     return [LevelRise(levels.PLACES)]
 
 

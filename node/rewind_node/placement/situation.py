@@ -31,6 +31,7 @@ def current_situation(state: State) -> Situation:
         sizes[partition] = max(sizes.get(partition, 0), row.bytes)
         if row.lost:
             lost.append((partition, ReplicaId(row.replica)))
+    running = {link.node.id: link.node.level for link in state.peers.carriers if link.node is not None}
     return Situation(
         state.map,
         [member.node for member in state.membership(CONTROL).members.values()],
@@ -41,6 +42,7 @@ def current_situation(state: State) -> Situation:
         complete=set(_complete(state)),
         lost=lost,
         pace=state.pace.bytes_per_s,
+        unconfirmed=[node for node in others if running.get(node) != state.map.nodes[node].level],
     )
 
 

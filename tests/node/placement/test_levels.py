@@ -106,17 +106,43 @@ def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster)
     assert not late.state.joining
 
 
-def hold_level(cluster, value):
-    """Set `hold-level` as an operator does."""
-    client, leader = cluster.client(f"operator-{value}"), cluster.await_leader(CONTROL)
+def operate(cluster, verb, **arguments):
+    """Ask for something as an operator does, and return the answer."""
+    client, leader = cluster.client(f"operator-{cluster.now_us}"), cluster.await_leader(CONTROL)
     client.hello(leader)
-    answer, _ = client.ask(leader, Operate, "set", {"name": "hold-level", "value": value}, False, client.deadline_us)
+    return client.ask(leader, Operate, verb, arguments, False, client.deadline_us)[0]
+
+
+def hold_level(cluster, value):
+    """Set `hold-level`."""
+    answer = operate(cluster, "set", name="hold-level", value=value)
     assert isinstance(answer, OperateDone), answer
 
 
 def levels_of(cluster):
     """Return the levels that the hosts take their cluster to have."""
     return {host.state.map.level for host in cluster.hosts}
+
+
+def test_a_removal_does_not_raise_the_level_over_a_node_that_was_just_stopped(make_cluster):
+    cluster = make_cluster(5, partitions=1, factor=5).start()
+    *upgraded, dead = cluster.hosts
+    dead.crash()
+    for host in upgraded:
+        restart(cluster, host, levels.PLACES)
+    cluster.turns(6000)
+    leader = cluster.leader(CONTROL)
+    stopped = next(host for host in upgraded if host is not leader)
+
+    stopped.crash()
+    refusal = operate(cluster, "node remove", node=dead.name, replicas="3")
+    meanwhile = leader.state.map.level
+    stopped.start()
+    cluster.turns(1000)
+    operate(cluster, "node remove", node=dead.name, replicas="3")
+
+    assert (meanwhile, leader.state.map.level) == (levels.FIRST, levels.PLACES)
+    assert refusal.text.startswith(f"{stopped.name} may be going back")
 
 
 @pytest.fixture

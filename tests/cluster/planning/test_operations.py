@@ -262,6 +262,20 @@ def test_an_upgraded_node_that_is_dead_holds_up_the_level_no_longer_once_it_is_r
     cluster.write(*changes)
 
 
+@pytest.mark.parametrize(("verb", "more"), [("node remove", {}), ("node replace", {"successor": "n3"})])
+def test_the_level_is_not_raised_over_a_silent_node_unless_that_goes_too(cluster, verb, more):
+    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.silent = {"n1": HOUR_US, "n2": HOUR_US}
+
+    told = refused(cluster, verb, node="n1", **more)
+
+    assert told == (
+        "n2 may be going back to an older version, which this would lock out: start with this version first, "
+        "or remove all at once: n1,n2"
+    )
+    assert LevelRise(levels.PLACES) in changes_for("node remove", {"node": "n1,n2"}, cluster.situation)
+
+
 def test_a_level_that_is_held_is_not_raised_by_a_removal(cluster):
     cluster.map = ClusterMap(cluster.map.founding)
     cluster.silent = {"n1": HOUR_US}

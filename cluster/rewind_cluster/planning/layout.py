@@ -133,6 +133,10 @@ class Layout:
         """Return whether a node is there."""
         return node not in self.situation.silent_us
 
+    def is_full(self, node: str) -> bool:
+        """Return whether a node has no room at all. That it is full, and its room, are told at different times."""
+        return node in self.situation.full or self.situation.room.get(node) == 0
+
     def answering(self, partition: int) -> int:
         """Return how many of a partition's nodes are there."""
         return sum(node not in self.situation.silent_us for node in self.places[partition])

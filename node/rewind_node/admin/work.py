@@ -180,10 +180,10 @@ class _Teller:
 
     def _balancing(self) -> str:
         """Tell that replicas are being spread evenly, and for whom that waits."""
-        silent = [
+        awaited = [
             self._names[node]
             for node, state in self._layout.states.items()
-            if state is NodeState.ACTIVE and not self._layout.answers(node)
+            if state is NodeState.ACTIVE and (not self._layout.answers(node) or self._layout.is_full(node))
         ]
-        waits = f"; that goes on until {listed(silent)} can take part" if silent else ""
+        waits = f"; that goes on until {listed(awaited)} can take part" if awaited else ""
         return f"replicas are being spread evenly{waits}"

@@ -26,7 +26,12 @@ def leads(cluster):
     return sorted(found.values())
 
 
-def test_leads_are_even_again_two_minutes_after_a_node_is_back(make_cluster):
+def terms(host):
+    """Return the terms of a host's replicas: each change of leader raises one."""
+    return {partition: replica.raft.term for partition, replica in host.state.replicas.items()}
+
+
+def test_leads_are_even_again_two_minutes_after_a_node_is_back_and_stay_so(make_cluster):
     cluster = make_cluster(3, partitions=6, level=levels.FIRST).start()
     back = cluster.hosts[0]
     back.crash()
@@ -36,9 +41,12 @@ def test_leads_are_even_again_two_minutes_after_a_node_is_back(make_cluster):
     before = leads(cluster)
 
     cluster.turns(114_000)
+    after, terms_after = leads(cluster), terms(back)
+    cluster.turns(65_000)  # longer than any leader waits before it hands over
 
     assert before[0] == 0
-    assert leads(cluster) == [2, 2, 2]
+    assert after == [2, 2, 2]
+    assert terms(back) == terms_after
 
 
 @pytest.mark.usefixtures("soon")

@@ -9,8 +9,9 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.exits import RemovedNodeError
-from rewind_node.placement import departures
+from rewind_node.placement import departures, leads
 from rewind_node.placement.situation import current_situation
+from rewind_node.status import status
 from rewind_node.storage.layout import RAFT, U16
 
 
@@ -88,6 +89,50 @@ def test_a_fourth_node_is_given_its_share_and_the_others_delete_what_they_gave_a
     assert all(client.read(f"order-{number}") == ["a", "b"] for number in range(20))
 
 
+def is_well(cluster):
+    """Return whether the status of each running host has neither work nor anything that needs attention."""
+    told = [status(host.state) for host in cluster.hosts if host.node is not None]
+    return not any(each["work"] or each["attention"] for each in told)
+
+
+def test_a_fourth_and_a_fifth_node_get_replicas_and_leads_and_then_all_is_well(make_cluster, named, monkeypatch):
+    monkeypatch.setattr(leads, "STEADY_US", 2_000_000)
+    cluster = make_cluster(3, partitions=5, level=levels.PLACES).start()
+    first, partitions, work = cluster.hosts[0], range(1, 6), []
+
+    for name, member in (("n4", first), ("n5", cluster.hosts[2])):
+        cluster.add_host(name).start(seeds=(member.peer_address,))
+    for number in range(40):
+        append(cluster, f"order-{number}", named("a", "b"))
+        work += status(first.state)["work"]
+        cluster.turns(100)
+    cluster.until(lambda: is_settled(first) and set(map(cluster.leader, partitions)) == set(cluster.hosts))
+    leaders = list(map(cluster.leader, partitions))
+    cluster.turns(5000)
+
+    replicas = Counter(name for partition in partitions for name in voters(cluster, partition))
+    assert list(replicas.values()) == [3] * 5
+    assert list(map(cluster.leader, partitions)) == leaders
+    assert work
+    assert is_well(cluster)
+    assert all(cluster.client().read(f"order-{number}") == ["a", "b"] for number in range(40))
+
+
+@pytest.mark.parametrize(("full", "room"), [(True, 1 << 40), (False, 0)], ids=["full", "no room"])
+def test_a_new_node_whose_disk_is_full_for_a_while_gets_its_share_afterwards(elastic, full, room):
+    first, new = elastic.hosts[0], elastic.add_host("n4")
+    new.full, new.room = full, room
+    new.start()
+    elastic.turns(5000)
+    work = status(first.state)["work"]
+
+    new.full, new.room = False, first.room
+    elastic.until(lambda: is_settled(first))
+
+    assert sum("n4" in voters(elastic, partition) for partition in (1, 2, 3)) == 2
+    assert work == ["replicas are being spread evenly; that goes on until n4 can take part"]
+
+
 def test_five_megabytes_that_a_node_gave_away_are_deleted_within_a_second(elastic, named, monkeypatch):
     monkeypatch.setattr(departures, "GRACE_US", 0)
     client = elastic.client()
@@ -118,6 +163,89 @@ def test_a_node_that_lost_its_disk_takes_its_places_again_when_it_is_started_und
     assert all(voters(elastic, partition) == {"n1", "n2", "n3"} for partition in range(4))
     assert is_settled(wiped)
     assert all(client.read(f"order-{number}", host=wiped, fresh=False) for number in range(20))
+
+
+def fill(cluster, named):
+    """Append two events to a stream of each partition, and return the streams."""
+    cluster.until(lambda: all(map(is_settled, cluster.hosts)))
+    streams = {cluster.partition_of(f"order-{number}"): f"order-{number}" for number in range(20)}
+    for stream in streams.values():
+        append(cluster, stream, named("a", "b"))
+    return list(streams.values())
+
+
+def is_whole_on(cluster, hosts):
+    """Return whether these hosts, and no others, vote in each partition, 0 too, and have applied the same."""
+    ids = sorted(host.node_id for host in hosts)
+    for partition in range(cluster.partitions + 1):
+        replicas = [host.state.replicas.get(partition) for host in hosts]
+        if None in replicas or len({replica.applied for replica in replicas}) > 1:
+            return False
+        membership = replicas[0].raft.membership
+        if sorted(membership.members[voter].node for voter in membership.voters) != ids:
+            return False
+    return True
+
+
+def replaced_by_name(_cluster, lost):
+    lost.wipe()
+    lost.start()
+    return lost
+
+
+def replaced_by_command(cluster, lost):
+    lost.wipe()
+    new = knock(cluster, "n4")
+    operate(cluster, "node replace", node=lost.name, successor=new.name)
+    return new
+
+
+def replaced_by_waiting(cluster, lost):
+    new = join(cluster, "n4")
+    operate(cluster, "set", name="replace-after", value="1m")
+    lost.wipe()
+    cluster.turns(60_000)
+    return new
+
+
+@pytest.mark.parametrize("replaced", [replaced_by_name, replaced_by_command, replaced_by_waiting])
+def test_after_a_replacement_all_partitions_are_whole_and_another_old_node_may_die(elastic, named, replaced):
+    streams = fill(elastic, named)
+    lost, second, third = elastic.hosts
+
+    new = replaced(elastic, lost)
+    elastic.until(lambda: is_whole_on(elastic, [new, second, third]))
+    second.wipe()
+
+    operate(elastic, "set", name="copy-share", value="50%")  # partition 0 commits
+    client = elastic.client()
+    for stream in streams:
+        assert client.append(stream, named("c"), 2)[0] == Code.OK
+        assert client.read(stream, host=new, fresh=False, at_least=3) == ["a", "b", "c"]
+
+
+def test_an_old_disk_that_is_back_before_the_end_gives_the_majority_that_its_replacement_lacks(elastic, named):
+    streams = fill(elastic, named)
+    first = elastic.await_leader(CONTROL)
+    old, second = (host for host in elastic.hosts if host is not first)
+    old.crash()
+    new = elastic.add_host(old.name)
+    new.starts = 10  # a host's nonce is made of its name and this
+    new.start()
+    elastic.until(lambda: first.state.map.moving)
+    elastic.until(lambda: not first.state.map.moving)  # the first of three partitions has arrived
+    second.wipe()
+    second.start()
+    elastic.turns(8000)
+    assert not all(map(elastic.leader, (1, 2, 3)))
+
+    old.start()
+    with pytest.raises(RemovedNodeError):
+        elastic.turns(60_000)
+    old.crash()
+
+    elastic.until(lambda: is_whole_on(elastic, [first, second, new]))
+    assert all(elastic.client().read(stream, host=new, fresh=False) == ["a", "b"] for stream in streams)
 
 
 def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):

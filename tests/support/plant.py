@@ -26,7 +26,7 @@ SEEDS_MAX = 300
 @click.option("--only", "names", multiple=True, metavar="NAME", help="Hunt this one; may be given again.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Processes to hunt on.")
 @click.option("--seeds-max", type=click.IntRange(min=1), default=SEEDS_MAX, show_default=True, help="Seeds for each.")
-@click.option("--from-seed", "lowest", type=int, default=1, metavar="N", help="Try no seed below this one.")
+@click.option("--from-seed", "lowest", type=int, default=1, metavar="N", help="Try only seeds from this one on.")
 @click.option("--seed", type=int, metavar="N", help="Try this seed only.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), help="Results, a line for each bug.")
 @click.option("--markdown", is_flag=True, help="Print the table as Markdown.")
@@ -81,7 +81,8 @@ def _told(catch: Catch) -> str:
         last = f": {catch.text.rstrip().splitlines()[-1]}" if catch.text else ""
         return f"{catch.plant}: NOT FOUND on {catch.seeds} seeds{crashed}, {catch.seconds:.0f} s{last}"
     dirty = "" if catch.clean else "; THE SEED FAILS WITHOUT IT"
-    found = f"found on seed {catch.seed} ({catch.flavour}), the {_ordinal(catch.seeds)}{crashed}"
+    where = f'the plan "{catch.seed}"' if isinstance(catch.seed, str) else f"seed {catch.seed}"
+    found = f"found on {where} ({catch.flavour}), the {_ordinal(catch.seeds)}{crashed}"
     return f"{catch.plant}: {found}: {', '.join(catch.kinds)}; {catch.seconds:.0f} s{dirty}"
 
 

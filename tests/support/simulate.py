@@ -33,7 +33,7 @@ console = Console(stderr=True, highlight=False)
 
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))  # commands stay on their lines
-@click.option("--seeds", "span", metavar="A-B", help="Run the seeds from A to B.")
+@click.option("--seeds", "span", metavar="A-B[,C-D]", help="Run the seeds from A to B, and from C to D.")
 @click.option("--seed", type=int, metavar="N", help="Run one seed and tell its story.")
 @click.option("--plan", "plan_file", type=click.Path(path_type=Path, exists=True), help="Run a stored plan.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Processes to run seeds on.")
@@ -76,7 +76,11 @@ def _replay(plan_file: Path) -> str:
     return f"python tests/support/simulate.py --plan {plan_file}"
 
 
-def _seeds(span: str) -> range:
+def _seeds(spans: str) -> set[int]:
+    return {seed for span in spans.split(",") for seed in _span(span)}
+
+
+def _span(span: str) -> range:
     first, _, last = span.partition("-")
     if not (first.isdigit() and last.isdigit()) or int(last) < int(first):
         raise click.UsageError(f"--seeds {span}: give the first and the last, like 1-1000")
@@ -87,7 +91,7 @@ def _seeds(span: str) -> range:
 
 
 def _campaign(
-    seeds: range, jobs: int, json_file: Path | None, folder: Path, shrink_seconds: int, *, measure: bool
+    seeds: set[int], jobs: int, json_file: Path | None, folder: Path, shrink_seconds: int, *, measure: bool
 ) -> int:
     """Run seeds, tell what they came to, and shrink those that failed; return the exit code."""
     totals = Totals()
@@ -97,7 +101,7 @@ def _campaign(
             if result.seed in seeds and result.seed not in done:
                 totals.add(result)
                 done.add(result.seed)
-    left = [seed for seed in seeds if seed not in done]
+    left = sorted(seeds - done)
     earlier = len(totals.failing)
     started = time.monotonic()
     with ExitStack() as stack:

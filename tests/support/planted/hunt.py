@@ -1,4 +1,4 @@
-"""Hunting a planted bug: ordinary seeds of the campaign are run until one shows it.
+"""Hunting a planted bug: the plan that is made for it, if any, and then seeds of the campaign, until one shows it.
 
 It counts as found where the checker finds a promise broken, or the cluster does not come back. That the code breaks
 down on an assertion of its own does not count: the next bug of the kind may have no assertion in its way. The seed that
@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
-from itertools import count, islice
+from itertools import chain, count, islice
 
 from histories.violations import Kind
 from simulator.clients.group_operations import has_groups
@@ -25,13 +25,17 @@ from simulator.findings import (
     TERMS_RISE,
 )
 from simulator.flavours import draw_plan, flavour_of
+from simulator.plan import Plan
 from simulator.run import run
 
+from planted.made_plans import PLANS, SHOWN_BY
 from planted.plant import Plant, planted
 
 COUNTED = frozenset(
     {*map(str, Kind), *ELASTIC, CALL_NEVER_ENDS, CONSUMER_BEHIND, GROUP_BEHIND, NO_CATCH_UP, NO_SERVICE, TERMS_RISE}
 )
+
+Seed = int | str  # the number of a drawn plan, or the name of a made one
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,7 @@ class Catch:
 
     plant: str
     seeds: int
-    seed: int | None
+    seed: Seed | None
     flavour: str
     kinds: tuple[str, ...]
     text: str
@@ -66,17 +70,25 @@ def seeds_of(plant: Plant, lowest: int = 1) -> Iterator[int]:
 
 
 def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
-    """Look for a bug on the seeds of its flavours, so many at most, and none below `lowest`."""
-    return hunt_on(plant, islice(seeds_of(plant, lowest), seeds_max))
+    """Look for a bug on the seeds of its flavours, so many at most, and none below `lowest`.
+
+    A plan that is made for it comes before the first seed.
+    """
+    made = [SHOWN_BY[plant.name]] if plant.name in SHOWN_BY and lowest <= 1 else []
+    return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max)))
+
+
+def _plan(seed: Seed) -> Plan:
+    return PLANS[seed] if isinstance(seed, str) else draw_plan(seed)
 
 
 @cache
-def _is_clean(seed: int) -> bool:
+def _is_clean(seed: Seed) -> bool:
     """Return whether a seed finds nothing in the code as it is; many bugs show on the same few seeds."""
-    return not run(draw_plan(seed)).findings
+    return not run(_plan(seed)).findings
 
 
-def hunt_on(plant: Plant, seeds: Iterable[int]) -> Catch:
+def hunt_on(plant: Plant, seeds: Iterable[Seed]) -> Catch:
     """Look for a bug on some seeds."""
     started = time.monotonic()
     tried = crashes = 0
@@ -84,13 +96,14 @@ def hunt_on(plant: Plant, seeds: Iterable[int]) -> Catch:
     for seed in seeds:
         tried += 1
         with planted(plant):
-            findings = run(draw_plan(seed)).findings
+            findings = run(_plan(seed)).findings
         shown = [finding for finding in findings if finding.kind in COUNTED]
         if shown:
             kinds = tuple(dict.fromkeys(finding.kind for finding in shown))
             clean = _is_clean(seed)
             seconds = round(time.monotonic() - started, 1)
-            return Catch(plant.name, tried, seed, flavour_of(seed).name, kinds, shown[0].text, crashes, clean, seconds)
+            flavour = "made for it" if isinstance(seed, str) else flavour_of(seed).name
+            return Catch(plant.name, tried, seed, flavour, kinds, shown[0].text, crashes, clean, seconds)
         if findings:
             crashes += 1
             text = findings[0].text

@@ -1,0 +1,45 @@
+"""Plans that are made for the bugs of placement that few drawn plans show."""
+
+from dataclasses import replace
+
+from simulator.forsaken import forsaken_leaders
+from simulator.plan import Fault, Plan
+
+
+def plan_of(*faults: Fault, **shape: int) -> Plan:
+    """Return a plan with these faults alone, for four nodes and one partition that is appended to all the time."""
+    plan = forsaken_leaders()
+    elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "miniature": True, **shape})
+    return replace(plan, shape=elastic, faults=faults, operations=plan.operations[::5])
+
+
+def fault(at_s: float, kind: str, host: int = 0, for_s: float = 0, choice: int = 0) -> Fault:
+    """Return a fault of one host."""
+    return Fault(int(at_s * 1e6), kind, (host,), int(for_s * 1e6), choice)
+
+
+PLANS = {
+    "forgetting": plan_of(fault(2.5, "newcomer-forgets")),
+    "returning": plan_of(fault(2.5, "there-and-back", choice=3), duration_us=8_200_000),  # its leader cut off
+    "slow copy": plan_of(fault(1, "copy-target-crash", for_s=3)),
+    "slow disk": plan_of(fault(5, "slow-disk", 3, for_s=2), fault(5, "leave", 1)),
+    "leaving": plan_of(fault(3, "leave", 1)),
+    "outrun": plan_of(fault(2.5, "outrun")),
+    "silent controller": plan_of(fault(2, "impatience"), fault(2.5, "cut-off", for_s=9), duration_us=11_000_000),
+    "half upgraded": plan_of(fault(1, "upgrade"), old_level=True),
+    "two at once": plan_of(
+        *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=True
+    ),
+}
+SHOWN_BY = {
+    "highest replica ID not kept": "forgetting",
+    "data deleted before its group has settled": "slow copy",
+    "learner promoted before it has the log": "slow disk",
+    "removed node let in": "leaving",
+    "log goes on under its old ID": "returning",
+    "log that goes on is deleted all the same": "returning",
+    "older place obeyed": "outrun",
+    "silence not counted anew": "silent controller",
+    "level raised over an old node": "half upgraded",
+    "balance from reports": "two at once",
+}

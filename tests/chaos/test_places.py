@@ -59,6 +59,12 @@ def test_replicas_are_in_place_once_each_partition_has_as_many_as_it_should_and_
     assert misplaced(status, cluster) == complaint
 
 
+def test_an_upgrade_that_is_not_over_is_not_waited_for(cluster: Cluster) -> None:
+    mixed = Cluster(cluster.nodes, 1, None, None, another=Path("rewind-node"))
+
+    assert misplaced(status_of(WHOLE, "n3 runs 0.1: upgrade all nodes"), mixed) == ""
+
+
 def test_whoever_takes_part_in_a_copy_is_known_by_its_part() -> None:
     copying = status_of(WHOLE, "goes to n4 61 %", nodes="n1 n2 n3 n4")
     copied = status_of(WHOLE, "will leave n3 ", nodes="n1 n2 n3 n4")

@@ -106,6 +106,18 @@ def test_runs_add_up() -> None:
     assert lines[-1].endswith("strace: not installed")
 
 
+def test_strikes_are_counted_and_one_that_missed_in_all_runs_is_named() -> None:
+    strikes = [[("sender killed", struck), ("receiver killed", False)] for struck in (True, False)]
+
+    summary = report.summary([report.run_as_json(1, [], Verdict(strikes=each), {}, 1.0) for each in strikes], {})
+
+    assert list(report.table(summary))[-3:] == [
+        "| receiver killed | 0 | 2 |",
+        "| sender killed | 1 | 1 |",
+        "NEVER STRUCK, so nothing is shown of it: receiver killed",
+    ]
+
+
 @pytest.mark.parametrize(
     "why",
     [

@@ -6,7 +6,8 @@
     tox -e chaos -- --with-version OTHER/.venv/bin/rewind-node      each node runs another version, too, in turn
 
 Needs root, for namespaces and mounts; without them it breaks what it can and says what it cannot. Exits with 1 if
-anything was found. What nodes and clients of a failed run have said is left in a directory, which is named.
+anything was found, or if something that was to strike amid a copy never did. What nodes and clients of a failed run
+have said is left in a directory, which is named.
 """
 
 import shutil
@@ -20,7 +21,7 @@ import click
 from chaos import report
 from chaos.faults.kinds import Means
 from chaos.machines import NotServingError, Scratch, Shape, missing_means
-from chaos.plan import ALL_KINDS, available, draw, draw_each, scripted
+from chaos.plan import ALL_KINDS, available, draw, draw_each, scripted, there_and_back
 from chaos.plants import PLANTS
 from chaos.run import play
 from chaos.verdict import Verdict
@@ -47,6 +48,14 @@ HUGE = (".img", ".mdb", ".clock", ".so")
     metavar="REWIND-NODE",
     help="Run this program of another version at every second start of a node.",
 )
+@click.option("--rolling", is_flag=True, help="One run that begins with that version: upgrade, back, upgrade.")
+@click.option(
+    "--with-clients",
+    "clients_of",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    metavar="CHECKOUT",
+    help="Run half of the clients from this checkout of another version.",
+)
 @click.option("--plant", type=click.Choice(list(PLANTS)), help="Have this bug, and the run that should find it.")
 @click.option("--course-of", type=click.Choice(list(PLANTS)), help="Play that run without the bug.")
 @click.option("--report", "report_file", type=click.Path(path_type=Path), help="Where the figures go, as JSON.")
@@ -61,6 +70,8 @@ def main(
     wanted: tuple[str, ...],
     nodes: str | None,
     another: Path | None,
+    rolling: bool,
+    clients_of: Path | None,
     plant: str | None,
     course_of: str | None,
     report_file: Path | None,
@@ -71,9 +82,7 @@ def main(
     if listing:
         _list()
         return
-    unknown = set(wanted) - {kind.name for kind in ALL_KINDS}
-    if unknown:
-        raise click.UsageError(f"there is no fault {min(unknown)!r}; --list tells what there is")
+    _check(wanted, rolling, another)
     with ended_like_by_ctrl_c(), Scratch(Path(tempfile.gettempdir())) as scratch:
         missing = missing_means(scratch)
         if another is not None:
@@ -86,14 +95,17 @@ def main(
         bug = PLANTS.get(plant or course_of or "")
         if bug is not None:
             seed = bug.seed
-        while not done or (not (each or bug) and time.monotonic() < until_s and len(done) != runs):
+        while not done or (not (each or bug or rolling) and time.monotonic() < until_s and len(done) != runs):
             if bug is not None:
                 faults = scripted(seed, bug.course)
+            elif rolling:
+                faults = there_and_back(seed)
             else:
                 faults = draw_each(seed, kinds) if each else draw(seed, run_seconds, kinds)
             place = scratch / f"seed-{seed}"
             size = int(nodes or (5 if seed % LARGER_EVERY == 0 else 3))
-            shape = Shape(size, spares=int(any(fault.kind.needs is Means.MOVES for fault in faults)), another=another)
+            spares = int(any(fault.kind.needs is Means.MOVES for fault in faults))
+            shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of)
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
             if report_file is not None:
                 report.write(report_file, done, missing)
@@ -101,7 +113,14 @@ def main(
         told = report.summary(done, missing)
         for line in report.table(told):
             click.echo(line)
-    sys.exit(1 if told["findings"] else 0)
+    sys.exit(1 if told["findings"] or told["never_struck"] else 0)
+
+
+def _check(wanted: tuple[str, ...], rolling: bool, another: Path | None) -> None:
+    if unknown := set(wanted) - {kind.name for kind in ALL_KINDS}:
+        raise click.UsageError(f"there is no fault {min(unknown)!r}; --list tells what there is")
+    if rolling and another is None:
+        raise click.UsageError("--rolling needs --with-version")
 
 
 def _list() -> None:

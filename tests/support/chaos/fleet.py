@@ -15,6 +15,7 @@ from chaos.network import Network
 from rewind_node.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]
+SOURCES = ("tests/support", "client", "cluster", "node", "tests")  # of a checkout; 0.1.0 has the harness in the last
 KINDS = ("asyncio", "blocking", "asyncio", "blocking")
 LIVES_MAX = 100
 RESTART_S = 1.0
@@ -33,6 +34,7 @@ class ClientProcess:
     stopped: int = 0
     process: subprocess.Popen[bytes] | None = None
     journals: list[Path] = field(default_factory=list)
+    checkout: Path | None = None  # of another version, which it runs instead of this one
 
     @property
     def running(self) -> bool:
@@ -101,7 +103,8 @@ class Fleet:
         command += [str(client.first_client), seed, str(self._pause_ms), self._bug]
         if self._network is not None:
             command = [*self._network.command(client.name), *command]
-        paths = [str(TESTS), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+        sources = [TESTS] if client.checkout is None else [client.checkout / folder for folder in SOURCES]
+        paths = [*map(str, sources), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         with client.log_file.open("ab") as log:
             client.process = subprocess.Popen(
                 dying_with_this_process(command),

@@ -38,7 +38,8 @@ class NotServingError(Exception):
 class Shape:
     """How large a run is. `spares`: machines for nodes that come later.
 
-    `another`: the `rewind-node` of another version, that nodes run in turn with ours.
+    `another`: the `rewind-node` of another version, that nodes run in turn with ours; `rolling`: all begin with it.
+    `clients_of`: the checkout of another version, which half of the clients run.
     """
 
     nodes: int = 3
@@ -47,6 +48,8 @@ class Shape:
     clients: int = CLIENTS
     pause_ms: int = PAUSE_MS
     another: Path | None = None
+    rolling: bool = False
+    clients_of: Path | None = None
 
 
 def missing_means(directory: Path) -> dict[Means, str]:
@@ -131,10 +134,12 @@ def _build(
         nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in founders))
     in_clients = bool(bug) and PLANTS[bug].in_clients
     program = program_with(bug) if bug and not in_clients else PROGRAM
-    cluster = Cluster(nodes, shape.partitions, net, shim, program, shape.another)
+    cluster = Cluster(nodes, shape.partitions, net, shim, program, shape.another, rolling=shape.rolling)
     stack.callback(cluster.kill)
     pace = {"seed": seed, "pause_ms": shape.pause_ms}
     fleet = Fleet(shape.clients, cluster.servers, directory, net, **pace, bug=bug if in_clients else "")
+    for client in fleet.clients[: shape.clients // 2]:
+        client.checkout = shape.clients_of
     stack.callback(fleet.kill)
     for node in nodes:
         stack.callback(node.disk.thaw)  # first of all: whoever waits for a frozen disk cannot even be killed

@@ -112,7 +112,8 @@ class Cluster:
     `program` is what `run` and its flags are appended to.
 
     With the program of `another` version there is always a cluster of both: every second node begins with that one, and
-    each takes the other one whenever it starts again, with the data that the first has left.
+    each takes the other one whenever it starts again, with the data that the first has left. With `rolling` all begin
+    with that one.
     """
 
     def __init__(
@@ -123,6 +124,8 @@ class Cluster:
         shim: Path | None,
         program: Sequence[str] = PROGRAM,
         another: Path | None = None,
+        *,
+        rolling: bool = False,
     ) -> None:
         self.nodes = list(nodes)
         self.partitions = partitions
@@ -130,10 +133,13 @@ class Cluster:
         self.replicas = len(self._founders)  # of each partition
         self.breakdowns: list[str] = []  # ends of nodes that nothing gives reason for
         self.ends: list[str] = []  # of nodes by themselves, with a reason
+        self.mixed = another is not None
         self._network = network
         self._shim = shim
         both = [program, program if another is None else (str(another),)]
-        self._programs = {node.name: cycle(both if number % 2 else both[::-1]) for number, node in enumerate(nodes)}
+        self._programs = {
+            node.name: cycle(both if number % 2 and not rolling else both[::-1]) for number, node in enumerate(nodes)
+        }
 
     @property
     def servers(self) -> str:

@@ -17,7 +17,7 @@ def voters_of(row: dict[str, Any]) -> set[str]:
 
 def misplaced(status: Status, cluster: Cluster) -> str:
     """Return what is not yet where it should be; nothing if each partition has all its replicas, and no more."""
-    if status["work"]:
+    if not cluster.mixed and status["work"]:  # between two versions nothing moves, and the work is the upgrade
         return "; ".join(status["work"])
     known = sorted(row["name"] for row in status["nodes"])
     if known != sorted(node.name for node in cluster.members):

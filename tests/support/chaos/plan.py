@@ -14,6 +14,7 @@ from chaos.faults.moving_faults import KINDS as MOVING_KINDS
 from chaos.faults.network_faults import KINDS as NETWORK_KINDS
 from chaos.faults.other_faults import KINDS as OTHER_KINDS
 from chaos.faults.process_faults import KINDS as PROCESS_KINDS
+from chaos.faults.process_faults import ROLLING
 from chaos.faults.surroundings_faults import KINDS as SURROUNDINGS_KINDS
 
 KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *SURROUNDINGS_KINDS)  # all that can be short
@@ -69,6 +70,13 @@ def scripted(seed: int, course: Iterable[tuple[float, str, float]]) -> list[Faul
     return [
         _fault(seed, number, kinds[name], at_s, for_s) for number, (at_s, name, for_s) in enumerate(course, start=1)
     ]
+
+
+def there_and_back(seed: int) -> list[Fault]:
+    """Return a run in which all nodes are upgraded in turn, go back, and are upgraded again."""
+    up, back = ROLLING
+    kinds = enumerate((up, back, up), start=1)
+    return [_fault(seed, number, kind, number * kind.seconds[0], kind.seconds[0]) for number, kind in kinds]
 
 
 def _fault(seed: int, number: int, kind: Kind, at_s: float, for_s: float) -> Fault:

@@ -144,6 +144,7 @@ def run_as_json(
         "latent_damage": verdict.latent,
         "lost_nodes": verdict.lost,
         "ends": verdict.ends,
+        "strikes": verdict.strikes,
         "findings": [{"kind": finding.kind, "text": finding.text} for finding in verdict.findings],
         "faults": [fault.as_json() for fault in faults],
         "rows": {kind: row.as_json() for kind, row in sorted(rows.items())},
@@ -160,6 +161,7 @@ def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[s
     for run in runs:
         for kind, told in run["rows"].items():
             rows.setdefault(kind, Row()).add(Row.of_json(told))
+    strikes = Counter((name, struck) for run in runs for name, struck in run["strikes"])
     return {
         "runs": len(runs),
         "seeds": [run["seed"] for run in runs],
@@ -170,6 +172,10 @@ def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[s
         "findings": sum(len(run["findings"]) for run in runs),
         "served_after_s_max": max((run["served_after_s"] or 0 for run in runs), default=None),
         "caught_up_after_s_max": max((run["caught_up_after_s"] or 0 for run in runs), default=None),
+        "strikes": {
+            name: {"struck": strikes[name, True], "missed": strikes[name, False]} for name, _ in sorted(strikes)
+        },
+        "never_struck": sorted(name for name, _ in strikes if not strikes[name, True]),
         "not_available": {str(means): why for means, why in missing.items()},
         "rows": {kind: row.as_json() for kind, row in sorted(rows.items())},
     }
@@ -198,5 +204,11 @@ def table(told: dict[str, Any]) -> Iterator[str]:
         found = ", ".join(f"{promise}: {count}" for promise, count in sorted(row.found.items())) or "none"
         cells = [kind, row.count, f"{row.seconds:.0f}", row.operations, *appends, f"{row.gap_s:.1f} s", found]
         yield f"| {' | '.join(map(str, cells))} |"
+    if told["strikes"]:
+        yield from ("", "| amid a copy | struck | missed |", "|---|--:|--:|")
+        for name, counts in told["strikes"].items():
+            yield f"| {name} | {counts['struck']} | {counts['missed']} |"
+    for name in told["never_struck"]:
+        yield f"NEVER STRUCK, so nothing is shown of it: {name}"
     for means, why in told["not_available"].items():
         yield f"not available here, and with it the faults that need it: {means}: {why}"

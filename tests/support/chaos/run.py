@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 from chaos.faults.kinds import Fault, Means, World
@@ -22,9 +23,10 @@ def play(
 ) -> tuple[Verdict, World]:
     """Play a plan in a directory that is not there yet, and return the verdict."""
     begun_s = time.monotonic()
-    with machines(seed, shape, directory, missing, bug) as world:
+    with machines(seed, shape, directory, missing, bug) as world, ExitStack() as stack:
         world.note = lambda text: tell(f"{time.monotonic() - begun_s:6.1f} s  {text}")
         client = HarnessClient(world.cluster.servers, directory / "harness.journal")
+        stack.callback(client.close)  # before the network goes, or it dials these addresses elsewhere
         start_nodes(world)
         client.open()
         for each in world.fleet.clients:

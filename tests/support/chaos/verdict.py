@@ -66,6 +66,7 @@ class Verdict:
     memory: dict[str, int] = field(default_factory=dict)  # of each node in the end
     check_s: float = 0.0
     placed: dict[int, set[str]] = field(default_factory=dict)  # the nodes that vote in each partition in the end
+    strikes: list[tuple[str, bool]] = field(default_factory=list)  # see `World`
 
     def found(self, kind: str, text: str) -> None:
         """Take in a finding."""
@@ -74,7 +75,7 @@ class Verdict:
 
 def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: float) -> Verdict:
     """Return the verdict on a run whose last fault was healed at a time of the monotonic clock."""
-    verdict = Verdict()
+    verdict = Verdict(strikes=world.strikes)
     _see_service(verdict, world, client, healed_s)
     hope = 1.0 if not verdict.findings else HOPELESS  # there is no point in waiting long for what is broken already
     _see_ends(verdict, world, client, hope)

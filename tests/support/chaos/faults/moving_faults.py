@@ -27,13 +27,15 @@ PATIENCE_S = 120.0  # for replicas to move, whatever else is broken meanwhile
 DOWN_S = (0.3, 2.0)
 HINDERED_S = (2.0, 5.0)
 DEAD_CHANCE = 0.5
-PARTS = ("leads partition 0", "is being filled", "feeds it")
+ROUNDS_MAX = 4  # of growing and shrinking, while there are strikes that the copies were too quick for
+PARTS = {"controller": "leads partition 0", "receiver": "is being filled", "sender": "feeds it"}
 COMMAND = (sys.executable, "-P", "-m", "rewind")
 
 
 class Strike(NamedTuple):
     """What is done amid a copy to the node that has one of `PARTS` in it."""
 
+    name: str
     part: str
     course: Callable[[World, Random, ChaosNode], Course]
 
@@ -176,6 +178,7 @@ def _strike(world: World, random: Random, strikes: list[Strike], complaint: Call
             yield CLOSE_LOOK_S
             continue
         strikes.remove(strike)
+        world.strikes.append((strike.name, True))
         world.note(f"{found[strike.part]} {strike.part}")
         yield from strike.course(world, random, world.cluster.node(found[strike.part]))
 
@@ -188,17 +191,23 @@ def _kill_briefly(world: World, random: Random, node: ChaosNode) -> Course:
 
 
 def _fill_disk(world: World, random: Random, node: ChaosNode) -> Course:
-    if node.disk.path.is_mount():
-        yield from fill_disks(world, random, [node], random.uniform(*HINDERED_S))
-    else:
-        world.note("it has no disk of its own to fill")
+    yield from fill_disks(world, random, [node], random.uniform(*HINDERED_S))
 
 
 def _cut_in_two(world: World, random: Random, _: ChaosNode) -> Course:
-    if world.network is not None:
-        yield from halves(world, random, random.uniform(*HINDERED_S))
-    else:
-        world.note("there is no network to cut")
+    yield from halves(world, random, random.uniform(*HINDERED_S))
+
+
+def _strike_all(world: World, random: Random, wanted: list[Strike]) -> Course:
+    """Let the fleet grow and shrink until each strike has met a copy; those that have not are told as missed."""
+    strikes = random.sample(wanted, len(wanted))
+    for _ in range(ROUNDS_MAX):
+        yield from _come_and_go(world, random, strikes)
+        if not strikes or world.cluster.breakdowns:
+            break
+    for strike in strikes:
+        world.note(f"missed, for no copy was seen under way: {strike.name}")
+        world.strikes.append((strike.name, False))
 
 
 def _come_and_go(world: World, random: Random, strikes: list[Strike]) -> Course:
@@ -214,8 +223,6 @@ def _come_and_go(world: World, random: Random, strikes: list[Strike]) -> Course:
         if (yield from _until(world, f"the filling of {node.name}", complaint)):
             world.note(f"{node.name} has its share")
     yield from _remove_one(world, random, strikes)
-    for strike in strikes:
-        world.note(f"the copies were over before there was anybody to strike who {strike.part}")
 
 
 def _holds(status: Status, node: ChaosNode) -> bool:
@@ -230,13 +237,21 @@ def come_and_go(world: World, random: Random, _: float) -> Course:
 
 def kill_movers(world: World, random: Random, _: float) -> Course:
     """Let the fleet grow and shrink, and kill whoever has a part in it."""
-    yield from _come_and_go(world, random, [Strike(part, _kill_briefly) for part in random.sample(PARTS, len(PARTS))])
+    yield from _strike_all(world, random, [Strike(f"{who} killed", part, _kill_briefly) for who, part in PARTS.items()])
 
 
 def hinder_movers(world: World, random: Random, _: float) -> Course:
     """Let the fleet grow and shrink; amid a copy its target's disk is full, and the network is cut in two."""
-    courses = random.sample((_fill_disk, _cut_in_two), 2)
-    yield from _come_and_go(world, random, [Strike("is being filled", course) for course in courses])
+    strikes = []
+    if all(node.disk.path.is_mount() for node in world.cluster.nodes):
+        strikes.append(Strike("receiver's disk full", PARTS["receiver"], _fill_disk))
+    else:
+        world.note("nodes have no disks of their own to fill")
+    if world.network is not None:
+        strikes.append(Strike("network cut in two", PARTS["receiver"], _cut_in_two))
+    else:
+        world.note("there is no network to cut")
+    yield from _strike_all(world, random, strikes)
 
 
 KINDS = (

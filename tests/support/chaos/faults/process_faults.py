@@ -1,5 +1,6 @@
 """Nodes' processes: killed, stopped, ended in good order, again and again."""
 
+import time
 from random import Random
 from signal import SIGTERM
 
@@ -7,6 +8,8 @@ from chaos.faults.kinds import Course, Kind, World, names
 from chaos.nodes import ChaosNode
 
 LOOP_UP_S = (0.2, 1.5)  # from before it has read its data to after it serves
+READY_S = 30.0
+LOOK_S = 0.1
 
 
 def _kill(world: World, nodes: list[ChaosNode], seconds: float) -> Course:
@@ -68,6 +71,24 @@ def restart_loop(world: World, random: Random, seconds: float) -> Course:
     world.note(f"{node.name} is left alone")
 
 
+def restart_in_turn(world: World, _: Random, seconds: float) -> Course:
+    """Restart one node after the other as an operator does, and let the cluster work for a while after each."""
+    cluster = world.cluster
+    for node in cluster.alive:
+        before = node.process
+        cluster.hold(node, SIGTERM)
+        cluster.release(node)
+        give_up = time.monotonic() + READY_S
+        while complaint := "it does not stop" if node.process is before else cluster.complaint_of(node):
+            if time.monotonic() > give_up:
+                cluster.breakdowns.append(f"{node.name} is not ready {READY_S:.0f} s after SIGTERM: {complaint}")
+                return
+            yield LOOK_S
+        world.note(f"{node.name} is restarted and ready")
+        yield seconds / len(cluster.alive)
+
+
+ROLLING = tuple(Kind(name, "process", (12, 12), restart_in_turn) for name in ("rolling upgrade", "rolling back"))
 KINDS = (
     Kind("kill -9 of one", "process", (1, 5), kill_one),
     Kind("kill -9 of a majority", "process", (1, 5), kill_majority),

@@ -15,12 +15,6 @@ WALLS = {  # what begins so imports nothing that begins so
     "rewind_cluster": ("rewind", "rewind_node"),
     "rewind_node": ("rewind",),
     "rewind": ("rewind_node",),
-    "rewind_cluster.raft": (
-        "rewind_cluster.batches",
-        "rewind_cluster.cluster_map",
-        "rewind_cluster.founding",
-        "rewind_cluster.records",
-    ),
     "rewind_node.storage": ("rewind_node.clients", "rewind_node.partition", "rewind_node.peers", "rewind_node.state"),
     "rewind_node.partition": ("rewind_node.peers", "rewind_node.replicas", "rewind_node.state"),
     "rewind.core": ("rewind.aio", "rewind.bench", "rewind.blocking", "rewind.cli", "rewind.engine"),
@@ -28,6 +22,7 @@ WALLS = {  # what begins so imports nothing that begins so
     "rewind.blocking": ("rewind.aio", "rewind.bench", "rewind.cli"),
     "rewind.aio": ("rewind.bench", "rewind.blocking", "rewind.cli"),
 }
+BELOW_RAFT = {"rewind_cluster.clock", "rewind_cluster.entry", "rewind_cluster.errors", "rewind_cluster.wire"}
 
 
 def modules() -> dict[str, Path]:
@@ -93,6 +88,12 @@ def test_rooms_know_only_what_lies_below_them(graph: dict[str, set[str]]) -> Non
 
     assert len(graph) > 150
     assert broken == []
+
+
+def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]) -> None:
+    raft = {name for name in graph if f"{name}.".startswith("rewind_cluster.raft.")}
+
+    assert {other for name in raft for other in graph[name]} - raft == BELOW_RAFT
 
 
 def entries(folder: Path) -> list[Path]:

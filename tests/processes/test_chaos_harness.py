@@ -137,13 +137,13 @@ def test_clocks_go_wrong_while_a_process_runs_and_the_monotonic_one_never_goes_b
         text=True,
     ) as process:
 
-        def ask() -> tuple[float, float]:
+        def ask() -> tuple[float, float, float]:
             assert process.stdin is not None
             assert process.stdout is not None
             process.stdin.write("?\n")
             process.stdin.flush()
             wall, monotonic = process.stdout.readline().split()
-            return float(wall) - time.time(), float(monotonic) - time.monotonic()
+            return float(wall) - time.time(), float(monotonic) - time.monotonic(), float(monotonic)
 
         right = ask()
         clock.set_wall(DAY_S)
@@ -152,7 +152,7 @@ def test_clocks_go_wrong_while_a_process_runs_and_the_monotonic_one_never_goes_b
         shown: list[float] = []
         for speed in (3000, 1000) * 20:
             clock.set_speed(speed)
-            shown += [ask()[1] + time.monotonic() for _ in range(5)]
+            shown += [ask()[2] for _ in range(5)]
         fast = ask()
         process.communicate("end\n")
 

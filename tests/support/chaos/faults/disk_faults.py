@@ -102,8 +102,8 @@ def freeze(world: World, random: Random, seconds: float) -> Course:
     """Let a disk take no writes for a while, as a storage that hangs does."""
     (node, *_) = _with_power(world.pick(random, len(world.cluster.nodes)))
     assert isinstance(node.disk, LoopDisk)
-    world.note(f"the disk of {node.name} hangs")
     node.disk.freeze()
+    world.note(f"the disk of {node.name} hangs")
     yield seconds
     node.disk.thaw()
     world.note(f"the disk of {node.name} goes on")

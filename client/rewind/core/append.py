@@ -5,9 +5,9 @@ A run is what a node decodes, judges, stores and answers as a whole, see `rewind
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from itertools import accumulate, chain, repeat
-from operator import add, attrgetter
+from operator import add, attrgetter, iadd
 from typing import Any, Protocol
 from weakref import ref
 
@@ -200,8 +200,8 @@ def _run_of_parts(appends: Sequence[Append], opens: bytes) -> AppendRun:
         metadatas = [*chain.from_iterable([column.metadatas or (None,) * len(column.types) for column in columns])]
     events = Events(
         b"".join([column.ids for column in columns]),
-        [*chain.from_iterable([column.types for column in columns])],
-        [*chain.from_iterable([column.datas for column in columns])],
+        reduce(iadd, [column.types for column in columns], []),
+        reduce(iadd, [column.datas for column in columns], []),
         metadatas,
     )
     return AppendRun(

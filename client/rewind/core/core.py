@@ -117,6 +117,10 @@ class Core:
         """Whether an append, or anything else that writes, is under way."""
         return self._writers.busy or self._requests.writing
 
+    def missing(self) -> dict[int, int]:
+        """Return how many appends to which partitions make `take` due before `wake_us`; to others one does."""
+        return self._writers.missing()
+
     def abandon(self) -> None:
         """End every call now, telling what is known of it: the store closes."""
         self._stirred = True

@@ -4,13 +4,15 @@ A batch costs an entry on every replica, whatever it holds. A program with a few
 for each that is answered, and these are for any partition. Sent at once, the answer to one batch would become many
 smaller ones. So they leave in rounds, and share their commits as well.
 
-The rule: a round is put off for no longer than `BEHIND_US`, so a partition that is slow or gone stops no other.
+The rule: a round is put off for no longer than `PATIENCE_US_MAX`, so a partition that is slow or gone stops no other.
 """
 
 from rewind.core.writer import BEHIND_US, GATHER_US, Writer
 
 APPENDS_MIN = 64  # under way: with fewer there is little to gather, and each wait is felt
-WRITERS_MIN = 8  # with fewer, batches stay large by themselves
+WRITERS_MIN = 3  # with fewer, batches stay large by themselves
+PATIENCE_US = 80  # for each append under way: twice what it takes where all share two cores
+PATIENCE_US_MAX = 50_000
 
 
 class Rounds:
@@ -30,7 +32,8 @@ class Rounds:
         if appends < APPENDS_MIN or writers < WRITERS_MIN:
             self.due_us = self._latest_us = 0
             return have_waited
-        due_us = now_us + (BEHIND_US if self.awaited else GATHER_US if some_ended else 0)
+        patience_us = max(BEHIND_US, min(appends * PATIENCE_US, PATIENCE_US_MAX))
+        due_us = now_us + (patience_us if self.awaited else GATHER_US if some_ended else 0)
         self.due_us = min(due_us, self._latest_us) if have_waited else due_us
         if self.due_us > now_us:
             return have_waited and self.due_us < self._latest_us

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 BATCHES_IN_FLIGHT_MAX = 2  # the node works on one while the other waits; what comes meanwhile makes the next one larger
 GATHER_US = 2000  # about as long as a node's turn takes under load
 BEHIND_US = 10_000  # longer than a batch takes within a rack; over longer ways two are to be under way
-SMALL_BYTES = 16 * 1024  # below it a batch costs the nodes more than its events do
+SMALL_BYTES = 24 * 1024  # below it a batch costs the nodes more than its events do
 BATCH_BYTES_TARGET = 1024 * 1024  # a batch past this is closed: a node works on one while the next is on its way
 
 assert SESSION_WINDOW <= BATCH_APPENDS_MAX  # so only a batch's bytes are counted
@@ -124,6 +124,11 @@ class Writer:
         if self._unsent or not self.waiting:
             return False
         return max(len(self.waiting), self._last_count) * self.waiting[0].size < SMALL_BYTES
+
+    @property
+    def missing(self) -> int:
+        """How many more appends make the next batch as large as the last one."""
+        return self._last_count - len(self.waiting)
 
     def due_us(self, now_us: int) -> int:
         """Return when what waits is to be sent: now, or later, so that more of it goes together.

@@ -73,6 +73,10 @@ class Writers:
         """Whether an append is under way."""
         return any(writer.busy for writer in self)
 
+    def missing(self) -> dict[int, int]:
+        """Return for each partition that gathers how many appends it waits for."""
+        return {writer.partition: writer.missing for writer in self._gathering}
+
     def abandon(self, completed: list[Call], why: str) -> None:
         """End all appends now, telling what is known of them."""
         for writer in self:

@@ -29,6 +29,7 @@ from rewind.core.core import Core
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine import forks
+from rewind.engine.relay import RELAY_US
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.waiting import Callers, Consumer, Room
 from rewind.errors import Closed, InvalidArgument
@@ -75,11 +76,13 @@ class Engine:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._inbox: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
+        self._missing: dict[int, int] = {}  # as the core has said it before the thread last looked into the queue
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_out.setblocking(False)
         self._wake_in.setblocking(False)
         self._room = Room()
         self._callers = Callers()
+        self._relay = self._callers.relay
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
         self._changed = threading.Condition(self._lock)  # there is room, or the store takes no more calls
         self._crowd = 0  # how many threads wait for room
@@ -120,6 +123,8 @@ class Engine:
         told.acquire()
         self._hand_over(call)
         told.acquire()  # until the thread releases it; what a signal handler raises ends this wait, and not the call
+        if not self._relay.pass_on() and self._inbox and not self._woken:
+            self._wake()
         if call.error is None:
             return call.result
         try:
@@ -153,7 +158,9 @@ class Engine:
         except BaseException as error:
             call.end_trace(error)
             raise
-        if not self._woken:
+        # A turn would take the interpreter from the threads that are about to bring more: the last of them wakes it.
+        gathers = type(call) is Append and len(self._inbox) < self._missing.get(call.partition, 0)
+        if not (self._woken or gathers or self._relay.locks):
             self._wake()
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
@@ -256,6 +263,7 @@ class Engine:
             self._callers.end_all(self._closed)
             self._drop_inbox()
         finally:
+            self._relay.wake_all()
             self._thread_id = 0
             self._sockets.close()
             self._selector.close()
@@ -265,7 +273,9 @@ class Engine:
     def _turn(self) -> None:
         """Wait for something to happen, and see to it: what somebody waits for comes first."""
         core, unheard = self.core, self._unheard
-        wait_us = 0 if unheard or self._inbox else max(0, core.wake_us - now_us())
+        time_us = now_us()
+        due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.look(time_us) else core.wake_us
+        wait_us = 0 if unheard or self._inbox else max(0, due_us - time_us)  # last: who found the relay busy is there
         if self._has_left:
             wait_us = min(wait_us, NEWS_RETRY_US)
         is_called = False
@@ -285,6 +295,7 @@ class Engine:
         self._deliver(work)
         if work.send:
             unheard.update(self._sockets.heard_while_sending(work))
+        self._missing = core.missing()
         if is_called:
             self._wake_out.recv(4096)
         self._woken = False

@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from rewind.core.append import Append
 from rewind.core.requests import Call, Kind, Request
+from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 
 APPENDS_MAX = 16_384  # 16 partitions with a full window each
@@ -75,6 +76,7 @@ class Callers:
 
     def __init__(self) -> None:
         self.calls: set[Call] = set()
+        self.relay = Relay()
         self._consumers: WeakSet[Consumer] = WeakSet()
 
     def watch_over(self, consumer: Consumer) -> None:
@@ -90,7 +92,7 @@ class Callers:
                     call.end_trace(call.error)
             finally:
                 if call.told is not None:
-                    call.told.release()
+                    self.relay.add(call.told)
                 else:
                     _tell_future(call)
 

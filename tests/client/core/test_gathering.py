@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.rounds import APPENDS_MIN
+from rewind.core.rounds import APPENDS_MIN, PATIENCE_US, PATIENCE_US_MAX
 from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, GATHER_US, SMALL_BYTES
 from rewind.packing import EVENT_BYTES
 
@@ -121,6 +121,16 @@ def test_a_third_batch_waits_for_an_answer_however_long_it_takes(after_ten: Any)
     assert len(leader.held) == 2
 
 
+def test_the_core_says_how_many_appends_it_waits_for_and_only_while_it_does(after_ten: Any) -> None:
+    first = after_ten.append("s")
+    after_ten.settle()
+    assert after_ten.core.missing() == {first.partition: 9}
+
+    after_ten.advance(GATHER_US)
+
+    assert after_ten.core.missing() == {}
+
+
 def test_appends_that_gather_keep_their_order(after_ten: Any) -> None:
     lab = after_ten
     appends = []
@@ -167,15 +177,25 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
     lab = amid_a_round
     for _ in range(BATCHES_IN_FLIGHT_MAX):
         spread(lab, 2 * APPENDS_MIN)
-        lab.advance(BEHIND_US - 1)
+        lab.advance(2 * APPENDS_MIN * PATIENCE_US)
         assert not lab.ended
-        lab.advance(1)
+        lab.advance(2 * APPENDS_MIN * PATIENCE_US)
         assert lab.ended
         lab.ended.clear()
 
     spread(lab, 2 * APPENDS_MIN)
 
     assert lab.ended
+
+
+def test_however_many_wait_for_a_round_it_comes_within_the_longest_patience(amid_a_round: Any) -> None:
+    spread(amid_a_round, 2 * PATIENCE_US_MAX // PATIENCE_US)
+    amid_a_round.advance(PATIENCE_US_MAX - 1)
+    assert not amid_a_round.ended
+
+    amid_a_round.advance(1)
+
+    assert amid_a_round.ended
 
 
 def test_large_batches_wait_for_no_round(amid_a_round: Any) -> None:

@@ -51,6 +51,27 @@ def test_threads_that_wait_for_room_are_told_when_their_store_closes(
     assert kinds(waiting) == ["Closed"] * 4
 
 
+@pytest.mark.parametrize("closes", [False, True])
+def test_threads_are_told_though_one_before_them_has_given_up_waiting(server: Any, closes: bool) -> None:
+    store = rewind.connect(server.addresses)
+    store.append("s", EVENT)
+    engine, given_up, held = store._engine, store._calls.append("s", EVENT, rewind.ANY, None), threading.Event()
+    given_up.told = threading.Lock()
+    given_up.told.acquire()
+    engine.tell(lambda _: held.wait(PATIENCE_S))  # so that all go in one batch
+    engine._hand_over(given_up)
+    waiting = [in_a_thread(lambda: store.append("s", EVENT)) for _ in range(4)]
+    while engine._room._entered < 6:
+        time.sleep(0.005)
+
+    held.set()
+    if closes:
+        store.close()
+
+    assert kinds(waiting) == ["AppendResult"] * 4
+    store.close()
+
+
 def test_ctrl_c_does_not_wait_for_an_append_that_hangs(server: Any) -> None:
     under_way: list[Any] = []
 

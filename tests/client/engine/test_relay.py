@@ -1,0 +1,57 @@
+"""Threads are woken one by another, and none depends on one that does not pass it on."""
+
+from threading import Lock
+
+import pytest
+
+from rewind.engine.relay import RELAY_US, Relay
+
+
+@pytest.fixture
+def relay():
+    return Relay()
+
+
+def waiting(relay, count):
+    locks = [Lock() for _ in range(count)]
+    for lock in locks:
+        lock.acquire()
+        relay.add(lock)
+    return locks
+
+
+def woken(locks):
+    return [not lock.locked() for lock in locks]
+
+
+def test_the_engine_wakes_the_first_and_each_the_next(relay):
+    locks = waiting(relay, 3)
+
+    assert relay.look(0)
+    assert woken(locks) == [True, False, False]
+    assert relay.pass_on()
+    assert woken(locks) == [True, True, False]
+    assert [relay.pass_on(), relay.pass_on(), relay.look(1)] == [True, False, False]
+
+
+def test_all_are_woken_where_one_has_given_up_waiting_though_more_keep_coming(relay):
+    locks = waiting(relay, 2)
+    relay.look(0)
+    locks += waiting(relay, 1)
+    assert relay.look(RELAY_US - 1)
+    assert woken(locks) == [True, False, False]
+
+    assert not relay.look(RELAY_US)
+
+    assert all(woken(locks))
+
+
+def test_a_relay_that_has_ended_begins_anew_at_once(relay):
+    waiting(relay, 1)
+    relay.look(0)
+    relay.pass_on()
+    locks = waiting(relay, 2)
+
+    relay.look(1)
+
+    assert woken(locks) == [True, False]

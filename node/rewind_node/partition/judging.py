@@ -71,7 +71,8 @@ class Judge:
         tail_heads = self._overlay.heads[context.number]
         if self._are_new(context, run, tail_heads):
             streams = run.streams
-            return Judged([1] * len(streams), dict.fromkeys(streams, 1), ids, None)
+            begun = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
+            return Judged([1] * len(streams), begun, ids, None)
         heads: dict[str, int] = {}
         first_versions: list[int] = []
         mismatch = None
@@ -90,12 +91,12 @@ class Judge:
         return Judged(first_versions, heads, ids, mismatch)
 
     def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
-        """Return whether a run begins as many streams as it has events, as it expects: the rule where much is appended.
+        """Return whether each part of a run begins a stream, as it expects: the rule where much is appended.
 
         What is judged one by one otherwise is asked of all at once. A False says nothing.
         """
         streams = run.streams
-        if run.counts is not None or any(run.expected) or len(set(streams)) < len(streams):
+        if any(run.expected) or len(set(streams)) < len(streams):
             return False
         if not are_plain_names(streams):
             return False

@@ -24,7 +24,8 @@ from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
 from rewind_node.storage.store import ReplicaState, Store
 
-APPLY_BYTES_MIN = 16 * 1024  # of entries that a follower gathers where nobody waits: with cold caches one costs as ten
+APPLY_ENTRIES_MIN = 32  # that a follower gathers where nobody waits: with cold caches one costs as much as ten
+APPLY_BYTES_MIN = 256 * 1024  # or fewer, of this size
 APPLY_BYTES_MAX = 4 * 1024 * 1024  # of entries applied in one turn: a replica that catches up must not stall the others
 READS_MAX = 10_000  # waiting at one replica; beyond it reads are refused as `OVERLOADED`
 BEHIND_ENTRIES_MAX = 10_000  # to apply at an elected replica: half a second, in which another would lead since long
@@ -221,7 +222,14 @@ class Replica(ABC):
         Few entries are left until there are more, or a turn has none to acknowledge. Returns when this replica next
         needs a turn, whatever arrives: the clock's time in microseconds, 0 for at once.
         """
-        if self._applies_late and self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN and not self.owed:
+        if (
+            self._applies_late
+            and not self.owed
+            and (
+                self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
+                or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
+            )
+        ):
             self._applies_late = False
             self._advance(now_us)
             if self._state_changed:

@@ -9,7 +9,7 @@ is as large as asked; at last it is read and started anew. What it comes to is w
 import json
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
@@ -31,11 +31,13 @@ from rewind_node.local.local_cluster import LocalCluster
 EVENT_BYTES = 256
 SHARES = (0.01, 0.1, 0.2, 0.4, 0.7, 1.0)  # of the streams, after each step
 SIZE_STEPS = 4
+ROUNDS = 5  # in which the last step takes turns with a new cluster: a shared machine changes its pace within minutes
 STREAM_BYTES = 450  # that an event with a stream of its own takes of a node's store, about
 GIGABYTE = 1000 * MEGABYTE
 SLACK = 1.2  # of the disk, for what LMDB leaves free
 READ_EVENTS = 1_000_000
 SETTLE_S = 0.7  # then nodes have told of all their commits
+GLANCE_S = 0.1  # at a latency that is not shown
 READY_PATIENCE_S = 120.0
 
 
@@ -51,6 +53,13 @@ READY_PATIENCE_S = 120.0
 @click.option(
     "--seconds", type=click.FloatRange(0.1, 3600), default=3.0, show_default=True, help="Of each look at latency."
 )
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 20),
+    default=ROUNDS,
+    show_default=True,
+    help="New clusters to compare the last step with.",
+)
 @click.option("--partitions", type=click.IntRange(1, 256), default=4, show_default=True)
 @click.option(
     "--output",
@@ -58,7 +67,7 @@ READY_PATIENCE_S = 120.0
     default=Path(__file__).with_name("GROWTH.md"),
     help="Where the results go; the chart and all figures as JSON go beside it.  [default: GROWTH.md here]",
 )
-def main(streams: int, gigabytes: float, seconds: float, partitions: int, output: Path) -> None:
+def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int, output: Path) -> None:
     """Let a cluster grow, and write down what an append costs it meanwhile."""
     with ended_in_one_line("growth"):
         node_bytes = max(streams * STREAM_BYTES, gigabytes * GIGABYTE) * SLACK
@@ -66,22 +75,29 @@ def main(streams: int, gigabytes: float, seconds: float, partitions: int, output
         load = look_at_machine([])
         say(f"machine: {load}")
         with running("growth", partitions) as cluster:
-            found = grow(cluster, streams, gigabytes, seconds)
+            found = grow(cluster, streams, gigabytes, seconds, rounds, partitions)
         found.machine = load.summary
         write(found, output)
         output.with_suffix(".json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
     click.echo(f"the results are in {output}")
 
 
-def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float) -> Found:
+def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int) -> Found:
     """Let a cluster that holds nothing grow, and return what was found on the way."""
     found = Found(EVENT_BYTES, seconds)
     began_s, terms = time.monotonic(), _terms(cluster)
     held = 0
+
+    def measure_a_new_one() -> None:
+        first = found.streams[0].held
+        with running("growth", partitions) as new:
+            found.new.append(_step(new, SINGLES, first, first, GLANCE_S))
+
     for share in SHARES:
         events = round(streams * share) - held
         held += events
-        found.streams.append(_step(cluster, SINGLES, events, held, seconds))
+        between = [measure_a_new_one] * rounds if share == SHARES[-1] else []
+        found.streams.append(_step(cluster, SINGLES, events, held, seconds, between))
     for events in sizes_until(gigabytes, lambda: _disk_bytes(cluster)):
         held += events
         found.sizes.append(_step(cluster, BATCHES, events, held, seconds))
@@ -102,16 +118,28 @@ def sizes_until(gigabytes: float, disk_bytes: Callable[[], int]) -> Iterator[int
             yield max(1, round(missing / EVENT_BYTES / 1.15)) // BATCHES.batch * BATCHES.batch + BATCHES.batch
 
 
-def _step(cluster: LocalCluster, workload: Workload, events: int, held: int, seconds: float) -> Step:
-    """Append so many events as fast as they are taken, with all that nodes do behind it, then look at latency."""
+def _step(
+    cluster: LocalCluster,
+    workload: Workload,
+    events: int,
+    held: int,
+    seconds: float,
+    between: Sequence[Callable[[], None]] = (),
+) -> Step:
+    """Append so many events as fast as they are taken, with all that nodes do behind it, then look at latency.
+
+    The appends pause for each of `between`. What the nodes do meanwhile counts.
+    """
     address = {"servers": cluster.servers}
-    appends = -(-events // workload.batch // workload.clients)
+    appends = -(-events // workload.batch // workload.clients // (len(between) + 1))
     with clients_of("rewind", address, workload.in_flight, workload.clients) as fleet:
         before = uses_of(cluster)
-        outcomes = fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends))
-        time.sleep(SETTLE_S)
+        runs = []
+        for pause in (*between, lambda: time.sleep(SETTLE_S)):
+            runs.append(Run(fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends)), Usage(), Usage()))
+            pause()
         after = uses_of(cluster)
-    run = Run(outcomes, Usage(), Usage())
+    run = Run([outcome for each in runs for outcome in each.outcomes], Usage(), Usage())
     if run.failures:
         raise BenchError(f"not all events could be appended ({dict(run.failures)}); is the disk full, or too slow?")
     count = sum(run.events.values())
@@ -120,7 +148,7 @@ def _step(cluster: LocalCluster, workload: Workload, events: int, held: int, sec
     used = usage_of(local_nodes(status_of(cluster)))
     step = Step(
         held=held,
-        events_a_second=count / run.seconds,
+        events_a_second=count / sum(each.seconds for each in runs),
         nodes_us=sum(after[name].less(before[name]).cpu_s for name in before) * 1e6 / count,
         clients_us=sum(each.cpu_s for each in run.outcomes) * 1e6 / count,
         one_p50_ms=alone["append p50, ms"],

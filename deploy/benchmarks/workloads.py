@@ -48,7 +48,7 @@ class Workload:
 SINGLES = Workload("singles", "single-event appends to new streams, 2 clients with 256 in flight", 2, 256, 1)
 ONE = Workload("one", "one append at a time", 1, 1, 1)
 BATCHES = Workload("batches", "appends of 100 events, 2 clients with 16 in flight", 2, 16, 100)
-DEEP_BATCHES = Workload("deep-batches", "the same with 64 in flight", 2, 64, 100)
+DEEP_BATCHES = Workload("deep-batches", "the same with 256 in flight", 2, 256, 100)
 APPENDS = (SINGLES, ONE, BATCHES, DEEP_BATCHES)
 READ = "read"
 FILLING = Workload("filling", "events to be read", 1, 16, 100)

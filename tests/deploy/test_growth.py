@@ -14,21 +14,22 @@ def step(held: int, nodes_us: float, one_ms: float) -> Step:
 def test_each_step_stands_in_its_line_and_what_they_come_to_below(tmp_path: Path) -> None:
     steps = [step(1000, 40.0, 2.0), step(2_000_000, 50.0, 2.2)]
     found = Found(256, 3.0, steps, [step(9_000_000, 9.0, 2.1)], 500_000.0, 1.6, 12.4, 0, "quiet")
+    found.new = [step(1000, nodes_us, 2.0) for nodes_us in (20.0, 25.0, 90.0)]
 
     write(found, tmp_path / "GROWTH.md")
     text = (tmp_path / "GROWTH.md").read_text()
 
     assert "| 2,000,000 | 30,000 | 50 | 20 | 2.20 | 4.40 | 100 | 4.50 |" in text
     assert "| 9,000,000 | 30,000 | 9 |" in text
-    assert "With 2,000,000 streams an event costs the nodes 1.25 times" in text
-    assert "takes 1.10 times as long" in " ".join(text.split())
+    assert "With 2,000,000 streams an event costs the nodes 2.00 times" in " ".join(text.split())
+    assert "together 1.56 times" in " ".join(text.split())
     assert "500,000 a second" in text
     assert "No partition elected a leader anew in these 12 minutes" in " ".join(text.split())
     assert "<svg" in (tmp_path / "GROWTH.svg").read_text()
 
 
 def test_without_larger_appends_there_is_no_table_of_them(tmp_path: Path) -> None:
-    write(Found(256, 3.0, [step(1000, 40.0, 2.0)]), tmp_path / "GROWTH.md")
+    write(Found(256, 3.0, [step(1000, 40.0, 2.0)], new=[step(1000, 40.0, 2.0)]), tmp_path / "GROWTH.md")
 
     assert "a hundred events" not in (tmp_path / "GROWTH.md").read_text()
 

@@ -9,6 +9,7 @@ import gc
 import selectors
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -42,8 +43,8 @@ class Account:
         self._pace = pace
         self._fatal: BaseException | None = None
         self.latencies: dict[str, Latencies] = defaultdict(Latencies)
-        self.done: Counter[str] = Counter()
-        self.events: Counter[str] = Counter()
+        self.done: dict[str, int] = defaultdict(int)  # a `Counter` takes three times as long to count
+        self.events: dict[str, int] = defaultdict(int)
         self.failures: Counter[str] = Counter()
         self.not_begun = 0
         self.began_s = pace.begin_s
@@ -95,7 +96,7 @@ class Driver:
 
     async def run(self, operation: Callable[[int], Operation]) -> Account:
         """Begin operation after operation, numbered from 0, wait until all have ended, and return the account."""
-        pace, account = self._pace, self.account
+        pace, account, ended, context = self._pace, self.account, self._ended, copy_context()
         await self._sleep_until(pace.begin_s)
         account.began_s = self._loop.time()
         for number in range(pace.operations):
@@ -111,7 +112,7 @@ class Driver:
             kind, events, begin = operation(number)
             future = await begin
             self._under_way += 1
-            future.add_done_callback(partial(self._ended, kind, events, due_s))
+            future.add_done_callback(partial(ended, kind, events, due_s), context=context)
         while self._under_way:
             await self._wait_for_one()
         account.check()

@@ -11,8 +11,7 @@ from hdrh.histogram import HdrHistogram
 
 HIGHEST_US = 600_000_000  # ten minutes: far beyond any timeout that somebody waits for
 FIGURES = 3
-COARSE_FROM_US = 1 << 16  # from here on microseconds are rounded to 64, so that what counts them stays small:
-COARSE_US = 1 << 6  # a tenth of a percent, which is what a histogram keeps
+KEPT_BITS = 11  # of a latency, as in a histogram: what counts them stays small enough for the processor's cache
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 
 
@@ -64,8 +63,8 @@ class Latencies:
     def add(self, seconds: float) -> None:
         """Count one."""
         us = int(seconds * 1e6)
-        if us >= COARSE_FROM_US:
-            us -= us % COARSE_US
+        dropped = (us >> KEPT_BITS).bit_length()
+        us = us >> dropped << dropped
         self._counts[us] = self._counts.get(us, 0) + 1
 
     def histogram(self) -> Histogram:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median
 
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -57,6 +58,7 @@ class Found:
     minutes: float = 0.0  # of all steps together
     elections: int = 0  # in that time
     machine: str = ""
+    new: list[Step] = field(default_factory=list)  # the first step again, on new clusters, in turns with the last
 
 
 def write(found: Found, path: Path) -> None:
@@ -68,7 +70,8 @@ def write(found: Found, path: Path) -> None:
 
 def _lines(found: Found, chart: str) -> list[str]:
     first, last = found.streams[0], found.streams[-1]
-    dearer, longer = last.nodes_us / first.nodes_us, last.one_p50_ms / first.one_p50_ms
+    nodes_us = median(step.nodes_us for step in found.new)
+    all_us = median(step.nodes_us + step.clients_us for step in found.new)
     elections = "No partition" if not found.elections else f"{found.elections:,} times a partition"
     return [
         "# While a cluster grows",
@@ -89,8 +92,15 @@ def _lines(found: Found, chart: str) -> list[str]:
         *markdown_table(HEAD, [_row(step) for step in found.streams]),
         "",
         *prose(
-            f"With {last.held:,} streams an event costs the nodes {dearer:.2f} times what it does with {first.held:,}, "
-            f"and one append by itself takes {longer:.2f} times as long. To know that a stream is new, its name is "
+            f"The machine changes its pace from line to line. So the last line took turns with {len(found.new)} new "
+            f"clusters, whose first {first.held:,} events took their nodes {shown(nodes_us)} µs each (median). "
+            f"With {last.held:,} streams an event costs the nodes {last.nodes_us / nodes_us:.2f} times as much, and "
+            f"nodes and clients together {(last.nodes_us + last.clients_us) / all_us:.2f} times."
+        ),
+        "",
+        *prose(
+            "A new cluster has most rows of its index in memory, and has not paid yet for sorting and writing them. "
+            "Later, to know that a stream is new, its name is "
             "looked for in the filters of all segments, of which there are more the more streams there are; and for "
             "each power of eight that they grow by each row is merged once more (`node/README.md`)."
         ),

@@ -107,10 +107,19 @@ def _lines(found: Found) -> list[str]:
             ],
         ),
         "",
-        *prose(
-            f"Beside appends a copy gets {Settings().copy_share} % of the time of its sender and of its receiver: "
+        "What stands in the way of these goals:",
+        "",
+        *points(
+            f"**Replacing** begins with {found.idle.waited_s:.1f} s in which the new node starts and the cluster makes "
+            "sure that the old one is silent. That weighs where there is little to copy.",
+            "**Hand-overs and changes of voters** take several commits, one after the other. The times above also hold "
+            'the usual wait between two answers, which the row "at any moment" shows.',
+            f"**Commits after the deletion** share the machine among {2 * NODES} nodes, those before among {NODES}. "
+            "So one machine cannot show whether they are as before. The deleted data is that of the moves above, and "
+            "`--after` says for how long commits are watched.",
+            f"**Beside appends** a copy gets {Settings().copy_share} % of the time of its sender and of its receiver: "
             "`rewind settings copy-share` trades what appends feel for how long it takes. Here all nodes also share "
-            "their processors and one disk, so what one spends on a copy the others feel, too."
+            "their processors and one disk, so what one spends on a copy the others feel, too.",
         ),
     ]
 

@@ -34,7 +34,7 @@ MEASURES = (
     Measure("one at a time, median ms", ONE.name, "append p50, ms", more=False),
     Measure("one at a time, p99 ms", ONE.name, "append p99, ms", more=False),
     Measure("events a second in appends of 100", BATCHES.name, "append events a second", more=True),
-    Measure("the same, 64 in flight", DEEP_BATCHES.name, "append events a second", more=True),
+    Measure("the same, 256 in flight", DEEP_BATCHES.name, "append events a second", more=True),
     Measure("events read a second", READ, "read events a second", more=True),
 )
 COSTS = (

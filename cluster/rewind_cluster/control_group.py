@@ -66,7 +66,7 @@ def _wanted_voters(
         if member.node in cluster_map.nodes and not _is_gone(cluster_map, member.node)
     }
     names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in there.values()}
-    count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), SAFE_VOTERS)))
+    count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), len(membership.voters), SAFE_VOTERS)))
     domains = Domains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     wanted: dict[ReplicaId, str] = {}
     while len(wanted) < count:

@@ -88,14 +88,15 @@ def test_a_node_that_leaves_loses_its_vote_first_and_its_replica_when_it_is_empt
     assert {member.node for member in without.members.values()} == set(cluster.map.nodes) - {holder}
 
 
+@pytest.mark.parametrize("count", [3, 5])
 @pytest.mark.parametrize("successor", ["", "n2"])
-def test_a_node_that_leaves_votes_as_long_as_it_has_data_and_nobody_else_could(successor):
-    cluster = PlacedCluster(*nodes(3))
+def test_a_node_that_leaves_votes_as_long_as_it_has_data_and_nobody_else_could(successor, count):
+    cluster = PlacedCluster(*nodes(count))
     cluster.write(StateChange("n1", NodeState.LEAVING, successor))
 
     membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
 
-    assert voting(membership) == {"n1", "n2", "n3"}
+    assert voting(membership) == set(cluster.map.nodes)
 
 
 @pytest.mark.parametrize("name", ["n2", "n5"])

@@ -117,8 +117,8 @@ class Core:
         """Whether an append, or anything else that writes, is under way."""
         return self._writers.busy or self._requests.writing
 
-    def missing(self) -> dict[int, int]:
-        """Return how many appends to which partitions make `take` due before `wake_us`; to others one does."""
+    def missing(self) -> dict[tuple[int, int], int]:
+        """Return how many appends to which context and partition make `take` due before `wake_us`; else one does."""
         return self._writers.missing()
 
     def abandon(self) -> None:

@@ -73,9 +73,11 @@ class Writers:
         """Whether an append is under way."""
         return any(writer.busy for writer in self)
 
-    def missing(self) -> dict[int, int]:
-        """Return for each partition that gathers how many appends it waits for."""
-        return {writer.partition: writer.missing for writer in self._gathering}
+    def missing(self) -> dict[tuple[int, int], int]:
+        """Return how many appends each writer that gathers waits for, by context and partition. In rounds none does."""
+        if self._rounds.due_us or not self._gathering:
+            return {}
+        return {(writer.origin.context, writer.partition): writer.missing for writer in self._gathering}
 
     def abandon(self, completed: list[Call], why: str) -> None:
         """End all appends now, telling what is known of them."""
@@ -104,7 +106,7 @@ class Writers:
         if target is None:
             return
         due_us = writer.due_us(now_us)
-        in_round = self._rounds.due_us != 0 and writer.has_little
+        in_round, waiting = self._rounds.takes(writer), len(writer.waiting)
         if in_round:
             due_us = self._rounds.join(now_us)
         if due_us > now_us:
@@ -114,7 +116,7 @@ class Writers:
         for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
             if in_round:
-                self._rounds.awaited.add(writer)
+                self._rounds.sent(writer, waiting)
 
     def _begin_burst(self, writer: Writer, now_us: int) -> Connection | None:
         """Aim a writer that has work at its partition's leader and return that, or None while it cannot be."""
@@ -197,6 +199,7 @@ class Writers:
         for writer in self:
             if writer.target is connection:
                 writer.lose_target()
+                self._rounds.awaited.discard(writer)
                 self.dirty[writer] = None
 
     def wake_stalled(self) -> None:

@@ -76,7 +76,7 @@ class Engine:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._inbox: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
-        self._missing: dict[int, int] = {}  # as the core has said it before the thread last looked into the queue
+        self._missing: dict[tuple[int, int], int] = {}  # as the core said before the last look into the queue
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_out.setblocking(False)
         self._wake_in.setblocking(False)
@@ -159,8 +159,8 @@ class Engine:
             call.end_trace(error)
             raise
         # A turn would take the interpreter from the threads that are about to bring more: the last of them wakes it.
-        gathers = type(call) is Append and len(self._inbox) < self._missing.get(call.partition, 0)
-        if not (self._woken or gathers or self._relay.locks):
+        missing = self._missing.get((call.origin.context, call.partition), 0) if type(call) is Append else 0
+        if not self._woken and not self._relay.locks and len(self._inbox) >= missing:
             self._wake()
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:

@@ -94,6 +94,8 @@ class Callers:
                 if call.told is not None:
                     self.relay.add(call.told)
                 else:
+                    if self.relay.locks:
+                        self.relay.wake_all()  # a callback may take long, or wait for one of them
                     _tell_future(call)
 
     def end_all(self, why: str) -> None:

@@ -124,7 +124,7 @@ def test_a_third_batch_waits_for_an_answer_however_long_it_takes(after_ten: Any)
 def test_the_core_says_how_many_appends_it_waits_for_and_only_while_it_does(after_ten: Any) -> None:
     first = after_ten.append("s")
     after_ten.settle()
-    assert after_ten.core.missing() == {first.partition: 9}
+    assert after_ten.core.missing() == {(first.origin.context, first.partition): 9}
 
     after_ten.advance(GATHER_US)
 
@@ -177,9 +177,9 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
     lab = amid_a_round
     for _ in range(BATCHES_IN_FLIGHT_MAX):
         spread(lab, 2 * APPENDS_MIN)
-        lab.advance(2 * APPENDS_MIN * PATIENCE_US)
+        lab.advance(2 * APPENDS_MIN * PATIENCE_US - 1)
         assert not lab.ended
-        lab.advance(2 * APPENDS_MIN * PATIENCE_US)
+        lab.advance(1)
         assert lab.ended
         lab.ended.clear()
 
@@ -188,12 +188,27 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
     assert lab.ended
 
 
-def test_however_many_wait_for_a_round_it_comes_within_the_longest_patience(amid_a_round: Any) -> None:
-    spread(amid_a_round, 2 * PATIENCE_US_MAX // PATIENCE_US)
-    amid_a_round.advance(PATIENCE_US_MAX - 1)
-    assert not amid_a_round.ended
+@pytest.mark.parametrize(("sent", "patience_us"), [(APPENDS_MIN, BEHIND_US), (1000, PATIENCE_US_MAX)])
+def test_patience_follows_what_was_sent_and_not_what_waits(make_lab: Any, sent: int, patience_us: int) -> None:
+    lab = make_lab(partitions=16).connect()
+    lab.run(*spread(lab, 2 * APPENDS_MIN))
+    lab.cluster.nodes[0].paused = True
+    spread(lab, sent)
+    lab.ended.clear()
+    spread(lab, 1000)
+    lab.advance(patience_us - 1)
+    assert not lab.ended
 
-    amid_a_round.advance(1)
+    lab.advance(1)
+
+    assert lab.ended
+
+
+def test_appends_with_little_time_wait_for_no_round(amid_a_round: Any) -> None:
+    for number in range(2 * APPENDS_MIN):
+        amid_a_round.append(f"s-{number}").timeout_us = PATIENCE_US_MAX
+
+    amid_a_round.settle()
 
     assert amid_a_round.ended
 

@@ -1,10 +1,13 @@
 """Threads are woken one by another, and none depends on one that does not pass it on."""
 
+from concurrent.futures import Future
 from threading import Lock
 
 import pytest
 
+from rewind.core.requests import Call
 from rewind.engine.relay import RELAY_US, Relay
+from rewind.engine.waiting import Callers
 
 
 @pytest.fixture
@@ -44,6 +47,17 @@ def test_all_are_woken_where_one_has_given_up_waiting_though_more_keep_coming(re
     assert not relay.look(RELAY_US)
 
     assert all(woken(locks))
+
+
+def test_no_thread_waits_for_the_callback_of_a_later_call():
+    callers, asked, submitted, seen = Callers(), Call(1), Call(1), []
+    asked.told, submitted.future = Lock(), Future()
+    asked.told.acquire()
+    submitted.future.add_done_callback(lambda _: seen.extend(woken([asked.told])))
+
+    callers.tell([asked, submitted])
+
+    assert seen == [True]
 
 
 def test_a_relay_that_has_ended_begins_anew_at_once(relay):

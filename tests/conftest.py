@@ -35,6 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(config, "workerinput"):
         _leave_the_shared_network()
+        gc.set_threshold(0)  # until the tests are collected
 
 
 def _leave_the_shared_network() -> None:

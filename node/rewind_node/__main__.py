@@ -4,6 +4,7 @@ The bare client brings this program along without the libraries that a server ne
 imported before they are known to be there.
 """
 
+import gc
 import sys
 from importlib import import_module
 from importlib.util import find_spec
@@ -11,6 +12,7 @@ from importlib.util import find_spec
 from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
+GC_ALLOCATIONS = 50_000  # between two collections: what imports make is no garbage
 
 
 def main() -> None:
@@ -22,7 +24,17 @@ def main() -> None:
             "pip install '.[node]' in a clone of Rewind\n"
         )
         sys.exit(UsageError.code)
+    gc.set_threshold(GC_ALLOCATIONS)
+    _import_structlog_alone()
     import_module("rewind_node.cli").main()
+
+
+def _import_structlog_alone() -> None:
+    """Keep it from loading `rich`, for tracebacks that a node never draws: that would be a sixth of a node's start."""
+    if "rich" not in sys.modules:
+        sys.modules["rich"] = None  # type: ignore[assignment] # Python's way to say that there is none
+        import_module("structlog")
+        del sys.modules["rich"]
 
 
 if __name__ == "__main__":

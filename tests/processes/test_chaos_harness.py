@@ -243,7 +243,9 @@ def test_what_a_killed_run_has_left_the_next_one_removes(tmp_path: Path) -> None
     assert [each for each in after if str(process.pid) in each] == []
 
 
-def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path) -> None:
+def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for patience in ("ARRIVE_S", "GROUPS_S"):  # consumers wait in vain for what is lost
+        monkeypatch.setattr(f"chaos.verdict.{patience}", 1.0)
     missing = missing_means(scratch)
     bug = PLANTS[BUG]
     shown = {"lost acknowledgement", "fencing", "phantom", "false refusal"}

@@ -36,14 +36,21 @@ QUICK = (
 )
 # Where the hunt begins, if the first seeds do not show a bug, or take long: with some, clients repeat without end.
 BEGIN_AT = {
+    "attempts forgotten on takeover": 100_001,
     "batch split over two entries": 100_021,
+    "checkpoint at the end of its range": 100_002,
     "checkpoint only at events": 100_007,
     "copy heard beside its original": 10_005,
     "group checkpoint before delivery": 100_007,
     "half-copied replica in the clients' map": 100_001,
     "live voter demoted first": 100_001,
     "release that tells nothing": 38,
+    "resumed one too early": 100_001,
+    "resumed one too late": 100_001,
     "session that anybody may use": 10_006,
+    "streams not waited for": 100_002,
+    "timestamps from the wall clock": 100_003,
+    "versions of a cut run": 100_001,
 }
 FORSAKEN = (
     "acknowledged by index alone",

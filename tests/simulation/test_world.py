@@ -58,7 +58,7 @@ def test_telling_the_story_does_not_change_the_course(make_world: Any) -> None:
 def test_a_seed_takes_the_same_course_in_every_process() -> None:
     def hash_of_run(hash_seed: int) -> str:
         environment = os.environ | {"PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": str(SUPPORT)}
-        command = [sys.executable, "-c", PROGRAM.format(seed=17)]
+        command = [sys.executable, "-c", PROGRAM.format(seed=100_001)]
         return subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
 
     assert hash_of_run(1) == hash_of_run(2)

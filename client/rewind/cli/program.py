@@ -4,6 +4,7 @@ Results go to stdout, everything else to stderr. Exit codes: 0; 1 with one line 
 130 interrupted.
 """
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -142,4 +143,5 @@ def main() -> None:
     """Run the command and exit."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # for people whose terminal lacks a character; JSON is UTF-8
+    gc.freeze()  # else the exit searches all modules for garbage: an eighth of a short command's time
     sys.exit(run(sys.argv[1:]))

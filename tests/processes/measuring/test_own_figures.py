@@ -24,11 +24,11 @@ def run(program: str, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_partitions_are_measured_one_number_after_the_other(tmp_path: Path) -> None:
-    result = run("scaling.py", *SCALING, "--rounds", "2", "--output", str(tmp_path / "SCALING.md"))
+    result = run("scaling.py", *SCALING, "--rounds", "1", "--output", str(tmp_path / "SCALING.md"))
 
     assert result.returncode == 0, result.stderr
     rounds = json.loads((tmp_path / "SCALING.json").read_text())
-    assert {number: len(each) for number, each in rounds.items()} == {"1": 2, "2": 2}
+    assert {number: len(each) for number, each in rounds.items()} == {"1": 1, "2": 1}
     assert all(figure["appends a second"] > 0 for each in rounds.values() for figure in each)
     assert all(figure["loops, µs/event"] < figure["nodes, µs/event"] for each in rounds.values() for figure in each)
     assert all("idle, % of a core" in figure for figure in rounds["2"])

@@ -11,6 +11,8 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
+from msgspec.msgpack import encode
+
 from rewind_cluster.founding import Founding
 from rewind_node.partition.replica import Replica
 from simulator.clients.client_machine import ClientMachine
@@ -84,7 +86,7 @@ class World:
     def at(self, us: int, callback: Callable[..., None], *arguments: Any) -> None:
         """Let `callback` be called at a time."""
         self._number += 1
-        heappush(self._events, (max(us, self.now_us), self._number, callback, arguments))
+        heappush(self._events, (max(self.now_us, us), self._number, callback, arguments))
 
     def run_until(self, us: int) -> None:
         """Let everything happen that happens up to a time."""
@@ -114,9 +116,7 @@ class World:
 
     def trace(self, *numbers: int) -> None:
         """Put what happens all the time into the trace, as numbers alone."""
-        self._lines.append((self.now_us, *numbers))
-        if len(self._lines) >= HASHED_LINES:
-            self._hash_lines()
+        self._hash.update(encode((self.now_us, numbers)))
 
     def _hash_lines(self) -> None:
         self._hash.update(repr(self._lines).encode())

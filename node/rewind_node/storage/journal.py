@@ -193,9 +193,8 @@ def pack_record(generation: int, number: int, payload: bytes) -> bytearray:
     first_mark, mark = MARKS[generation % MARKED_GENERATIONS]
     head = HEAD.pack(generation, number, len(payload), crc32(payload))
     start = HEAD_BYTES + sectors
-    record = bytearray(sectors * SECTOR_BYTES)
-    record[:HEAD_BYTES] = head + CHECKSUM.pack(crc32(head))
-    record[start : start + len(payload)] = payload
+    padding = bytes(sectors * SECTOR_BYTES - start - len(payload))
+    record = bytearray().join((head, CHECKSUM.pack(crc32(head)), bytes(sectors), payload, padding))
     record[HEAD_BYTES:start] = record[::SECTOR_BYTES]
     record[::SECTOR_BYTES] = bytes((mark,)) * sectors
     record[0] = first_mark

@@ -135,7 +135,7 @@ def _step(
     with clients_of("rewind", address, workload.in_flight, workload.clients) as fleet:
         before = uses_of(cluster)
         runs = []
-        for pause in (*between, lambda: time.sleep(SETTLE_S)):
+        for pause in [*between, _settle]:
             runs.append(Run(fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends)), Usage(), Usage()))
             pause()
         after = uses_of(cluster)
@@ -158,6 +158,10 @@ def _step(
     )
     say(f"{held:,} events held: {step.events_a_second:,.0f} a second, {step.nodes_us:.1f} µs each at the nodes")
     return step
+
+
+def _settle() -> None:
+    time.sleep(SETTLE_S)
 
 
 def _terms(cluster: LocalCluster) -> int:

@@ -246,6 +246,11 @@ class ClusterMap:
             seen.append(change.successor)  # and if that leaves, too, its own successor
         return seen[-1] if len(seen) > 1 else ""
 
+    def keeps_name(self, node: NodeInfo) -> bool:
+        """Return False for an old disk whose successor has its name: that one may lose its disk, too, and come anew."""
+        successor = self.nodes.get(self.successor(node.id))
+        return successor is None or successor.name != node.name
+
     def placement(self, partition: int) -> Placement:
         """Return where the replicas of a data partition should be."""
         return self._places[partition].intended

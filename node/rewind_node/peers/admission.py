@@ -32,14 +32,11 @@ def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
 def _name_in_use(state: State, stranger: NodeInfo) -> PeerRefused | None:
     if state.map is not None and state.map.level >= levels.PLACES and stranger.id in state.map.nodes:
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
-    if stranger.name == state.me.name:
-        holder = state.me
-    else:
-        up = (link.node for link in state.peers.carriers if link.node is not None)
-        found = next((other for other in up if other.name == stranger.name and other.id != stranger.id), None)
-        if found is None:
-            return None
-        holder = found
+    up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
+    namesakes = (other for other in (state.me, *up) if other.name == stranger.name)
+    holder = next((other for other in namesakes if state.map is None or state.map.keeps_name(other)), None)
+    if holder is None:
+        return None
     text = f"the name {stranger.name!r} is in use by the node at {holder.peer_address}; choose another --name"
     return PeerRefused("name", text, state.cluster_id)
 

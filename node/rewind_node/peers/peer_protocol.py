@@ -82,9 +82,14 @@ class PeerProtocol:
         self._state.peers.send(link, self._introduce(PeerHello))
 
     def repeat_hellos(self) -> None:
-        """Introduce this node again where nobody has answered: the hello or its answer may have been lost."""
-        for link in self._state.peers.links.values():
-            if link.up and link.node is None and not link.self_link and not link.foreign:
+        """Introduce this node again where nobody has answered: the hello or its answer may have been lost.
+
+        Until the map has it, it asks all: their answers say where the others are, and who leads may have moved.
+        """
+        state = self._state
+        is_unknown = state.map is not None and state.me.id not in state.map.nodes
+        for link in state.peers.links.values():
+            if link.up and (link.node is None or is_unknown) and not link.self_link and not link.foreign:
                 self.hello(link)
 
     def hello_again(self) -> None:

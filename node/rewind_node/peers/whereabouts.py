@@ -91,6 +91,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     holders = [other.id for other in known.values() if other.name == info.name]
     if not holders or info.id in holders:
         return True
+    holders = [other for other in holders if state.map.keeps_name(known[other])]
     speaker = state.peers.speakers.get(info.id)
     return (
         state.map.level >= levels.PLACES

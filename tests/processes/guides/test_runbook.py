@@ -165,6 +165,7 @@ def test_a_power_failure_looks_like_that(cluster: Broken) -> None:
 
     cluster.append(9)
     cluster.shows("power: log of n3")
+    cluster.until(lambda: not node.running, "n3 is down")  # it says why before it ends
     assert node.exit_code() in DISK_ENDS
     cluster.shows("power: status by n2")
     cluster.begin()

@@ -26,6 +26,7 @@ SEEDS = {  # each has failed once
     100_060: "of four nodes one is replaced, and the one without a vote loses its disk meanwhile",
     100_386: "an old disk runs again, and the node that has its name loses its disk, too",
     102_134: "a node joins just before one that has moved begins to lead partition 0",
+    103_307: "a node is removed that has just come under the name of a lost one",
     101_696: "two appends of unknown outcome are made again, the later one first",
     101_829: "the only node that knows a membership to be committed loses its disk",
     101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",

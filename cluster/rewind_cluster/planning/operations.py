@@ -89,8 +89,7 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
 
 def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_say: str = "") -> None:
     """Raise `InvalidArgumentError` where too few nodes would be left; `or_say`: what else could be done."""
-    going, names = {node.id for node in leaving}, listed([node.name for node in leaving])
-    left = sum(state in _STAYING for other, state in layout.states.items() if other not in going)
+    left, names = _nodes_left(layout, leaving), listed([node.name for node in leaving])
     if not left:
         raise InvalidArgumentError(f"{names} cannot go: no other node would be left")
     needed = min(replicas, max(map(len, layout.places.values())))
@@ -100,6 +99,13 @@ def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_s
             f"{names} cannot go: {left} {would} be left, and partitions have {needed} replicas; start another "
             f"node first{or_say.format(odd(left))}"
         )
+
+
+def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
+    """Count names: until a lost disk is given up, its node stands in the map beside the one that took its name."""
+    going = {node.name for node in leaving}
+    others = [node for node in layout.nodes.values() if layout.states[node.id] in _STAYING and node not in leaving]
+    return len({node.name for node in others if node.name not in going or layout.answers(node.id)})
 
 
 def _replace(layout: Layout, node: str, successor: str) -> list[Change]:

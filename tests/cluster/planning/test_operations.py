@@ -71,6 +71,16 @@ def test_a_node_without_which_too_few_are_left_stays():
     assert cluster.copies == 0
 
 
+@pytest.mark.parametrize("name", ["n1", "new"])
+@pytest.mark.parametrize("silent", [["n3"], ["n3", "new"]])  # a newcomer is silent until its first report
+def test_a_lost_disk_is_not_among_the_nodes_that_would_be_left(name, silent):
+    cluster = PlacedCluster(node("n1"), node("n2"), node("n3"))
+    cluster.join(node("n3", node_id="new"))
+    cluster.silent |= dict.fromkeys(silent, 1)
+
+    assert "2 nodes would be left" in refused(cluster, "node remove", node=name)
+
+
 def test_the_last_node_stays():
     assert refused(PlacedCluster(node("n1")), "node remove", node="n1") == "n1 cannot go: no other node would be left"
 

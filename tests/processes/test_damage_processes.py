@@ -90,9 +90,8 @@ def test_a_flipped_bit_is_never_served_and_is_repaired_from_a_peer(cluster: Real
     cluster.wait_ready()
     read_until_whole(damaged, stream)
 
-    log = damaged.log_file.read_text()
-    assert "a replica is damaged and under quarantine" in log
-    assert "a replica has been repaired" in log
+    eventually(lambda: "a replica has been repaired" in damaged.log_file.read_text(), "the log tells of the repair")
+    assert "a replica is damaged and under quarantine" in damaged.log_file.read_text()
     eventually(lambda: "quarantined" not in str(cluster.status()), "nobody is under quarantine any more")
     cluster.wait_synced()
     cluster.stop()

@@ -61,14 +61,13 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
 def test_an_interrupted_mailer_hands_over_at_once(cluster: RealCluster, tmp_path: Path) -> None:
     first = start(cluster, "--register", "20", str(tmp_path))
     eventually(lambda: len(letters(tmp_path)) == 18, "the letters are written")
-
-    first.send_signal(2)
-    said, _ = first.communicate(timeout=20)
-
-    assert first.returncode == 0
-    assert said.endswith("interrupted; run it again to go on\n")
     with GroupOperator(parse_target(f"rewind://{cluster.servers}/shop", None, 30)) as operator:
         operator.open_context()
-        state = operator.group_state("mailer")
-        assert state.lag == 0
-        assert not any(row.owner for row in state.partitions.values())
+        eventually(lambda: operator.group_state("mailer").lag == 0, "the last customer, who gets none, is parked")
+
+        first.send_signal(2)
+        said, _ = first.communicate(timeout=20)
+
+        assert not any(row.owner for row in operator.group_state("mailer").partitions.values())
+    assert first.returncode == 0
+    assert said.endswith("interrupted; run it again to go on\n")

@@ -121,6 +121,7 @@ def test_removing_a_user_ends_what_it_has_open_and_nothing_of_others(secure):
         assert next(ended).type == next(going_on).type == "Before"
 
         secure.admin("user", "remove", "goes")
+        secure.wait_map_known()
         staying.append("news", NewEvent("After", b""))
 
         with pytest.raises(rewind.AccessDenied):
@@ -156,6 +157,7 @@ def test_both_keys_of_a_user_hold_until_one_is_dropped(secure, tmp_path, monkeyp
 
     def holding(*step):
         secure.admin("user", *step)
+        secure.wait_map_known()
         return {file.name for file in tmp_path.iterdir() if command("--credentials", file, "status").code == 0}
 
     assert holding("add", "app") == {"app.rewind"}

@@ -42,8 +42,9 @@ def partitions_by(node: LocalNode) -> list[dict[str, Any]]:
 
 
 def holds_all(row: dict[str, Any]) -> bool:
-    """Return whether every replica of a partition holds all that is committed."""
-    return {replica["match"] for replica in row["replicas"]} == {row["commit"]}
+    """Return whether a partition has a leader and two followers that hold all that is committed."""
+    told = sorted((replica["role"], replica["match"] == row["commit"]) for replica in row["replicas"])
+    return told == [("follower", True), ("follower", True), ("leader", True)]
 
 
 def test_health_metrics_and_status_answer_on_every_node(served: RealCluster) -> None:
@@ -66,8 +67,6 @@ def test_health_metrics_and_status_answer_on_every_node(served: RealCluster) -> 
     eventually(lambda: all(map(holds_all, partitions_by(served.nodes[0]))), "each leader has told of full replicas")
     partitions = partitions_by(served.nodes[0])
     assert [row["partition"] for row in partitions] == [0, 1, 2, 3]
-    for row in partitions:
-        assert sorted(replica["role"] for replica in row["replicas"]) == ["follower", "follower", "leader"]
 
 
 def test_a_node_without_a_majority_is_alive_and_not_ready_and_says_who_is_down(cluster: RealCluster) -> None:

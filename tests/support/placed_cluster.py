@@ -26,6 +26,7 @@ class PlacedCluster:
     def __init__(self, *nodes: NodeInfo, partitions: int = 16, replicas: int = 3) -> None:
         self.map = ClusterMap(Founding("cluster", partitions, replicas, nodes))
         self.silent: dict[str, int] = {}
+        self.unconfirmed: set[str] = set()
         self.room: dict[str, int] = {}
         self.sizes: dict[int, int] = {}
         self.complete: set[Any] = set()  # of partitions and replica IDs, and so is the next
@@ -50,7 +51,7 @@ class PlacedCluster:
     @property
     def situation(self) -> Situation:
         room = {each: self.room.get(each, TERABYTE) for each in self.map.nodes}
-        known = {"silent_us": self.silent, "room": room, "sizes": self.sizes}
+        known = {"silent_us": self.silent, "room": room, "sizes": self.sizes, "unconfirmed": self.unconfirmed}
         return Situation(self.map, (), **known, complete=self.complete, lost=self.lost)
 
     def step(self) -> list[Change]:

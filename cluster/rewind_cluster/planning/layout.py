@@ -133,6 +133,10 @@ class Layout:
         """Return whether a node is there."""
         return node not in self.situation.silent_us
 
+    def is_connected(self, node: str) -> bool:
+        """Return whether a node is surely there: to a new controller all seem to answer at first."""
+        return self.answers(node) and node not in self.situation.unconfirmed
+
     def is_full(self, node: str) -> bool:
         """Return whether a node has no room at all. That it is full, and its room, are told at different times."""
         return node in self.situation.full or self.situation.room.get(node) == 0

@@ -105,7 +105,7 @@ def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
     """Count names: until a lost disk is given up, its node stands in the map beside the one that took its name."""
     going = {node.name for node in leaving}
     others = [node for node in layout.nodes.values() if layout.states[node.id] in _STAYING and node not in leaving]
-    return len({node.name for node in others if node.name not in going or layout.answers(node.id)})
+    return len({node.name for node in others if node.name not in going or layout.is_connected(node.id)})
 
 
 def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
@@ -214,6 +214,7 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
         raise InvalidArgumentError(
             f"there is no node {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )
+    named.sort(key=lambda node: not layout.is_connected(node.id))  # a lost disk may not have been given up yet
     return min(named, key=lambda node: (layout.states[node.id] is NodeState.LEAVING) != leaving)
 
 

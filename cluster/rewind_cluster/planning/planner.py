@@ -51,7 +51,8 @@ class _Planner:
     def next(self) -> list[Change]:
         """Return what is due first."""
         self._waits = False
-        for rule in (self._succeed, self._remove, self._shrink, self._repair, self._vacate, self._grow, self._balance):
+        of_nodes = (self._succeed, self._part_namesakes, self._remove)
+        for rule in (*of_nodes, self._shrink, self._repair, self._vacate, self._grow, self._balance):
             changes = rule()
             if changes or self._waits:
                 return changes
@@ -72,6 +73,17 @@ class _Planner:
                     and layout.answers(new)
                 ):
                     return [StateChange(old, NodeState.LEAVING, new)]
+        return []
+
+    def _part_namesakes(self) -> list[Change]:
+        """Send away a node that came under the name of a silent one, if that was back before it was succeeded."""
+        layout = self._layout
+        holders: dict[str, str] = {}
+        for node in layout.nodes.values():  # in the order in which they came
+            if layout.states[node.id] is NodeState.ACTIVE and layout.is_connected(node.id):
+                holder = holders.setdefault(node.name, node.id)
+                if holder != node.id:
+                    return [StateChange(node.id, NodeState.LEAVING, holder)]
         return []
 
     def _remove(self) -> list[Change]:

@@ -255,7 +255,10 @@ class Peers:
         if len(self.speakers) >= ROUTES_MAX:
             del self.speakers[next(iter(self.speakers))]
         self.speakers[node_id] = speaker
-        if before is None or before.nonce == speaker.nonce:
+        if before is None:
+            return []
+        if before.nonce == speaker.nonce:
+            speaker.reported_us = before.reported_us
             return []
         stale = [route for route, other in self.routes.items() if other == node_id]
         for route in stale:

@@ -81,6 +81,15 @@ def test_a_lost_disk_is_not_among_the_nodes_that_would_be_left(name, silent):
     assert "2 nodes would be left" in refused(cluster, "node remove", node=name)
 
 
+@pytest.mark.parametrize("name", ["third", "new"])
+def test_a_new_controller_does_not_take_a_lost_disk_for_the_node_of_its_name(name):
+    cluster = PlacedCluster(node("n1"), node("n2"), node("third", node_id="lost"))
+    cluster.join(node("third", node_id="new"))
+    cluster.unconfirmed.add("lost")
+
+    assert "2 nodes would be left" in refused(cluster, "node remove", node=name)
+
+
 def test_the_last_node_stays():
     assert refused(PlacedCluster(node("n1")), "node remove", node="n1") == "n1 cannot go: no other node would be left"
 

@@ -305,3 +305,15 @@ def test_a_new_disk_that_falls_silent_is_given_up_where_the_old_one_was_back_bef
     cluster.run(Random(1))
 
     assert cluster.map.removed == {"n3-anew": "n3"}
+
+
+def test_of_two_running_nodes_of_one_name_the_newcomer_goes():
+    cluster = PlacedCluster(*nodes(1, 2, 3))
+    cluster.join(node("n3", node_id="anew"))
+    cluster.unconfirmed.add("n3")
+    assert not cluster.step()
+
+    cluster.unconfirmed.clear()
+    cluster.run(Random(1))
+
+    assert (cluster.map.removed, cluster.copies) == ({"anew": "n3"}, 0)

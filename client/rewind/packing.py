@@ -63,7 +63,7 @@ TYPES_CACHED_MAX = 1024  # an application has dozens of types and checks one wit
 
 OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # its size, ID, type, data, packed metadata; itself
 
-_check_type = lru_cache(TYPES_CACHED_MAX)(check_type)
+check_known_type = lru_cache(TYPES_CACHED_MAX)(check_type)
 
 
 @shortcut(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
@@ -76,7 +76,7 @@ def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEve
     if not isinstance(event, NewEvent):
         return None
     kind, data, metadata = event.type, event.data, None
-    kind = _check_type(kind) if type(kind) is str else check_type(kind)
+    kind = check_known_type(kind) if type(kind) is str else check_type(kind)
     size = EVENT_BYTES + len(kind)
     if type(data) is not bytes or len(data) > DATA_BYTES_MAX:
         data = _data(data)

@@ -25,11 +25,11 @@ from rewind.core.starts import Seek, seek_position, seek_time
 from rewind.engine.repeats import Repeats, this_caller
 from rewind.errors import ContextNotFound, CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
 from rewind.events import Context, NewEvent
-from rewind.packing import RandomIds, given_events, new_events, only_event, with_metadata
+from rewind.packing import EVENT_BYTES, RandomIds, check_known_type, given_events, new_events, only_event, with_metadata
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
-from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, slot
+from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, slot
 
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
 MARK_BYTES = 12  # what it adds to a mark's name, the value included
@@ -95,6 +95,19 @@ class Calls:
         if self.repeats.any:
             self.repeats.recognise(append)
         return append
+
+    def bare_append(self, stream: str, kind: str, data: bytes, expected: int) -> Append:
+        """Return what `append` does for an event of type and data alone, with less work. `Repeats` cannot know it."""
+        is_usual = type(kind) is str and type(data) is bytes and len(data) <= DATA_BYTES_MAX and type(expected) is int
+        if (
+            not (is_usual and 0 <= expected <= arguments.VERSION_MAX)
+            or self._own_partition is None
+            or self._tracing is not None
+        ):
+            return self.append(stream, NewEvent(kind, data), expected, None)
+        single = (arguments.check_stream(stream), expected, self._ids.take(), check_known_type(kind), data, None)
+        size = EVENT_BYTES + len(stream) + len(kind) + len(data)
+        return Append((), size, self._own_partition, self.origin, self.timeout_us, False, single)
 
     def append_many(
         self, appends: Iterable[PartArgument], timeout: float | None, marks: Mapping[str, int] | None = None

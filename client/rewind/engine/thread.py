@@ -40,6 +40,7 @@ logger = logging.getLogger("rewind.client")
 PROGRAM = (
     re.sub(r"[^\w.-]", "", Path("".join(sys.argv[:1]).removesuffix("__main__.py")).stem, flags=re.ASCII) or "rewind"
 )
+WAITS_FOR_ITSELF = "a callback of a future must not wait for its store: use submit, or another thread"
 NEWS_RETRY_US = 1_000  # until those who wait for room are told again, where their lock was held
 
 
@@ -147,8 +148,8 @@ class Engine:
         try:
             if self._pid != forks.process_id:  # first: in a fork nobody may be left to give the lock back
                 raise forks.belongs_to(self._pid)
-            if call.told is not None:
-                self.check_thread()  # before anything is sent: who is refused to wait must not find it written
+            if call.told is not None and threading.get_ident() == self._thread_id:
+                raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
             with self._lock:
                 if self._closed:
                     raise Closed(self._closed)
@@ -159,8 +160,9 @@ class Engine:
             call.end_trace(error)
             raise
         # A turn would take the interpreter from the threads that are about to bring more: the last of them wakes it.
-        missing = self._missing.get((call.origin.context, call.partition), 0) if type(call) is Append else 0
-        if not self._woken and not self._relay.locks and len(self._inbox) >= missing:
+        if self._woken or self._relay.locks:
+            return
+        if type(call) is not Append or len(self._inbox) >= self._missing.get((call.origin.context, call.partition), 0):
             self._wake()
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
@@ -194,7 +196,7 @@ class Engine:
     def check_thread(self) -> None:
         """Raise `InvalidArgument` in the engine's own thread, which must not wait for itself."""
         if threading.get_ident() == self._thread_id:
-            raise InvalidArgument("a callback of a future must not wait for its store: use submit, or another thread")
+            raise InvalidArgument(WAITS_FOR_ITSELF)
 
     def close(self, timeout_us: int) -> None:
         """Take no more calls, wait for what is being written, and stop."""

@@ -14,6 +14,7 @@ from eventsourcing.persistence import (
 from rewind import errors
 from rewind.blocking.store import Store
 from rewind.engine import forks
+from rewind.events import AppendResult
 from rewind.urls import Target
 
 ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
@@ -32,6 +33,14 @@ def translated(error: errors.RewindError) -> PersistenceError:
     return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
 
 
+class RecorderStore(Store):
+    """A store with a short way for what most saves are. Threads take turns, so each waits for the steps of all."""
+
+    def append_bare(self, stream: str, kind: str, data: bytes, expected: int) -> AppendResult:
+        """Append one event that has a type and data alone."""
+        return self._engine.ask(self._calls.bare_append(stream, kind, data, expected))  # type: ignore[no-any-return]
+
+
 class RewindDatastore:
     """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
 
@@ -41,14 +50,17 @@ class RewindDatastore:
     def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
         self._target = target
         self._ordered = ordered
-        self._stores: dict[int, Store] = {}  # by process: servers fork their workers after the application is made
+        self._stores: dict[int, RecorderStore] = {}  # by process: servers fork workers after the application is made
         # Also once nobody holds it: the library never closes the factory of a view.
         self._close = weakref.finalize(self, _close_all, self._stores)
         self._close.atexit = False
         self._open(create=create)
 
-    def __enter__(self) -> Store:
+    def store(self) -> RecorderStore:
+        """Return this process's store. Outside `with`, its errors are its own."""
         return self._stores.get(forks.process_id) or self._open(create=False)
+
+    __enter__ = store
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if isinstance(error, errors.RewindError):
@@ -58,10 +70,10 @@ class RewindDatastore:
         """Close the connection for good."""
         self._close()
 
-    def _open(self, *, create: bool) -> Store:
+    def _open(self, *, create: bool) -> RecorderStore:
         if not self._close.alive:
             raise InterfaceError("the application is closed; make a new one")
-        store = Store(self._target)
+        store = RecorderStore(self._target)
         try:
             self._find_context(store, create=create)
             # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
@@ -94,6 +106,6 @@ def _is_ordered(store: Store) -> bool:
     return True
 
 
-def _close_all(stores: dict[int, Store]) -> None:
+def _close_all(stores: dict[int, RecorderStore]) -> None:
     for store in list(stores.values()):
         store.close()

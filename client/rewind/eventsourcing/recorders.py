@@ -20,8 +20,8 @@ from eventsourcing.persistence import (
 
 from rewind.blocking.store import Store
 from rewind.engine.calls import PartArgument
-from rewind.errors import WrongExpectedVersion
-from rewind.events import AppendResult, Event, NewEvent
+from rewind.errors import RewindError, WrongExpectedVersion
+from rewind.events import AppendResult, Event
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
@@ -51,9 +51,21 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         return None
 
     def _insert(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
-        """Return the events' positions."""
-        if len(stored_events) == 1 and tracking is None and (position := self._insert_one(stored_events[0])):
-            return [position]
+        """Return the events' positions. Most saves are of one event, which takes less work."""
+        if len(stored_events) == 1 and tracking is None:
+            (stored,) = stored_events
+            stream, expected = str(stored.originator_id), stored.originator_version - 1
+            if expected >= 0 and stream not in self._ahead:
+                try:
+                    return [self.datastore.store().append_bare(stream, stored.topic, stored.state, expected).position]
+                except RewindError as error:
+                    with self.datastore as store:
+                        if not (isinstance(error, WrongExpectedVersion) and _is_only_ahead(store, error)):
+                            raise
+                self._remember(stream)
+        return self._insert_parts(stored_events, tracking)
+
+    def _insert_parts(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
         ahead: set[str] = set()
         with self.datastore as store:
             while True:
@@ -71,20 +83,6 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         for (_, events, _), result in zip(parts, results, strict=True):
             positions += range(result.position - len(events) + 1, result.position + 1)
         return positions
-
-    def _insert_one(self, stored: StoredEvent) -> int | None:
-        """Record what most saves are, with less work, and return its position. None where its stream is ahead."""
-        stream, version = str(stored.originator_id), stored.originator_version
-        if version <= 0 or stream in self._ahead:
-            return None
-        with self.datastore as store:
-            try:
-                return store.append(stream, NewEvent(stored.topic, stored.state), version - 1).position
-            except WrongExpectedVersion as error:
-                if not _is_only_ahead(store, error):
-                    raise
-        self._remember(stream)
-        return None
 
     def _remember(self, stream: str) -> None:
         if len(self._ahead) >= AHEAD_MAX:

@@ -7,6 +7,7 @@ signal handler; so the engine wakes all who are left by then.
 """
 
 from collections import deque
+from operator import methodcaller
 from threading import Lock
 
 RELAY_US = 2000  # some thirty threads take so long
@@ -19,7 +20,7 @@ class Relay:
         self.locks: deque[Lock] = deque()
         self._begun_us: int | None = None
         # Taken and released without a step of Python's in between, at which a signal handler could raise.
-        self._releases = map(type(Lock()).release, iter(self.locks.popleft, None))
+        self._releases = map(methodcaller("release"), iter(self.locks.popleft, None))
 
     def add(self, lock: Lock) -> None:
         """Have a lock released after those before it."""

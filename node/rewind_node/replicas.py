@@ -145,6 +145,8 @@ class Replicas:
 
     def node_connected(self, node_id: str) -> None:
         """Learn that a connection to a node may be used from now on."""
+        for replica in self._state.replicas.values():
+            replica.raft.forget_former_peers()
         for replica, member in self._members_on(node_id):
             self._state.touch(replica).raft.peer_connected(member, self._state.now_us)
 

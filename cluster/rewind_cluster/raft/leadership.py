@@ -113,6 +113,10 @@ class Leadership:
             return True
         return all(progress.heard_us > NEVER_US for progress in self._voters)
 
+    def silent_us(self, replica: ReplicaId, now_us: int) -> int:
+        """Return for how long a follower has not been heard, in this term."""
+        return 0 if self._since_us is None else now_us - max(self._since_us, self.followers[replica].heard_us)
+
     def quorum_full(self, *, full: bool) -> bool:
         """Return whether so many voters' storage is full, ours being so if `full`, that no majority takes events."""
         able = sum([not progress.full for progress in self._voters])

@@ -151,6 +151,10 @@ class Raft(Elector):
             self._enter(now_us)
             self._leadership.connected(replica)
 
+    def forget_former_peers(self) -> None:
+        """Forget lost connections to those that are no members: nobody tells when they are up, and they may return."""
+        self._unconnected.intersection_update(self.membership.members)
+
     def peer_rerouted(self, replica: ReplicaId, now_us: int) -> None:
         """Learn that our connection to another replica was lost, with what was on its way, but another one is up.
 
@@ -272,6 +276,10 @@ class Raft(Elector):
     def knows_who_answers(self, now_us: int) -> bool:
         """Return whether we lead, and for long enough to take a voter that was not heard for one that is silent."""
         return self._leadership is not None and self._leadership.knows_who_answers(now_us)
+
+    def silent_us(self, replica: ReplicaId, now_us: int) -> int:
+        """Return for how long we have led without hearing another member."""
+        return 0 if self._leadership is None else self._leadership.silent_us(replica, now_us)
 
     def progress(self, replica: ReplicaId) -> Progress | None:
         """Return what the leader knows of another replica; None if we do not lead, or for ourselves and strangers."""

@@ -14,11 +14,11 @@ from rewind_cluster.planning.planner import next_changes
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.rows import told
+from rewind_node.placement.silences import VOTE_SILENCE_US
 from rewind_node.placement.situation import current_situation
 from rewind_node.placement.steps import may_change, take_step
 from rewind_node.state import State
 
-VOTE_SILENCE_US = 60_000_000  # after which another node votes in partition 0 for one that does not answer
 PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds where there are a thousand partitions
 RISE_AFTER_US = 600_000_000  # of all being well: time to see whether the last upgrade was a good idea
 

@@ -5,7 +5,7 @@ import pytest
 from rewind_cluster import levels, next_step
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Place, Settled
+from rewind_cluster.control_records import NodeState, Place, SettingChange, Settled, StateChange
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
@@ -154,7 +154,7 @@ def test_a_replica_that_comes_back_in_time_goes_on_with_its_log_unless_that_is_d
     assert not n3.core.departures._going
 
 
-@pytest.mark.parametrize(("stays", "lost_for_ms"), [(True, 0), (False, 400)])
+@pytest.mark.parametrize(("stays", "lost_for_ms"), [(True, 0), (False, 0), (False, 400)])
 def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_group_its_majority(
     elastic, monkeypatch, stays, lost_for_ms
 ):
@@ -174,3 +174,48 @@ def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_grou
     away.paused = False
 
     elastic.await_leader(1)
+
+
+@pytest.mark.parametrize("given_up", ["after a minute", "after replace-after", "because it leaves"])
+def test_two_voters_are_left_alone_only_when_the_third_is_given_up(elastic, given_up):
+    leader, n4 = elastic.await_leader(1), elastic.hosts[3]
+    away, stays = sorted(
+        (host for host in elastic.hosts[:3] if host is not leader), key=lambda host: host.state.control.leading
+    )
+    changes, patience_ms = {
+        "after a minute": ([], 60_000),
+        "after replace-after": ([SettingChange("replace-after", "10s")], 10_000),
+        "because it leaves": ([StateChange(away.node_id, NodeState.LEAVING)], 5000),
+    }[given_up]
+    raft, voter = leader.state.replicas[1].raft, away.state.replicas[1].raft.replica
+    away.paused = True
+    elastic.turns(1200)
+    changes.append(Place(1, [host.node_id for host in (leader, stays, n4)], by_hand=True))
+    elastic.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
+
+    elastic.turns(patience_ms - 2500)
+    assert voter in raft.membership.voters
+    elastic.turns(2500)
+
+    assert voter not in raft.membership.voters
+    assert len(raft.membership.voters) == 3
+
+
+def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(elastic, monkeypatch):
+    monkeypatch.setattr(Controller, "_settled", lambda _: [])  # so it keeps its ID
+    leader, n4 = elastic.await_leader(1), elastic.hosts[3]
+    away, stays = (host for host in elastic.hosts[:3] if host is not leader)
+    raft, heir = leader.state.replicas[1].raft, away.state.replicas[1].raft.replica
+    for host in (leader, stays):
+        host.core.replicas.node_dropped(away.node_id, rerouted=False)
+    place(elastic, leader, stays, n4)
+    elastic.until(lambda: heir not in stays.state.replicas[1].raft.membership.members)
+    for host in (leader, stays):
+        host.core.replicas.node_connected(away.node_id)
+    index = place(elastic, away, leader, stays)
+    elastic.until(lambda: leader.state.reached.get(1) == index)
+
+    raft.transfer(heir, elastic.now_us)
+    elastic.turns(4000)
+
+    assert elastic.await_leader(1) is away

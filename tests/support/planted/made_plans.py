@@ -20,7 +20,7 @@ def fault(at_s: float, kind: str, host: int = 0, for_s: float = 0, choice: int =
 
 PLANS = {
     "forgetting": plan_of(fault(2.5, "newcomer-forgets")),
-    "returning": plan_of(fault(2.5, "there-and-back", choice=3), duration_us=8_200_000),  # its leader cut off
+    "returning": plan_of(fault(2.5, "there-and-back", choice=3), duration_us=12_200_000),  # its leader cut off
     "slow copy": plan_of(fault(1, "copy-target-crash", for_s=3)),
     "slow disk": plan_of(fault(5, "slow-disk", 3, for_s=2), fault(5, "leave", 1)),
     "leaving": plan_of(fault(3, "leave", 1)),

@@ -80,7 +80,7 @@ class _Planner:
         layout = self._layout
         holders: dict[str, str] = {}
         for node in layout.nodes.values():  # in the order in which they came
-            if layout.states[node.id] is NodeState.ACTIVE and layout.is_connected(node.id):
+            if layout.states[node.id] in (NodeState.ACTIVE, NodeState.DRAINED) and layout.is_connected(node.id):
                 holder = holders.setdefault(node.name, node.id)
                 if holder != node.id:
                     return [StateChange(node.id, NodeState.LEAVING, holder)]

@@ -57,9 +57,7 @@ class Controller:
         silent = [node for node, silent_us in silences.items() if silent_us >= VOTE_SILENCE_US and node != state.me.id]
         raft = control.raft
         change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent, raft.replica)
-        if change is not None:
-            take_step(state, control, change, change.voters)
-        return change is not None
+        return change is not None and take_step(state, control, change, change.voters)
 
     def _due(self) -> Sequence[Change]:
         """Return the first changes that are due."""

@@ -59,23 +59,27 @@ def _follow_place(state: State, replica: Replica) -> None:
         state.reached[replica.partition] = placement.index
 
 
-def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> None:
-    """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able."""
+def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
+    """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
+
+    Returns False where the step has to wait.
+    """
     raft = replica.raft
     if is_too_bold(state, raft, change):
-        return
+        return False
     state.touch(replica)
     if raft.replica in raft.membership.voters and raft.replica not in change.voters:
         able = complete_replicas(state, raft).intersection(change.voters)
         raft.transfer(next((heir for heir in heirs if heir in able), None), state.now_us)
-        return
+        return True
     try:
         raft.propose_membership(change)
     except ChangeRefusedError:
-        return  # the next call tries again
+        return False  # the next call tries again
     state.log.info(
         "a partition's replicas change",
         partition=replica.partition,
         voters=[state.name_of(change.members[voter].node) for voter in change.voters],
         learners=[state.name_of(member.node) for member in change.members.values() if not member.voter],
     )
+    return True

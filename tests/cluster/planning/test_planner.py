@@ -307,8 +307,11 @@ def test_a_new_disk_that_falls_silent_is_given_up_where_the_old_one_was_back_bef
     assert cluster.map.removed == {"n3-anew": "n3"}
 
 
-def test_of_two_running_nodes_of_one_name_the_newcomer_goes():
+@pytest.mark.parametrize("drained", [False, True])
+def test_of_two_running_nodes_of_one_name_the_newcomer_goes(drained):
     cluster = PlacedCluster(*nodes(1, 2, 3))
+    if drained:
+        cluster.write(StateChange("n3", NodeState.DRAINED))
     cluster.join(node("n3", node_id="anew"))
     cluster.unconfirmed.add("n3")
     assert not cluster.step()

@@ -219,3 +219,17 @@ def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(el
     elastic.turns(4000)
 
     assert elastic.await_leader(1) is away
+
+
+def test_the_controller_works_on_while_a_silent_voter_of_its_own_group_is_waited_for(elastic):
+    control = elastic.await_leader(CONTROL).state.control
+    away = next(host for host in elastic.hosts[:3] if host.state.control is not control)
+    elastic.turns(1500)  # until all have told their room
+    away.paused = True
+    elastic.turns(1200)
+
+    control.change(lambda: [StateChange(away.node_id, NodeState.LEAVING)], lambda *_: None)
+    elastic.turns(1500)
+
+    assert away.state.control.raft.replica in control.raft.membership.voters
+    assert away.node_id not in control.map.placement(1).nodes

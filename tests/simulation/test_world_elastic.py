@@ -30,6 +30,8 @@ SEEDS = {  # each has failed once
     105_053: "the source of a move is cut off, and another voter loses its disk",
     105_604: "the same, under a leader that has never heard the source",
     105_429: "a node is connected again while its replica is no member, which later leads",
+    106_455: "a new controller balances before it has missed a lost disk",
+    108_446: "a voter of partition 0 and the learner that is to vote for it lose their disks at once",
     101_696: "two appends of unknown outcome are made again, the later one first",
     101_829: "the only node that knows a membership to be committed loses its disk",
     101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",

@@ -99,11 +99,8 @@ class Calls:
     def bare_append(self, stream: str, kind: str, data: bytes, expected: int) -> Append:
         """Return what `append` does for an event of type and data alone, with less work. `Repeats` cannot know it."""
         is_usual = type(kind) is str and type(data) is bytes and len(data) <= DATA_BYTES_MAX and type(expected) is int
-        if (
-            not (is_usual and 0 <= expected <= arguments.VERSION_MAX)
-            or self._own_partition is None
-            or self._tracing is not None
-        ):
+        is_usual = is_usual and 0 <= expected <= arguments.VERSION_MAX
+        if not is_usual or self._own_partition is None or self._tracing is not None:
             return self.append(stream, NewEvent(kind, data), expected, None)
         single = (arguments.check_stream(stream), expected, self._ids.take(), check_known_type(kind), data, None)
         size = EVENT_BYTES + len(stream) + len(kind) + len(data)

@@ -38,7 +38,8 @@ def large(after: Entry) -> Entry:
 @pytest.mark.parametrize("archive", ARCHIVES, ids=[archive.name for archive in ARCHIVES])
 def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path, archive: Path) -> None:
     with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none
+        packed.extractall(tmp_path)  # noqa: S202 - our own
     (path,) = (each for each in tmp_path.iterdir() if each.is_dir())
     directory = DataDirectory.open(path)
     formats = [read_format(directory.store.engine)]

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import settings
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
-GC_ALLOCATIONS = 100_000  # between two collections; at the usual 700 they take 4 % of a simulation
+GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread any row of neighbours evenly
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
 LONG_SHARE = 0.7  # of the run, within which tests begin that may take long: no core is to idle at the end

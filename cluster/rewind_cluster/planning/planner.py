@@ -226,7 +226,7 @@ class _Planner:
                 Place(partition, (first, *(node for node in layout.places[partition] if node != first)))
                 for partition, first in hand_overs.items()
             ]
-        if all(layout.is_connected(node) and node in situation.room and not layout.is_full(node) for node in active):
+        if all(layout.is_connected(node) and node in situation.room and not layout.lacks_room(node) for node in active):
             return [SettingChange("balance", "no")]
         return []  # who is silent, new or full may take something yet
 

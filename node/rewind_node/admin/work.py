@@ -183,7 +183,7 @@ class _Teller:
         awaited = [
             self._names[node]
             for node, state in self._layout.states.items()
-            if state is NodeState.ACTIVE and (not self._layout.answers(node) or self._layout.is_full(node))
+            if state is NodeState.ACTIVE and (not self._layout.answers(node) or self._layout.lacks_room(node))
         ]
         waits = f"; that goes on until {listed(awaited)} can take part" if awaited else ""
         return f"replicas are being spread evenly{waits}"

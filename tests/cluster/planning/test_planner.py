@@ -233,7 +233,7 @@ def test_a_copy_whose_target_is_full_goes_elsewhere():
     assert [set(change.nodes) - {"n3", "n5"} for change in changes] == [{"n1", "n2"}]
 
 
-def test_who_has_no_room_gets_nothing():
+def test_who_has_too_little_room_gets_its_share_once_it_has_enough():
     cluster = PlacedCluster(*nodes(1, 2, 3))
     cluster.sizes = dict.fromkeys(cluster.map.partitions, 100)
     cluster.room = {"n4": 109}
@@ -242,7 +242,6 @@ def test_who_has_no_room_gets_nothing():
     cluster.run(Random(1))
     without = cluster.replicas()
     cluster.room = {"n4": 110}
-    cluster.write(SettingChange("balance", "yes"))
     cluster.run(Random(1))
 
     assert without["n4"] == 0

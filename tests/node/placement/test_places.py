@@ -118,7 +118,9 @@ def test_a_fourth_and_a_fifth_node_get_replicas_and_leads_and_then_all_is_well(m
     assert all(cluster.client().read(f"order-{number}") == ["a", "b"] for number in range(40))
 
 
-@pytest.mark.parametrize(("full", "room"), [(True, 1 << 40), (False, 0)], ids=["full", "no room"])
+@pytest.mark.parametrize(
+    ("full", "room"), [(True, 1 << 40), (False, 0), (False, 1)], ids=["full", "no room", "little room"]
+)
 def test_a_new_node_whose_disk_is_full_for_a_while_gets_its_share_afterwards(elastic, full, room):
     first, new = elastic.hosts[0], elastic.add_host("n4")
     new.full, new.room = full, room

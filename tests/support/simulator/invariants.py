@@ -15,7 +15,9 @@ from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
+from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
+from rewind_node.placement import space
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.situation import current_situation
 from rewind_node.state import State
@@ -266,11 +268,24 @@ class Invariants:
 
 
 def _situation(state: State) -> Situation:
-    """Return a controller's situation after its turn. A copy that it has given a vote is over, lag as it may since."""
+    """Return a controller's situation after its turn, in which a copy that was over may have come to lag again."""
     situation = current_situation(state)
     led = [replica for replica in state.replicas.values() if replica.leading]
-    voters = {(replica.partition, voter) for replica in led for voter in replica.raft.membership.voters}
-    return replace(situation, complete=voters.union(situation.complete))
+    over = {
+        (each.partition, member)
+        for each in led
+        for member in each.raft.membership.members
+        if _has_copy(each.raft, member)
+    }
+    return replace(situation, complete=over.union(situation.complete))
+
+
+def _has_copy(raft: Raft, member: ReplicaId) -> bool:
+    """Return whether a member votes, or has been sent all that is committed and has nearly all of it."""
+    progress = raft.progress(member)
+    if progress is None or progress.voter:
+        return True
+    return progress.next > raft.commit and progress.match >= max(1, raft.commit - space.HEIR_LAG_MAX)
 
 
 def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:

@@ -21,3 +21,11 @@ def in_a_thread(call: Callable[[], object]) -> CallInThread:
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
     return thread, ends
+
+
+def submit_with_callback(store: rewind.Store, stream: str, callback: Callable[[object], None]) -> None:
+    """Have the store's own thread call back after an append: a future that is done already would call in this one."""
+    is_added = threading.Event()
+    store._engine.tell(lambda _: is_added.wait())
+    store.submit(stream, rewind.NewEvent("T", b"")).add_done_callback(callback)
+    is_added.set()

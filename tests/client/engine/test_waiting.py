@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from threads_by_hand import in_a_thread
+from threads_by_hand import in_a_thread, submit_with_callback
 
 import rewind
 from rewind import NewEvent
@@ -138,7 +138,7 @@ def test_an_append_that_a_callback_must_not_wait_for_is_not_written(server: Any)
             except rewind.InvalidArgument as error:
                 told.append(type(error))
 
-        store.submit("other", EVENT).add_done_callback(callback)
+        submit_with_callback(store, "other", callback)
         until(lambda: told)
 
         assert told == [rewind.InvalidArgument]

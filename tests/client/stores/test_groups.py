@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from both_shells import AsyncioShell, BlockingShell
-from threads_by_hand import in_a_thread
+from threads_by_hand import in_a_thread, submit_with_callback
 
 import rewind
 from rewind import ANY, NOW, NewEvent
@@ -419,7 +419,7 @@ def test_a_callback_must_not_wait_for_a_delivery(server: Any) -> None:
             group.close()  # which must not wait here either
             done.set()
 
-        store.submit("a", NewEvent("T", b"")).add_done_callback(callback)
+        submit_with_callback(store, "a", callback)
 
         assert done.wait(PATIENCE_S)
         assert "callback" in str(told[0])

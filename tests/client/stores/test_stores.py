@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from typing import Any
 
 import pytest
+from threads_by_hand import submit_with_callback
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
@@ -313,7 +314,7 @@ def test_a_callback_may_submit_and_must_not_wait(server: Any) -> None:
             except rewind.InvalidArgument as error:
                 told.set_result((error, store.submit("s", NewEvent("T", b""))))
 
-        store.submit("s", NewEvent("T", b"")).add_done_callback(callback)
+        submit_with_callback(store, "s", callback)
         error, follow_up = told.result(10)
 
         assert "callback" in str(error)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from both_shells import AsyncioShell, BlockingShell
+from threads_by_hand import submit_with_callback
 
 import rewind
 from rewind import ANY, NOW, NewEvent
@@ -372,7 +373,7 @@ def test_a_callback_must_not_wait_for_an_event(server: Any) -> None:
                 told.append(error)
             done.set()
 
-        store.submit("a", event()).add_done_callback(callback)
+        submit_with_callback(store, "a", callback)
 
         assert done.wait(PATIENCE_S)
         assert "callback" in str(told[0])

@@ -246,12 +246,12 @@ class PeerProtocol:
         state = self._state
         link.welcomes += 1
         if message.nonce == state.nonce:
-            link.self_link = True
+            state.peers.met_self(link)
             return
         other = NodeInfo.unpack(message.node)
         if other.id == state.me.id:
             self.copies.welcomed_by_copy(other, message.cluster_id)
-            link.self_link = True
+            state.peers.met_self(link)
             return
         if state.cluster_id and message.cluster_id and message.cluster_id != state.cluster_id:
             self._met_foreigner(link, message.cluster_id)

@@ -112,6 +112,7 @@ class Peers:
 
     def __init__(self) -> None:
         self.links: dict[str, Link] = {}
+        self.dialled: set[str] = set()  # the addresses of those that should be connected: all but links to ourselves
         self.routes: dict[bytes, str] = {}  # routing ID → node ID
         self.speakers: dict[str, Speaker] = {}  # by node ID, of those that have dialled us
         self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
@@ -127,13 +128,15 @@ class Peers:
         wanted = {*addresses, *self._bulk_addresses()}
         for address in sorted(wanted - self.links.keys()):
             self.links[address] = Link(address)
+            self.dialled.add(address)
         for address in self.links.keys() - wanted:
             self._forget(self.links.pop(address))
+            self.dialled.discard(address)
 
-    @property
-    def dialled(self) -> set[str]:
-        """The addresses that should be connected: those of other nodes."""
-        return {link.address for link in self.links.values() if not link.self_link}
+    def met_self(self, link: Link) -> None:
+        """Take in that a link leads to this very node."""
+        link.self_link = True
+        self.dialled.discard(link.address)
 
     def link_to(self, node_id: str) -> Link | None:
         """Return the link to a node that has welcomed us, or None."""
@@ -199,11 +202,13 @@ class Peers:
         """Dial a second connection beside a link."""
         address = link.address + BULK_SUFFIX
         link.bulk = self.links[address] = BulkLink(address, beside=link)
+        self.dialled.add(address)
         return link.bulk
 
     def _close_bulk(self, link: Link) -> None:
         if link.bulk is not None:
             del self.links[link.bulk.address]
+            self.dialled.discard(link.bulk.address)
             link.bulk = None
 
     def _bulk_addresses(self) -> set[str]:

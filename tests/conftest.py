@@ -8,9 +8,11 @@ import gc
 import os
 import signal
 import subprocess
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 
 import pytest
+from fork_server import forked_nodes
 from hypothesis import settings
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
@@ -45,6 +47,13 @@ def _leave_the_shared_network() -> None:
     """
     if ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # noqa: S607 - root's PATH
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
+    """Side by side, where the processor is what tests wait for, fork nodes instead of starting each anew."""
+    with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
+        yield
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

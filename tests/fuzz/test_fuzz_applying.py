@@ -31,6 +31,12 @@ NAMES = st.one_of(
     st.sampled_from(["a", "b", "ü", "a" * 255, "a" * 256, "ä" * 128, "\U0010ffff" * 200, "a\0b", ""]),
     st.text(max_size=3),
 )
+MARKS = st.dictionaries(NAMES, SMALL | NUMBERS, max_size=2)
+MARK_FIELDS = st.one_of(
+    st.tuples(SESSIONS, NUMBERS, NUMBERS, MARKS), st.tuples(SESSIONS | BELOW_0, VALUES, VALUES, MARKS | VALUES)
+)
+VERSIONS = st.sampled_from([*[1] * 8, 2, 0, UINT_MAX])
+ODD_VALUES, ODD_COLUMNS = BELOW_0 | VALUES, BELOW_0 | COLUMN
 
 
 @st.composite
@@ -42,9 +48,7 @@ def bodies(draw: st.DrawFn) -> tuple[bytes, int]:
             st.sampled_from(["run", "odd run", "odd run", "refusal", "odd refusal", "session", "group", "mark"])
         ):
             case "mark":
-                marks = st.dictionaries(NAMES, SMALL | NUMBERS, max_size=2)
-                odd = st.tuples(SESSIONS | BELOW_0, VALUES, VALUES, marks | VALUES)
-                packed.append(pack_record(RecordKind.MARK, draw(st.tuples(SESSIONS, NUMBERS, NUMBERS, marks) | odd)))
+                packed.append(pack_record(RecordKind.MARK, draw(MARK_FIELDS)))
             case "group":
                 packed.append(draw(GROUP_RECORDS))
             case "session":
@@ -52,24 +56,27 @@ def bodies(draw: st.DrawFn) -> tuple[bytes, int]:
             case "refusal" | "odd refusal" as kind:
                 fields: list[Any] = [*draw(st.tuples(SESSIONS, NUMBERS, NUMBERS, NAMES, st.integers(-1, 5), NUMBERS))]
                 if kind == "odd refusal":
-                    fields[draw(st.integers(0, 5))] = draw(st.one_of(BELOW_0, VALUES))
+                    fields[draw(st.integers(0, 5))] = draw(ODD_VALUES)
                 packed.append(pack_refusal(Refusal(*fields)))
             case kind:
                 length = draw(st.integers(1, 3))
                 streams = draw(st.lists(NAMES, min_size=length, max_size=length))
-                versions = draw(st.lists(st.sampled_from([*[1] * 8, 2, 0, UINT_MAX]), min_size=length, max_size=length))
+                versions = draw(st.lists(VERSIONS, min_size=length, max_size=length))
                 counts = draw(st.none() | st.lists(st.integers(1, 3), min_size=length, max_size=length))
                 fields = [draw(SESSIONS), draw(NUMBERS), draw(NUMBERS), place, streams, versions, counts, None]
                 if kind == "odd run":
-                    fields[draw(st.integers(0, 7))] = draw(st.one_of(BELOW_0, COLUMN))
+                    fields[draw(st.integers(0, 7))] = draw(ODD_COLUMNS)
                 place += length if counts is None else sum(counts)
                 packed.append(pack_run(Run(*fields), draw(st.binary(max_size=5))))
     return b"".join(packed), place
 
 
+BODIES = st.one_of(bodies(), bodies(), bodies(), st.tuples(ANY_BODIES, SMALL))
+
+
 @st.composite
 def committed(draw: st.DrawFn) -> Entry:
-    body, count = draw(st.one_of(bodies(), bodies(), bodies(), st.tuples(ANY_BODIES, SMALL)))
+    body, count = draw(BODIES)
     return Entry.build(
         EntryKind.RECORDS,
         term=1,

@@ -5,6 +5,7 @@ serving. Of what was once said in earnest nothing may do harm when it comes agai
 what networks do.
 """
 
+from functools import cache
 from typing import Any
 
 import msgpack
@@ -196,6 +197,7 @@ def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
     )
 
 
+@cache
 def client_frames(now_us: int, session: int) -> st.SearchStrategy[list[bytes]]:
     """Draw messages of clients, most of them nearly right."""
     headers = st.one_of(client_requests(now_us, session).map(CLIENT_CODEC.encode), header_frames(CLIENT_CODEC))
@@ -346,6 +348,7 @@ def tell(host: core.Host, route: bytes, frames: list[bytes]) -> None:
 
 
 REPLICA_IDS = st.one_of(st.integers(1, 3), st.integers(1, UINT_MAX)).map(ReplicaId)
+FORGED_BODIES = st.one_of(st.just(b""), RAW_VALUES, ANY_BODIES)
 TERMS = st.one_of(st.integers(0, 8), NUMBERS)
 
 
@@ -360,7 +363,7 @@ def forged_entries(draw: st.DrawFn, prev_index: int, term: int) -> tuple[Entry, 
                 index=min(UINT_MAX, prev_index + place + 1),
                 timestamp=draw(NUMBERS),
                 previous_digest=made[-1].digest if made else draw(st.sampled_from([NO_DIGEST, b"d" * 16])),
-                body=draw(st.one_of(st.just(b""), RAW_VALUES, ANY_BODIES)),
+                body=draw(FORGED_BODIES),
                 context=draw(SMALL),
                 first_position=draw(MOSTLY_SMALL),
                 event_count=draw(SMALL),
@@ -369,16 +372,21 @@ def forged_entries(draw: st.DrawFn, prev_index: int, term: int) -> tuple[Entry, 
     return tuple(made)
 
 
+FORGED = {
+    kind: messages(kind, term=TERMS) for kind in (Vote, VoteReply, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow)
+}
+
+
 @st.composite
 def forged_messages(draw: st.DrawFn) -> Any:
-    term = draw(TERMS)
-    kind = draw(st.sampled_from([Vote, VoteReply, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow, Append]))
+    kind = draw(st.sampled_from([*FORGED, Append]))
     if kind is Append:
-        prev_index = draw(MOSTLY_SMALL)
+        term, prev_index = draw(TERMS), draw(MOSTLY_SMALL)
         return Append(term, prev_index, draw(TERMS), draw(MOSTLY_SMALL), draw(forged_entries(prev_index, term)))
-    return draw(messages(kind, term=st.just(term)))
+    return draw(FORGED[kind])
 
 
+@cache
 def raft_frames(cluster_id: str) -> st.SearchStrategy[list[bytes]]:
     """Draw batches of Raft messages with numbers made up."""
 
@@ -396,6 +404,9 @@ def raft_frames(cluster_id: str) -> st.SearchStrategy[list[bytes]]:
         return [PEER_CODEC.encode(message), *frames]
 
     return batch()
+
+
+PEER_HEADERS = header_frames(PEER_CODEC)
 
 
 def peer_frames(cluster: core.Cluster) -> st.SearchStrategy[list[bytes]]:
@@ -419,7 +430,7 @@ def peer_frames(cluster: core.Cluster) -> st.SearchStrategy[list[bytes]]:
         messages(EntriesAre, cluster_id=cluster_ids, partition=MOSTLY_SMALL, replica=MOSTLY_SMALL, first=MOSTLY_SMALL),
         messages(RaftBatch, cluster_id=cluster_ids),
     )
-    headers = st.one_of(valid.map(PEER_CODEC.encode), header_frames(PEER_CODEC))
+    headers = st.one_of(valid.map(PEER_CODEC.encode), PEER_HEADERS)
     return st.builds(lambda header, frames: [header, *frames], headers, st.lists(st.binary(max_size=90), max_size=2))
 
 

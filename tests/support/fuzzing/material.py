@@ -2,6 +2,8 @@
 
 `pytest` searches a little, the same each time. `HYPOTHESIS_PROFILE=long` searches for much longer, and elsewhere each
 time; what it finds is printed with the blob that reproduces it.
+
+Make a strategy once, not within a composite: checking a new one takes longer than drawing from it.
 """
 
 import os
@@ -101,6 +103,7 @@ RAW_VALUES: st.SearchStrategy[bytes] = st.one_of(
     st.sampled_from(LIES),
     st.builds(nested, st.sampled_from([10, 900, NESTING, 1023, 1100]), st.sampled_from([b"\x91", b"\x81\xa1k"])),
 )
+_INSERTED = st.binary(max_size=9) | RAW_VALUES
 
 
 def raw_array(parts: list[bytes]) -> bytes:
@@ -123,7 +126,7 @@ def mutations(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
                 end = draw(st.integers(place, len(data)))
                 data[place:place] = data[place:end]
             case "insert":
-                data[place:place] = draw(st.one_of(st.binary(max_size=9), RAW_VALUES))
+                data[place:place] = draw(_INSERTED)
             case _:
                 lie = draw(st.sampled_from(LIES))
                 data[place : place + len(lie)] = lie
@@ -163,12 +166,14 @@ def _fitting(kind: type[Any]) -> dict[str, st.SearchStrategy[Any]]:
     return {field.name: FITTING[hints[field.name]] for field in fields(kind)}
 
 
+@cache
 def frames_with_a_wrong_field(kind: type[Any]) -> st.SearchStrategy[bytes]:
     """Draw header frames in which one field, or the code, is anything at all."""
+    valid = messages(kind)
 
     @st.composite
     def frame(draw: st.DrawFn) -> bytes:
-        message = draw(messages(kind))
+        message = draw(valid)
         parts = [msgpack.packb(kind.__struct_config__.tag), *map(msgpack.packb, astuple(message))]
         parts[draw(st.integers(0, len(parts) - 1))] = draw(RAW_VALUES)
         return raw_array(parts)
@@ -179,6 +184,7 @@ def frames_with_a_wrong_field(kind: type[Any]) -> st.SearchStrategy[bytes]:
 def header_frames(codec: Any, kinds: list[type[Any]] | None = None) -> st.SearchStrategy[bytes]:
     """Draw header frames of every sort: arbitrary, valid, mutated, with a field of a wrong kind."""
 
+    @cache
     def of(kind: type[Any]) -> st.SearchStrategy[bytes]:
         valid = messages(kind).map(codec.encode)
         return st.one_of(valid, mutations(valid), frames_with_a_wrong_field(kind))

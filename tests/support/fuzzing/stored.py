@@ -43,25 +43,25 @@ RUNS = runs()
 REFUSALS = st.builds(Refusal, NUMBERS, NUMBERS, NUMBERS, st.text(max_size=9), st.integers(-1, UINT_MAX), NUMBERS)
 
 
+_POSITION = st.integers(1, 3) | st.integers(1, 3) | st.integers(0, 4)
+_POSITIONS = st.lists(_POSITION, max_size=3, unique=True).map(sorted)
+_ROWS = st.lists(st.tuples(_POSITION, st.integers(0, 5), st.booleans()), max_size=2)
+_PARKS = st.lists(st.tuples(_POSITION, st.integers(0, 5), st.text(max_size=3)), max_size=2)
+_RANGES = st.lists(st.integers(1, 4).map(lambda each: (each, each)), max_size=3, unique=True).map(sorted)
+_GROUP_FIELDS: dict[int, Any] = {
+    1: st.tuples(st.sampled_from([b"a" * 16, b"b" * 16]), _POSITION, st.integers(1, 3), st.integers(0, 1)),
+    2: st.tuples(st.just(1), _RANGES, _ROWS, _PARKS, _POSITIONS, st.booleans()),
+    3: st.tuples(_POSITION),
+    4: st.tuples(st.integers(0, 1)),
+    5: st.tuples(_POSITIONS, st.booleans(), st.booleans()),
+}
+
+
 @st.composite
 def group_payloads(draw: st.DrawFn) -> list[Any]:
     """Draw what a group's record holds, about positions up to 3; now and then a field is anything at all."""
-    position = st.integers(1, 3) | st.integers(1, 3) | st.integers(0, 4)
-    rows = st.lists(st.tuples(position, st.integers(0, 5), st.booleans()), max_size=2)
-    parks = st.lists(st.tuples(position, st.integers(0, 5), st.text(max_size=3)), max_size=2)
-    numbers = st.lists(position, max_size=3, unique=True).map(sorted)
-    ranges = st.lists(st.integers(1, 4), max_size=3, unique=True).map(
-        lambda found: [(each, each) for each in sorted(found)]
-    )
-    fields: dict[int, Any] = {
-        1: st.tuples(st.sampled_from([b"a" * 16, b"b" * 16]), position, st.integers(1, 3), st.integers(0, 1)),
-        2: st.tuples(st.just(1), ranges, rows, parks, numbers, st.booleans()),
-        3: st.tuples(position),
-        4: st.tuples(st.integers(0, 1)),
-        5: st.tuples(numbers, st.booleans(), st.booleans()),
-    }
     code = draw(st.sampled_from([1, 1, 2, 2, 2, 2, 3, 4, 5]))
-    payload = [code, 1, draw(st.sampled_from("aab")), *draw(fields[code])]
+    payload = [code, 1, draw(st.sampled_from("aab")), *draw(_GROUP_FIELDS[code])]
     if draw(st.integers(0, 15)) == 15:
         payload[draw(st.integers(0, len(payload) - 1))] = draw(st.one_of(COLUMN, NUMBERS))
     return payload

@@ -141,6 +141,7 @@ class Host:
         if if_due and not self.inbox and not node.state.touched and now_us < node.deadline_us:
             node.begin_turn(now_us, now_us + self.wall_ahead_us)
             return
+        self.cluster.stirred = True
         turn(node, Wires(self), set(), node.state.store, now_us, now_us + self.wall_ahead_us, lambda: now_us)
 
 
@@ -199,6 +200,7 @@ class Cluster:
         self._links: dict[tuple[str, str], bytes] = {}  # (who dialled, address) → route
         self._routes: dict[bytes, tuple[str, str]] = {}
         self._numbers = 0
+        self.stirred = False  # a host has had a turn since connections were last made
 
     def add_host(self, name: str) -> Host:
         """Add a machine that is no seed."""
@@ -223,7 +225,9 @@ class Cluster:
     def _turn(self, *, first: bool) -> None:
         """Let a millisecond pass. In the first of several each host has a turn: a test may have reached into it."""
         self.now_us += TURN_US
-        self._connect()
+        if first or self.stirred:
+            self.stirred = False
+            self._connect()
         for host in self.hosts:
             host.turn(if_due=not first)
 

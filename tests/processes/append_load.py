@@ -20,9 +20,10 @@ READ_EVERY = 16  # appends to a stream; what is read is checked like what is wri
 class AppendLoad:
     """Workers that append one event after the other, each to streams of its own, every fourth one with `expected`."""
 
-    def __init__(self, store: RecordedAsyncStore, record: Record, workers: int, timeout_s: float) -> None:
+    def __init__(self, store: RecordedAsyncStore, record: Record, workers: int, timeout_s: float, data: bytes) -> None:
         self._store = store
         self._timeout_s = timeout_s
+        self._data = data
         self._stopping = False
         self.record = record
         self.tasks = [asyncio.create_task(self._work(number)) for number in range(workers)]
@@ -35,7 +36,7 @@ class AppendLoad:
         """Append to one stream until the end, or until an outcome is unknown: then nobody knows its version."""
         version = 0
         while not self._stopping:
-            event = NewEvent("Happened", DATA)
+            event = NewEvent("Happened", self._data)
             expected = version if expects else rewind.ANY
             try:
                 result = await self._store.append(stream, event, expected, timeout_s=self._timeout_s)
@@ -76,11 +77,11 @@ class AppendLoad:
 
 @asynccontextmanager
 async def append_load(
-    url: str, record: Record, workers: int = 32, timeout_s: float = 30.0
+    url: str, record: Record, workers: int = 32, timeout_s: float = 30.0, data: bytes = DATA
 ) -> AsyncIterator[AppendLoad]:
     """Append to a cluster while the context lasts."""
     async with rewind.connect_async(url, timeout=PATIENCE_S) as store:
-        load = AppendLoad(await RecordedAsyncStore.open(store, record), record, workers, timeout_s)
+        load = AppendLoad(await RecordedAsyncStore.open(store, record), record, workers, timeout_s, data)
         try:
             yield load
             await load.stop()

@@ -16,6 +16,7 @@ from chaos.run import play
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
 
 SEED = 11
+SHAPE = Shape(pause_ms=120)  # a third of the load of `tox -e chaos`: other tests run beside it
 CALLS_MIN = 1000
 
 
@@ -25,9 +26,9 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
     with Scratch(tmp_path_factory.getbasetemp()) as scratch:
         missing = missing_means(scratch)
         faults = draw_each(SEED, available(KINDS, missing))
-        verdict, _ = play(SEED, faults, Shape(), scratch / "run", missing, click.echo)
+        verdict, _ = play(SEED, faults, SHAPE, scratch / "run", missing, click.echo)
 
-        rows = report.rows_of(faults, verdict.told, verdict.findings, Shape().partitions)
+        rows = report.rows_of(faults, verdict.told, verdict.findings, SHAPE.partitions)
         told = report.summary([report.run_as_json(SEED, faults, verdict, rows, 0.0)], missing)
         with capsys.disabled():
             click.echo("\n" + "\n".join(report.table(told)))

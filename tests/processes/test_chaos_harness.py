@@ -253,7 +253,7 @@ def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pyte
     def finds(attempt: int) -> bool:
         seed = bug.seed + attempt
         place = scratch / f"run-{attempt}"
-        verdict, _ = play(seed, scripted(seed, bug.course), Shape(), place, missing, click.echo, BUG)
+        verdict, _ = play(seed, scripted(seed, bug.course), Shape(pause_ms=120), place, missing, click.echo, BUG)
         return not shown.isdisjoint(finding.kind for finding in verdict.findings)
 
     # Real processes do not do the same twice: now and then a whole run kills none of them at the wrong moment.

@@ -124,7 +124,7 @@ async def test_a_disk_that_the_node_s_own_log_fills_refuses_in_time_and_loses_no
         mount(node.directory, size=24 << 20)
     cluster.serve()
 
-    async with append_load(cluster.url, record, workers=64, timeout_s=1.0) as load:
+    async with append_load(cluster.url, record, workers=64, timeout_s=1.0, data=bytes(2000)) as load:
         failures = record.failures
         await load.until(lambda: any(type(each) is rewind.StorageFull for each in failures), "an append is refused")
     cluster.kill_all()

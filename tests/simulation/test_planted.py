@@ -39,9 +39,10 @@ BEGIN_AT = {
     "attempts forgotten on takeover": 100_001,
     "batch split over two entries": 100_021,
     "checkpoint at the end of its range": 100_002,
-    "checkpoint only at events": 100_007,
+    "checkpoint only at events": 100_019,
     "copy heard beside its original": 10_005,
     "group checkpoint before delivery": 100_007,
+    "groups left out of checkpoints": 100_020,
     "half-copied replica in the clients' map": 100_001,
     "live voter demoted first": 100_001,
     "release that tells nothing": 38,
@@ -49,7 +50,8 @@ BEGIN_AT = {
     "resumed one too late": 100_001,
     "session that anybody may use": 10_006,
     "streams not waited for": 100_002,
-    "timestamps from the wall clock": 100_003,
+    "timestamps from the wall clock": 100_036,
+    "two members fenced wrongly": 100_089,
     "versions of a cut run": 100_001,
 }
 FORSAKEN = (

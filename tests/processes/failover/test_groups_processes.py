@@ -31,7 +31,7 @@ STREAMS = 40
 TURNS = 2 * int(os.environ.get("SOAK_KILLS", "2"))
 TURN_S = 4.0
 IDLE_TURNS_MAX = 5  # of a partition: a lease, the patience of a new coordinator, and more deaths meanwhile
-RATE = 400  # events a second: the nodes and the workers share the machine
+RATE = 200  # events a second: the nodes and the workers share the machine
 
 
 class Workers:

@@ -5,6 +5,7 @@ from hashlib import blake2b
 from typing import Any
 
 import msgpack
+from msgspec.msgpack import encode
 
 from histories.history import AppendDone, EventContent, Outcome, Part, Place, Refusal, ScannedEvent, SeenEvent
 from rewind import AppendResult, Event, NewEvent, OutcomeUnknown, ProtocolError, RewindError, WrongExpectedVersion
@@ -15,8 +16,7 @@ DIGEST_BYTES = 8  # enough to tell the events of a run apart
 def digest_of(event_type: str, data: bytes, metadata: Mapping[str, Any] | bytes | None) -> str:
     """Return a short digest of what an event says. `metadata`: a map, or a packed one; none equals an empty one."""
     packed = metadata if isinstance(metadata, bytes) else msgpack.packb(dict(metadata)) if metadata else b""
-    content = msgpack.packb((event_type, data, packed))
-    return blake2b(content, digest_size=DIGEST_BYTES).hexdigest()
+    return blake2b(encode((event_type, data, packed)), digest_size=DIGEST_BYTES).hexdigest()
 
 
 def content_of(event: NewEvent) -> EventContent:

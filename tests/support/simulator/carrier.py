@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from rewind_node.clients.clients import OnMessage
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
     from simulator.host import Host
 
 SEND_US = 1  # so that a crash may come between any two messages
+ADDRESS, EVENTS, MESSAGES = itemgetter(0), attrgetter("events"), attrgetter("messages")
 
 
 class SimulatedTransport:
@@ -35,9 +37,8 @@ class SimulatedTransport:
     @property
     def has_arrivals(self) -> bool:
         """Whether something waits to be taken in."""
-        if any(self._host.inboxes.values()):
-            return True
-        return any(dial.events or dial.messages for dial in self.dials.values())
+        dials = self.dials.values()
+        return any(self._host.inboxes.values()) or any(map(EVENTS, dials)) or any(map(MESSAGES, dials))
 
     def receive_links(
         self,
@@ -68,7 +69,7 @@ class SimulatedTransport:
     def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
         """Send to nodes that this one dialled, if the connection is up."""
         # Across connections there is no order. Sorted, for a core may queue in the order of a set.
-        for address, frames in sorted(messages, key=lambda message: message[0]):
+        for address, frames in sorted(messages, key=ADDRESS):
             dial = self.dials.get(address)
             if dial is not None and dial.connection is not None:
                 self._network.send(dial.connection, DIALLER, frames, self._left_us())

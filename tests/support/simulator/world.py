@@ -86,7 +86,7 @@ class World:
     def at(self, us: int, callback: Callable[..., None], *arguments: Any) -> None:
         """Let `callback` be called at a time."""
         self._number += 1
-        heappush(self._events, (max(self.now_us, us), self._number, callback, arguments))
+        heappush(self._events, (us if us > self.now_us else self.now_us, self._number, callback, arguments))  # noqa: FURB136 - quicker
 
     def run_until(self, us: int) -> None:
         """Let everything happen that happens up to a time."""

@@ -15,7 +15,7 @@ from recorded import Record
 from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
 PATIENCE_S = 90.0  # for anything that takes a second on an idle machine: other tests and others' work want it, too
-POLL_S = 0.05
+POLL_S = 0.02
 
 
 def eventually(condition: Callable[[], bool], complaint: str, patience_s: float = PATIENCE_S) -> None:

@@ -4,6 +4,8 @@ Within `forked_nodes` a `Popen` of `python -P -m rewind_node` gets such a copy. 
 arguments, environment and streams that were asked for, and runs the shipped `__main__`. Any other command, and a node
 that needs another interpreter state than the server has, is started in the usual way.
 
+Copies share the server's string hashes, limits and umask, and all die with the test's process.
+
     test ── server       waits for orders, and forks twice for each, so that the test adopts the node
         └── node
             └── spare    forked before the node has threads or files; becomes its admin process
@@ -87,11 +89,13 @@ def forked_nodes() -> Iterator[None]:
         command = order.command[len(wrapper) :] if order.command[: len(wrapper)] == wrapper else order.command
         if tuple(command[: len(NODE)]) != NODE or _start_settings(order.environment) != settings:
             return None
-        with lock:
+        answer, answering = socket.socketpair()  # its own, which ends with a copy that fails
+        with lock, answer:
             prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only meanwhile: nobody here would reap other orphans
             try:
-                order._replace(command=command).send(line, descriptors)
-                return int(line.recv(ORDER_BYTES_MAX))
+                with answering:
+                    order._replace(command=command).send(line, [*descriptors, answering.fileno()])
+                return int(answer.recv(ORDER_BYTES_MAX))
             finally:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
@@ -149,8 +153,8 @@ def _serve(line: socket.socket) -> tuple[Order, list[int]]:
         os._exit(1)
     if order.new_session:
         os.setsid()
-    with line:
-        line.send(str(os.getpid()).encode())
+    with line, socket.socket(fileno=descriptors.pop()) as answering:
+        answering.send(str(os.getpid()).encode())
     return order, descriptors
 
 

@@ -137,22 +137,6 @@ class Layout:
         """Return whether a node is surely there: to a new controller all seem to answer at first."""
         return self.answers(node) and node not in self.situation.unconfirmed
 
-    def lacks_room(self, node: str) -> bool:
-        """Return whether a node has no room at all, or less than its share and too little room for more.
-
-        That it is full, and its room, are told at different times.
-        """
-        room = self.situation.room.get(node)
-        if node in self.situation.full or room == 0:
-            return True
-        own = self.held[node]
-        return room is not None and any(
-            room < self.needed(partition)
-            for other, held in self.held.items()
-            if self.states[other] is NodeState.ACTIVE and len(held) > len(own) + 1
-            for partition in held - own - self.fixed
-        )
-
     def answering(self, partition: int) -> int:
         """Return how many of a partition's nodes are there."""
         return sum(node not in self.situation.silent_us for node in self.places[partition])

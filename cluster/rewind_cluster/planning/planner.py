@@ -4,15 +4,14 @@ First come partitions that miss a replica, then nodes that leave, then the numbe
 All is computed from intent and from who is silent, with no plan in memory: another controller goes on where one has
 stopped.
 
-Balancing is an event that ends. Each move lowers a score: what replicas share of domains, then the sum of the squares
-of replicas by node. When none does, leads are dealt out and the event is over.
+Balancing is an event that ends. When no move is left (see `balancing`), leads are dealt out and the event is over.
 """
 
-from collections.abc import Collection, Iterator
-from itertools import chain
+from collections.abc import Iterator
 
 from rewind_cluster import levels
 from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
+from rewind_cluster.planning.balancing import better_moves, lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.leads import next_hand_overs
 
@@ -212,11 +211,9 @@ class _Planner:
         layout, situation = self._layout, self._layout.situation
         if not layout.settings.balance:
             return []
-        free = layout.free_nodes()
-        movable = {partition for partition in layout.places if self._is_movable(partition)} if free else set()
-        for partition, node, target in chain(self._separations(movable, free), self._levellings(movable, free)):
-            nodes = [target if other == node else other for other in layout.places[partition]]
-            return [Place(partition, tuple(nodes))]
+        for partition, node, target in better_moves(layout, layout.free_nodes()):
+            if layout.takes(target, partition):
+                return [Place(partition, tuple(target if each == node else each for each in layout.places[partition]))]
         if layout.moving:
             return []  # more may be possible when that is done
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
@@ -226,48 +223,6 @@ class _Planner:
                 Place(partition, (first, *(node for node in layout.places[partition] if node != first)))
                 for partition, first in hand_overs.items()
             ]
-        if all(layout.is_connected(node) and node in situation.room and not layout.lacks_room(node) for node in active):
+        if all(layout.is_connected(node) and node in situation.room for node in active) and not lacking_room(layout):
             return [SettingChange("balance", "no")]
         return []  # who is silent, new or full may take something yet
-
-    def _is_movable(self, partition: int) -> bool:
-        layout = self._layout
-        return (
-            partition not in layout.moving
-            and partition not in layout.fixed
-            and layout.may_send(partition)
-            and layout.answering(partition) == len(layout.places[partition])
-        )
-
-    def _separations(self, movable: Collection[int], free: Collection[str]) -> Iterator[tuple[int, str, str]]:
-        """Yield moves to free nodes after which replicas share fewer domains."""
-        layout = self._layout
-        for partition in sorted(movable):
-            nodes = layout.places[partition]
-            for node in nodes:
-                others = [other for other in nodes if other != node]
-                shared = layout.domains.shared(node, others)
-                if not any(shared) or layout.states[node] is not NodeState.ACTIVE:
-                    continue
-                better = [target for target in free if layout.domains.shared(target, others) < shared]
-                better = [target for target in better if layout.takes(target, partition)]
-                if better:
-                    yield partition, node, min(better, key=lambda target: self._worth(target, others))
-
-    def _worth(self, target: str, others: list[str]) -> tuple[object, ...]:
-        return self._layout.domains.shared(target, others), len(self._layout.held[target]), target
-
-    def _levellings(self, movable: set[int], free: Collection[str]) -> Iterator[tuple[int, str, str]]:
-        """Yield moves from nodes with many replicas to free ones with few, after which no more domains are shared."""
-        layout = self._layout
-        counts = {node: len(layout.held[node]) for node, state in layout.states.items() if state is NodeState.ACTIVE}
-        targets = sorted(free, key=lambda node: (counts[node], node))
-        for node in sorted(counts, key=lambda node: (-counts[node], node)):
-            for target in targets:
-                if counts[target] > counts[node] - 2:
-                    break
-                for partition in sorted((layout.held[node] & movable) - layout.held[target]):
-                    others = [other for other in layout.places[partition] if other != node]
-                    no_worse = layout.domains.shared(target, others) <= layout.domains.shared(node, others)
-                    if no_worse and layout.takes(target, partition):
-                        yield partition, node, target

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
@@ -180,10 +181,11 @@ class _Teller:
 
     def _balancing(self) -> str:
         """Tell that replicas are being spread evenly, and for whom that waits."""
-        awaited = [
-            self._names[node]
-            for node, state in self._layout.states.items()
-            if state is NodeState.ACTIVE and (not self._layout.answers(node) or self._layout.lacks_room(node))
-        ]
-        waits = f"; that goes on until {listed(awaited)} can take part" if awaited else ""
+        layout = self._layout
+        active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
+        waits = ""
+        if absent := [self._names[node] for node in active if not layout.is_connected(node)]:
+            waits = f"; that goes on until {listed(absent)} can take part"
+        elif short := [self._names[node] for node in lacking_room(layout)]:
+            waits = f"; that waits for room on {listed(short)}, or ends with: rewind settings balance no"
         return f"replicas are being spread evenly{waits}"

@@ -248,6 +248,32 @@ def test_who_has_too_little_room_gets_its_share_once_it_has_enough():
     assert cluster.replicas()["n4"] == 12
 
 
+def test_balancing_waits_for_no_room_that_zones_would_leave_unused():
+    cluster = PlacedCluster(*nodes(1, 2, 3, 4, zones=3))
+    cluster.run(Random(1))
+    cluster.sizes = dict.fromkeys(cluster.map.partitions, 100)
+    cluster.room = {"n4": 109}
+
+    cluster.write(SettingChange("balance", "yes"))
+    cluster.run(Random(1))
+
+    assert cluster.replicas() == {"n1": 8, "n2": 16, "n3": 16, "n4": 8}
+    assert not cluster.map.settings.balance
+
+
+def test_replicas_of_one_zone_are_parted_once_there_is_room():
+    cluster = PlacedCluster(*nodes(1, 2, 4, zones=3), partitions=1)
+    cluster.sizes, cluster.room = {1: 100}, {"n3": 109}
+    cluster.join(*nodes(3, zones=3))
+    cluster.run(Random(1))
+    assert cluster.replicas()["n3"] == 0
+
+    cluster.room = {"n3": 110}
+    cluster.run(Random(1))
+
+    assert cluster.replicas()["n3"] == 1
+
+
 def test_what_an_operator_has_placed_stays_until_the_next_event():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4), partitions=8)
     by_hand = Place(1, tuple(reversed(cluster.map.placement(1).nodes)), by_hand=True)

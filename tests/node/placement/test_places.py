@@ -132,7 +132,9 @@ def test_a_new_node_whose_disk_is_full_for_a_while_gets_its_share_afterwards(ela
     elastic.until(lambda: is_settled(first))
 
     assert sum("n4" in voters(elastic, partition) for partition in (1, 2, 3)) == 2
-    assert work == ["replicas are being spread evenly; that goes on until n4 can take part"]
+    assert work == [
+        "replicas are being spread evenly; that waits for room on n4, or ends with: rewind settings balance no"
+    ]
 
 
 def test_five_megabytes_that_a_node_gave_away_are_deleted_within_a_second(elastic, named, monkeypatch):

@@ -6,7 +6,7 @@ from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.next_step import next_step, next_voters
 from rewind_cluster.placements import PartitionPlaces
-from rewind_cluster.planning.planner import _Planner
+from rewind_cluster.planning.balancing import _levellings
 from rewind_cluster.raft.membership import Membership
 from rewind_node.peers.admission import judge
 from rewind_node.peers.peer_protocol import PeerProtocol
@@ -240,11 +240,11 @@ PLANTS = (
         ALL,
         (
             Change(
-                _Planner._levellings,
+                _levellings,
                 """
                 + there = [layout.situation.map.settled(partition).nodes for partition in layout.places]
                 + counts = {node: sum(node in nodes for nodes in there) for node in counts}
-                  targets = sorted(free, key=lambda node: (counts[node], node))
+                  targets = sorted(targets, key=lambda node: (counts[node], node))
                 """,
             ),
         ),

@@ -1,6 +1,8 @@
 """A recorder's context: the connection to it in each process, and its errors as the library's programs expect them."""
 
 import weakref
+from collections.abc import Callable
+from functools import partial
 
 from eventsourcing.persistence import (
     DataError,
@@ -9,11 +11,14 @@ from eventsourcing.persistence import (
     OperationalError,
     PersistenceError,
     ProgrammingError,
+    StoredEvent,
 )
 
 from rewind import errors
 from rewind.blocking.store import Store
+from rewind.core.append import Append
 from rewind.engine import forks
+from rewind.engine.calls import Calls
 from rewind.events import AppendResult
 from rewind.urls import Target
 
@@ -34,11 +39,18 @@ def translated(error: errors.RewindError) -> PersistenceError:
 
 
 class RecorderStore(Store):
-    """A store with a short way for what most saves are. Threads take turns, so each waits for the steps of all."""
+    """A store with a short way for what most saves are: `append_stored` appends one event under its own version."""
 
-    def append_bare(self, stream: str, kind: str, data: bytes, expected: int) -> AppendResult:
-        """Append one event that has a type and data alone."""
-        return self._engine.ask(self._calls.bare_append(stream, kind, data, expected))  # type: ignore[no-any-return]
+    append_stored: Callable[[StoredEvent], AppendResult]
+
+    def __init__(self, target: Target) -> None:
+        super().__init__(target)
+        make = partial(_append_of, self._calls)
+        self.append_stored = partial(self._engine.order, make)
+
+
+def _append_of(calls: Calls, stored: StoredEvent) -> Append:
+    return calls.bare_append(str(stored.originator_id), stored.topic, stored.state, stored.originator_version - 1)
 
 
 class RewindDatastore:

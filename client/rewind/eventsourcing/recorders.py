@@ -54,15 +54,14 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         """Return the events' positions. Most saves are of one event, which takes less work."""
         if len(stored_events) == 1 and tracking is None:
             (stored,) = stored_events
-            stream, expected = str(stored.originator_id), stored.originator_version - 1
-            if expected >= 0 and stream not in self._ahead:
+            if stored.originator_version > 0 and not (self._ahead and str(stored.originator_id) in self._ahead):
                 try:
-                    return [self.datastore.store().append_bare(stream, stored.topic, stored.state, expected).position]
+                    return [self.datastore.store().append_stored(stored).position]
                 except RewindError as error:
                     with self.datastore as store:
                         if not (isinstance(error, WrongExpectedVersion) and _is_only_ahead(store, error)):
                             raise
-                self._remember(stream)
+                self._remember(str(stored.originator_id))
         return self._insert_parts(stored_events, tracking)
 
     def _insert_parts(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:

@@ -169,7 +169,9 @@ class DataPartition(Replica):
             partial(self._has_space, self),
             self.tail(),
         )
-        self._group_desk = GroupDesk(self.index, self._outbox, self._appender.obstacle, self._now)
+        self._group_desk = GroupDesk(
+            self.index, self._outbox, self._appender.obstacle, self._now, self.raft.log.last_index
+        )
 
     def resign(self) -> None:
         """Answer all who wait for this leader."""

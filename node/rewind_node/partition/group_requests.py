@@ -3,7 +3,8 @@
 What changes a group's state is logged, and answered when it has been applied: the state decides, on every replica
 alike. A claim that the applied state knows to be over is refused at once: an epoch never comes back. One that it does
 not know yet may stand in what is left to apply after an election, so its settlement goes through the log whatever it
-says. Else a settlement that says nothing is a sign of life and not logged.
+says. So does one whose claim may be about to end: the answer would renew its lease. Else a settlement that says nothing
+is a sign of life and not logged.
 
 The lease is the only thing here that knows of time: a claim is taken over from an owner that was silent for
 `GROUP_LEASE_US`, counted at the earliest from when this replica began to lead. It may be wrong about that. Then two
@@ -69,9 +70,15 @@ class Waiting:
 
 
 class GroupDesk:
-    """One term's leader, as far as groups are concerned. `obstacle`: why nothing can be logged now, if it cannot."""
+    """One term's leader, as far as groups are concerned.
 
-    def __init__(self, index: EventIndex, outbox: Outbox, obstacle: Obstacle, now_us: Callable[[], int]) -> None:
+    `obstacle`: why nothing can be logged now, if it cannot. `inherited`: the log's last index when it began to lead.
+    """
+
+    def __init__(
+        self, index: EventIndex, outbox: Outbox, obstacle: Obstacle, now_us: Callable[[], int], inherited: int
+    ) -> None:
+        self._inherited = inherited
         self._index = index
         self._outbox = outbox
         self._obstacle = obstacle
@@ -125,7 +132,8 @@ class GroupDesk:
         known = state is not None and state.epoch == message.epoch
         if known:
             self._heard_us[key] = self._now_us()
-        if known and not (settle.settled or settle.attempts or settle.parks or settle.replayed or settle.release):
+        stands = known and key not in self._ending and self._index.applied >= self._inherited
+        if stands and not (settle.settled or settle.attempts or settle.parks or settle.replayed or settle.release):
             self._answer(client, message, key, Outcome(), 0)
         else:
             self._log(client, message, settle)

@@ -432,7 +432,7 @@ def test_a_claim_that_is_not_applied_yet_after_an_election_is_not_taken_for_over
     if applied:
         record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
         index.groups.apply(applied, unpack_record(record).payload, lambda _: EVENTS)
-    desk = GroupDesk(index, outbox, lambda: None, lambda: 0)
+    desk = GroupDesk(index, outbox, lambda: None, lambda: 0, 0)
 
     for message in (settlement(7), settlement(7, [1, 2])):
         desk.settle(client, message)
@@ -442,3 +442,19 @@ def test_a_claim_that_is_not_applied_yet_after_an_election_is_not_taken_for_over
 
     assert refused == []
     assert len(list(iterate_body(bodies[0]))) == 2
+
+
+@pytest.mark.parametrize(("inherited", "is_claimed", "answers"), [(7, False, 1), (7, True, 0), (8, False, 0)])
+def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is_claimed, answers):
+    index, outbox, client = EventIndex(1, Store(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
+    record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
+    index.groups.apply(7, unpack_record(record).payload, lambda _: EVENTS)
+    index.applied, now_us = 7, 0
+    desk = GroupDesk(index, outbox, lambda: None, lambda: now_us, inherited)
+    now_us = GROUP_LEASE_US
+    if is_claimed:
+        desk.claim(client, ClaimGroup(1, 1, CONTEXT, GROUP, b"o" * 16, 0, 5, 0))
+
+    desk.settle(client, settlement(7))
+
+    assert len(outbox.take(0)) == answers

@@ -10,6 +10,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.domains import Domains
 from rewind_cluster.founding import CONTROL_VOTERS_MAX, NODES_MAX, odd
+from rewind_cluster.names import CONTROL
 from rewind_cluster.next_step import next_voters
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -30,11 +31,9 @@ def next_control_step(
     """
     placed = {member.node: replica for replica, member in membership.members.items()}
     going = {node for node in cluster_map.nodes if _is_gone(cluster_map, node)}
-    missing = next((node for node in cluster_map.joined if node not in placed and node not in going), None)
+    missing = next((node for node in cluster_map.nodes if node not in placed and node not in going), None)
     if missing is not None:
-        # Above all of the founding, and the same from each leader that tries: the node may have begun to be it under
-        # one whose proposal was then lost.
-        return membership.add_learner(ReplicaId(NODES_MAX + cluster_map.joined[missing]), missing)
+        return membership.add_learner(_replica_id(cluster_map, missing), missing)
     if cluster_map.level < levels.PLACES:
         return None
     voters = frozenset(membership.voters)
@@ -45,6 +44,15 @@ def next_control_step(
         if node in going and replica not in voters:
             return membership.without(replica)
     return None
+
+
+def _replica_id(cluster_map: ClusterMap, node: str) -> ReplicaId:
+    """Return the one ID that a node's replica ever has: a founder's is the founding's, any other is above those.
+
+    The node may be that replica already: under a leader whose proposal was lost, or before a removal was taken back.
+    """
+    founders = {member.node: replica for replica, member in cluster_map.founding.placement(CONTROL).members.items()}
+    return founders.get(node) or ReplicaId(NODES_MAX + cluster_map.joined[node])
 
 
 def _is_gone(cluster_map: ClusterMap, node: str) -> bool:

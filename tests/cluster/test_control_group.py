@@ -72,6 +72,21 @@ def test_a_silent_voter_stays_where_nobody_can_vote_for_it():
     assert voting(membership) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.parametrize("name", ["n4", "n5"], ids=["a founder", "a late one"])
+def test_a_node_whose_removal_is_taken_back_at_the_last_moment_is_the_replica_that_it_was(name):
+    cluster = PlacedCluster(*nodes(4), partitions=1)
+    cluster.join(node("n5"))
+    before, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    cluster.write(StateChange(name, NodeState.LEAVING))
+    without, _ = arrive(cluster, before)
+
+    cluster.write(StateChange(name, NodeState.ACTIVE))
+    after, _ = arrive(cluster, without)
+
+    assert len(without.members) == 4
+    assert after.members == before.members
+
+
 def test_a_node_that_leaves_loses_its_vote_first_and_its_replica_when_it_is_empty():
     cluster = PlacedCluster(*nodes(4), partitions=1)
     membership = cluster.map.founding.placement(CONTROL)

@@ -36,6 +36,8 @@ SEEDS = {  # each has failed once
     101_829: "the only node that knows a membership to be committed loses its disk",
     101_825: "a copy ends, gets its vote and lags again in the turn in which the next is decided on",
     109_977: "the same, where it lags by the entry that takes another's vote",
+    112_867: "a founder's removal is taken back when it has just left partition 0",
+    114_407: "a group's member speaks again while its partition is being taken over",
     101_233: "a successor takes over a replica of a partition whose leader was chosen by hand",
     101_250: "an old disk starts elsewhere while the level rises",
     101_813: "the disk of a node that came late starts elsewhere while the level rises",

@@ -38,6 +38,7 @@ SEEDS = {  # each has failed once
     109_977: "the same, where it lags by the entry that takes another's vote",
     112_867: "a founder's removal is taken back when it has just left partition 0",
     114_407: "a group's member speaks again while its partition is being taken over",
+    118_981: "an old disk runs again while the node that has its name leads partition 0",
     101_233: "a successor takes over a replica of a partition whose leader was chosen by hand",
     101_250: "an old disk starts elsewhere while the level rises",
     101_813: "the disk of a node that came late starts elsewhere while the level rises",

@@ -2,6 +2,7 @@
 
 from rewind_cluster import levels
 from rewind_cluster.founding import NodeInfo
+from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerHello, PeerRefused
 from rewind_node.peers.founding import Plan, contradiction
 from rewind_node.state import State
@@ -17,7 +18,9 @@ def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> P
     if state.map is not None and stranger.id in state.map.removed:
         return PeerRefused("removed", REMOVED, state.cluster_id)
     return (
-        _too_old(state, stranger) or _name_in_use(state, stranger) or _asks_for_others(state, stranger, message, plan)
+        _too_old(state, stranger)
+        or _name_in_use(state, stranger, message)
+        or _asks_for_others(state, stranger, message, plan)
     )
 
 
@@ -29,9 +32,12 @@ def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
     return PeerRefused("version", text, state.cluster_id)
 
 
-def _name_in_use(state: State, stranger: NodeInfo) -> PeerRefused | None:
+def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRefused | None:
     if state.map is not None and state.map.level >= levels.PLACES and stranger.id in state.map.nodes:
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
+    is_ours = state.founding is not None and message.cluster_id == state.cluster_id
+    if is_ours and stranger.level >= levels.PLACES and not state.leaders.of(CONTROL)[1]:
+        return None  # it may have got the name while this node was away, and be the leader that would tell of that
     up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
     namesakes = (other for other in (state.me, *up) if other.name == stranger.name)
     holder = next((other for other in namesakes if state.map is None or state.map.keeps_name(other)), None)

@@ -96,6 +96,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     return (
         state.map.level >= levels.PLACES
         and info.id not in known
+        and state.me.id not in holders  # which has never heard itself
         and speaker is not None
         and state.now_us - speaker.reported_us < ALIVE_US  # it may have lost its disk once more, and be gone for ever
         and len(state.silences.of(holders, state.now_us)) == len(holders)

@@ -6,9 +6,12 @@ import pytest
 
 from rewind_cluster import levels
 from rewind_cluster.client_messages import Code
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.exits import RemovedNodeError
+from rewind_node.peers.peers import Speaker
+from rewind_node.peers.whereabouts import unlogged
 from rewind_node.placement import departures, leads
 from rewind_node.placement.situation import current_situation
 from rewind_node.status import status
@@ -250,6 +253,16 @@ def test_an_old_disk_that_is_back_before_the_end_gives_the_majority_that_its_rep
 
     elastic.until(lambda: is_whole_on(elastic, [first, second, new]))
     assert all(elastic.client().read(stream, host=new, fresh=False) == ["a", "b"] for stream in streams)
+
+
+def test_the_leader_of_partition_0_is_not_silent_to_itself_and_keeps_its_name(elastic):
+    elastic.turns(6000)
+    state = elastic.await_leader(CONTROL).state
+    namesake = NodeInfo("f" * 32, state.me.name, "h:1", "h:2", "h:3", {}, state.me.level)
+
+    state.peers.hear(Speaker(b"nonce", namesake, 0, state.now_us, reported_us=state.now_us))
+
+    assert unlogged(state) == []
 
 
 def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):

@@ -18,7 +18,7 @@ class PeerHello:
 
     `nonce` is drawn at each start: who meets its own has dialled itself. `founding` is the founding record, if there is
     one. `member_us`: for how long this process has been a member of its cluster, 0 if it is none, nil from nodes that
-    do not say.
+    do not say. `rival`: that of the `PeerHelloRequired` which this answers.
     """
 
     versions: list[int]
@@ -32,6 +32,7 @@ class PeerHello:
     clock: int
     wall_us: int = 0
     member_us: int | None = None
+    rival: bytes = b""
 
 
 @message(PEER_CODEC, 2)
@@ -68,9 +69,14 @@ class PeerRefused:
 
 @message(PEER_CODEC, 4)
 class PeerHelloRequired:
-    """The node does not know this connection: nothing sent on it was looked at."""
+    """The node does not know this connection: nothing sent on it was looked at.
+
+    With `rival` it answers a hello: that is the nonce of another process of the same node. Who repeats it shows that
+    both have run at the same time.
+    """
 
     nonce: bytes
+    rival: bytes = b""
 
 
 @message(PEER_CODEC, 10)

@@ -43,6 +43,8 @@ SEEDS = {  # each has failed once
     101_250: "an old disk starts elsewhere while the level rises",
     101_813: "the disk of a node that came late starts elsewhere while the level rises",
     101_452: "welcomes of a process that has stopped arrive together with the end of their connection",
+    124_311: "a hello arrives when its node has been upgraded and runs again",
+    124_593: "the same, after a crash",
 }
 
 

@@ -12,6 +12,8 @@ So each node hears one process of every other node, its speaker:
   is no other node, a while after its start. So all nodes decide alike, and a copy that comes back each second, and is
   first at a node that has just started, does not stay there: that node meets the elder on its own link, and turns to
   it. Where both became members within a second, what they drew at their starts decides.
+- A hello is no sign of life: it may have been on its way since before its node was restarted. So an elder that says
+  hello is told the speaker's nonce, and is heard when it repeats that.
 - Who is refused for an elder ends, and so does who is no member and is refused. A member that is refused for a younger
   one stays.
 - Two processes of one node that meet decide by the same rule; before either is a member, chance does.
@@ -35,7 +37,7 @@ from functools import partial
 from typing import NoReturn, Protocol
 
 from rewind_cluster.founding import NodeInfo
-from rewind_cluster.peer_messages import PeerHello, PeerRefused, PeerWelcome
+from rewind_cluster.peer_messages import PeerHello, PeerHelloRequired, PeerRefused, PeerWelcome
 from rewind_node.peers.peers import Link, Question, Speaker
 from rewind_node.state import State
 from rewind_node.storage.errors import DataDirectoryInUseError
@@ -186,16 +188,18 @@ class Copies:
     def _judge(
         self, route: bytes, message: PeerHello, stranger: NodeInfo, speaker: Speaker, answer: PeerWelcome | None
     ) -> None:
-        """Refuse a process if the speaker has answered, else look at its hello anew."""
+        """Decide between a process and the speaker if that has answered, else look at the hello anew."""
         if answer is None or answer.nonce != speaker.nonce:
             self._introductions.take_hello(route, message)
             return
-        if is_elder(message, answer):
+        if not is_elder(message, answer):
+            self._warn(stranger, speaker.node)
+            self._introductions.refuse(route, self._refusal(speaker.node, stranger, answer))
+        elif message.rival != speaker.nonce:
+            self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=speaker.nonce))
+        else:
             self._hear_elder(stranger, message, speaker.node)
             self._introductions.take_hello(route, message)
-            return
-        self._warn(stranger, speaker.node)
-        self._introductions.refuse(route, self._refusal(speaker.node, stranger, answer))
 
     def _warn(self, copy: NodeInfo, original: NodeInfo) -> None:
         self._state.log.warning(

@@ -8,6 +8,8 @@ done anything.
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from rewind_cluster.errors import ClusterError, ProtocolError
 from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
@@ -336,8 +338,11 @@ class PeerProtocol:
                 f"{foreign.foreign}; check --data-dir and --seeds"
             )
 
-    def _hello_required(self, link: Link, _message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
-        self.hello(link)
+    def _hello_required(self, link: Link, message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
+        if message.rival:  # the same hello once more: it has not been welcomed yet, so it is not counted again
+            self._state.peers.send(link, replace(self._introduce(PeerHello), rival=message.rival))
+        else:
+            self.hello(link)
 
     def _count_refusal(self, code: str) -> None:
         self._state.metrics.handshakes_refused[code] += 1

@@ -114,6 +114,39 @@ def test_a_killed_node_is_back_at_once_under_another_address(cluster):
     cluster.until(lambda: all_reach(cluster, host.node_id), turns=1500)
 
 
+@pytest.mark.parametrize("moved", [False, True], ids=["at its address", "at another"])
+def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, moved):
+    other, host, _ = cluster.hosts
+    cluster.turns(3000)
+    late = PEER_CODEC.encode(host.core.peer_protocol._introduce(PeerHello))
+    host.crash()
+    if moved:
+        host.address, host.peer_address = "elsewhere:7070", "elsewhere:7071"
+    host.start()
+    cluster.until(lambda: other.state.peers.link_answered_by(host.state.nonce))
+
+    other.inbox.append(lambda core: core.peer_protocol.received(b"\0late", [late]))
+    cluster.turns(2000)
+
+    assert other.state.peers.speakers[host.node_id].nonce == host.state.nonce
+    assert all_reach(cluster, host.node_id)
+
+
+def test_an_elder_that_nobody_can_dial_is_heard_when_it_has_shown_that_it_runs(cluster):
+    other, original, _ = cluster.hosts
+    cluster.turns(3000)
+    original.paused = True
+    cluster.lose(original.peer_address)
+    twin = clone(cluster, original)
+    twin.start()
+    cluster.until(lambda: other.state.peers.link_answered_by(twin.state.nonce))
+    cluster.turns(100)
+
+    original.paused = False
+
+    assert original.peer_address in ends(cluster, twin)
+
+
 def test_a_copy_that_is_first_at_a_node_that_has_restarted_does_not_stay_there(cluster):
     restarted, original, other = cluster.hosts
     cluster.turns(3000)

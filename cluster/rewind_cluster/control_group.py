@@ -11,7 +11,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.domains import Domains
 from rewind_cluster.founding import CONTROL_VOTERS_MAX, NODES_MAX, odd
 from rewind_cluster.names import CONTROL
-from rewind_cluster.next_step import next_voters
+from rewind_cluster.next_step import begin_joint, end_joint
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 
@@ -19,16 +19,14 @@ SAFE_VOTERS = 3  # the fewest that survive a failure
 
 
 def next_control_step(
-    membership: Membership,
-    cluster_map: ClusterMap,
-    ready: Collection[ReplicaId],
-    silent: Collection[str],
-    leader: ReplicaId,
+    membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], silent: Collection[str]
 ) -> Membership | None:
     """Return the membership that partition 0's leader should propose next, None where nothing is due.
 
     `ready` as for `next_step`; `silent`: nodes that have not answered for so long that another should vote for them.
     """
+    if membership.joint:
+        return end_joint(membership, frozenset(ready))
     placed = {member.node: replica for replica, member in membership.members.items()}
     going = {node for node in cluster_map.nodes if _is_gone(cluster_map, node)}
     missing = next((node for node in cluster_map.nodes if node not in placed and node not in going), None)
@@ -36,12 +34,11 @@ def next_control_step(
         return membership.add_learner(_replica_id(cluster_map, missing), missing)
     if cluster_map.level < levels.PLACES:
         return None
-    voters = frozenset(membership.voters)
     wanted = _wanted_voters(membership, cluster_map, ready, silent)
-    for replica in next_voters(voters, wanted, frozenset(ready), leader) ^ voters:
-        return membership.with_vote(replica, voter=replica not in voters)
+    if (joint := begin_joint(membership, wanted, frozenset(ready))) is not None:
+        return joint
     for node, replica in placed.items():
-        if node in going and replica not in voters:
+        if node in going and replica not in membership.voters:
             return membership.without(replica)
     return None
 
@@ -66,7 +63,7 @@ def _wanted_voters(
     """Return who should vote: who does and can, then learners that share the fewest domains with these.
 
     A node that leaves votes for as long as it has data and there is nobody else: it may take days. It counts as one
-    with its successor: else the group would grow for a while, through an even number, just when a voter is dead.
+    with its successor: else the group would grow for a while, just when a voter is dead.
     """
     there = {
         replica: member.node

@@ -4,13 +4,16 @@ The next step is a function of who is a member, who should be one, and who is re
 wherever the one before it stopped. A voter is ready when it answers, a learner when it also has the log but for the
 last entries.
 
-What is wanted of a step, first things first: a majority that is ready; the most further failures survived; that who
-should vote keeps its vote; the smaller majority. So a live voter goes after its replacement has come and a dead one
-before. While one that should vote is not ready, votes change only where that leaves the group stronger than it is, and
-that one goes last: it may come back, and two voters alone do not survive the loss of one disk.
+Votes change in two steps, through a joint membership. So the group survives on its way whatever it survives both before
+and after. Changing one vote at a time would not: a group that went through two voters, because the third was away,
+would be lost with one disk.
+
+While one that should vote is not ready, votes change only where that leaves the group stronger than it is, and nobody
+who answers loses its vote.
 """
 
 from collections.abc import Collection
+from dataclasses import replace
 from itertools import product
 
 from rewind_cluster.placements import Placement
@@ -21,29 +24,27 @@ from rewind_cluster.raft.quorum import majority
 Replicas = frozenset[ReplicaId]
 
 
-def next_step(
-    membership: Membership, placement: Placement, ready: Collection[ReplicaId], leader: ReplicaId
-) -> Membership | None:
+def next_step(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> Membership | None:
     """Return the membership that a group's leader should propose next, None where it has arrived or must wait.
 
     The first step names the placement, brings learners to its nodes and drops learners that are not wanted any more. A
-    leader's own vote goes last, and it should hand over before it proposes that.
+    leader should hand over before it proposes a step that takes its own vote.
     """
     if membership.place > placement.index:
         return None  # this leader has not read so far yet: what it knows is out of date
     wanted = frozenset(placement.replicas.values())
+    if membership.joint:
+        return _needed(end_joint(membership, frozenset(ready)), wanted)
     if membership.place < placement.index or not wanted <= membership.members.keys():
-        kept = {replica: each for replica, each in membership.members.items() if each.voter or replica in wanted}
         learners = {replica: Member(node, voter=False) for node, replica in placement.replicas.items()}
-        return Membership({**learners, **kept}, placement.index)
-    voters = frozenset(membership.voters)
-    changed = next_voters(voters, wanted, frozenset(ready), leader) ^ voters
-    if not changed:
-        return None
-    (replica,) = changed
-    if replica in wanted:
-        return membership.with_vote(replica, voter=replica not in voters)
-    return membership.without(replica)
+        return Membership({**learners, **_needed(membership, wanted).members}, placement.index)
+    return begin_joint(membership, wanted, frozenset(ready))
+
+
+def _needed(membership: Membership, wanted: Replicas) -> Membership:
+    """Return a membership without the learners that are not wanted."""
+    kept = {replica: each for replica, each in membership.members.items() if each.voter or replica in wanted}
+    return replace(membership, members=kept)
 
 
 def has_arrived(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> bool:
@@ -51,22 +52,23 @@ def has_arrived(membership: Membership, placement: Placement, ready: Collection[
     wanted = set(placement.replicas.values())
     return (
         membership.place == placement.index
+        and not membership.joint
         and wanted == membership.members.keys() == set(membership.voters)
         and wanted <= set(ready)
     )
 
 
-def next_voters(voters: Replicas, wanted: Replicas, ready: Replicas, leader: ReplicaId) -> Replicas:
-    """Return who should vote after the next step, which changes one vote at most."""
+def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Membership | None:
+    """Return the joint membership that leads to the best voters there can be, None where these vote already."""
+    voters = frozenset(membership.voters)
     goal = wanted if wanted <= ready else _strongest(voters, wanted, ready)
-    steps = [voters ^ {replica} for replica in sorted(voters ^ goal)]
-    possible = [step for step in steps if step and _spare(step, ready) >= 0]
+    return None if goal == voters else membership.towards(goal)
 
-    def worth(step: Replicas) -> tuple[int, bool, int, int, bool]:
-        spare, keeps = _spare(step, ready), voters & wanted <= step
-        return spare, keeps, -majority(len(step)), -len((step ^ voters) & ready), leader in step
 
-    return max(possible, key=worth, default=voters)
+def end_joint(membership: Membership, ready: Replicas) -> Membership:
+    """Return what follows a joint membership: its new voters, or its old ones if the new have ceased to be better."""
+    old, new = membership.electorates
+    return membership.with_voters(new if new <= ready or _spare(new, ready) > _spare(old, ready) else old)
 
 
 def _strongest(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:

@@ -38,7 +38,7 @@ from rewind_node.placement.controller import Controller
 from rewind_node.placement.departures import Departures
 from rewind_node.placement.leads import Leads
 from rewind_node.placement.reporting import with_places
-from rewind_node.placement.steps import end_even_votes, follow_places
+from rewind_node.placement.steps import end_joint_memberships, follow_places
 from rewind_node.replicas import Replicas
 from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.status import copied_bytes, report
@@ -102,7 +102,7 @@ class Node:
         self._report_us = now_us
         self._sync_us: int | None = None
         self._map_index = 0
-        self._moving: dict[int, tuple[int, int]] = {}  # see `end_even_votes`
+        self._moving: dict[int, tuple[int, int]] = {}  # see `end_joint_memberships`
         self._obstacles: dict[str, bool] = {}
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
@@ -234,7 +234,7 @@ class Node:
             self._maintenance_us = now_us + MAINTENANCE_INTERVAL_US
             self._maintain()
         elif self._moving:
-            end_even_votes(state, self._moving)
+            end_joint_memberships(state, self._moving)
         if self.chores.under_way and self.chores.work():
             self._sync_us = now_us
 

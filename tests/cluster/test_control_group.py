@@ -7,7 +7,6 @@ from rewind_cluster import levels
 from rewind_cluster.control_group import next_control_step
 from rewind_cluster.control_records import NodeState, StateChange
 from rewind_cluster.names import CONTROL
-from rewind_cluster.raft.messages import ReplicaId
 
 
 def nodes(count, first=1, **labels):
@@ -19,7 +18,7 @@ def arrive(cluster, membership, silent=()):
     way = [membership]
     for _ in range(50):
         ready = {replica for replica, member in way[-1].members.items() if member.node not in silent}
-        step = next_control_step(way[-1], cluster.map, ready, silent, ReplicaId(1))
+        step = next_control_step(way[-1], cluster.map, ready, silent)
         if step is None:
             return way[-1], way
         way[-1].check_change(step)
@@ -123,7 +122,7 @@ def test_a_node_and_its_successor_count_as_one(name):
 
     _, way = arrive(cluster, cluster.map.founding.placement(CONTROL), silent={"n2"})
 
-    assert max(len(each.voters) for each in way) == 3
+    assert max(len(voters) for each in way for voters in each.electorates) == 3
     assert "n2" not in voting(way[-1])
 
 

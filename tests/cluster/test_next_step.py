@@ -4,18 +4,17 @@ from itertools import combinations
 
 import pytest
 
-from rewind_cluster.next_step import has_arrived, next_step, next_voters
+from rewind_cluster.next_step import has_arrived, next_step
 from rewind_cluster.placements import Placement
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
-LEADER = ReplicaId(0)
-STEPS_MAX = 7
+STEPS_MAX = 2
 
 
 def subsets(count, sizes):
-    return [frozenset(chosen) for size in sizes for chosen in combinations(map(ReplicaId, range(count)), size)]
+    return [frozenset(chosen) for size in sizes for chosen in combinations(map(ReplicaId, range(1, count + 1)), size)]
 
 
 def spare(voters, ready):
@@ -23,13 +22,18 @@ def spare(voters, ready):
 
 
 def follow(voters, wanted, ready):
-    """Return each group of voters on the way, the first and the last included."""
+    """Return each set of voters of which a majority is needed on the way, the first and the last included."""
+    membership = Membership({replica: Member(f"n{replica}", replica in voters) for replica in voters | wanted}, 7)
+    placement = Placement(7, {f"n{replica}": replica for replica in wanted})
     way = [voters]
-    while (after := next_voters(way[-1], wanted, ready, LEADER)) != way[-1]:
-        assert len(after ^ way[-1]) == 1
-        way.append(after)
-        assert len(way) <= STEPS_MAX + 1, f"it does not settle: {way}"
-    return way
+    for _ in range(STEPS_MAX + 1):
+        if (step := next_step(membership, placement, ready)) is None:
+            assert not membership.joint
+            return way
+        membership.check_change(step)
+        membership = step
+        way += step.electorates
+    raise AssertionError(f"it does not settle: {way}")
 
 
 def combinations_of(count, voter_sizes, wanted_sizes):
@@ -51,6 +55,8 @@ def test_a_group_arrives_and_is_never_weaker_than_it_was_and_will_be(count, vote
         way = follow(voters, wanted, ready)
 
         least = min(spare(step, ready) for step in way)
+        assert set(way) == {voters, way[-1]}, "it went through other voters, whose loss of a disk may be its end"
+        assert len(way[-1]) % 2 or len(voters) % 2 == 0
         if wanted <= ready:
             assert way[-1] == wanted
             assert least >= min(spare(voters, ready), spare(wanted, ready))
@@ -78,48 +84,65 @@ def ready(digits):
     return {ReplicaId(int(digit)) for digit in digits}
 
 
+def joint(old, new, place=7):
+    return members(old, "".join(set(new) - set(old)), place).towards(ready(new))
+
+
 def test_a_replica_is_replaced_step_by_step():
     membership, placement = members("123"), placed("124")
     way = []
-    while (step := next_step(membership, placement, ready("1234"), ReplicaId(1))) is not None:
+    while (step := next_step(membership, placement, ready("1234"))) is not None:
         membership.check_change(step)
         membership = step
         way.append(step)
 
-    assert way == [members("123", "4", 7), members("1234", "", 7), members("124", "", 7)]
+    assert way == [members("123", "4", 7), joint("123", "124"), members("124", "", 7)]
     assert has_arrived(membership, placement, ready("124"))
     assert not has_arrived(membership, placement, ready("12"))
 
 
+def test_a_group_that_grows_has_not_arrived_while_it_needs_its_old_majority():
+    assert not has_arrived(joint("1", "123"), placed("123"), ready("123"))
+
+
 def test_a_learner_without_the_log_keeps_all_waiting():
-    assert next_step(members("123", "4", 7), placed("124"), ready("123"), ReplicaId(1)) is None
+    assert next_step(members("123", "4", 7), placed("124"), ready("123")) is None
 
 
 def test_a_place_is_named_in_the_log_even_where_nobody_changes():
-    assert next_step(members("123"), placed("321"), ready("123"), ReplicaId(1)) == members("123", "", 7)
+    assert next_step(members("123"), placed("321"), ready("123")) == members("123", "", 7)
     assert not has_arrived(members("123"), placed("321"), ready("123"))
 
 
-def test_a_leader_whose_map_is_older_than_its_log_waits():
-    assert next_step(members("124", "", 8), placed("123"), ready("1234"), ReplicaId(1)) is None
+@pytest.mark.parametrize("membership", [members("124", "", 8), joint("123", "124", 8)])
+def test_a_leader_whose_map_is_older_than_its_log_waits(membership):
+    assert next_step(membership, placed("123"), ready("1234")) is None
 
 
 def test_a_learner_that_is_not_wanted_any_more_goes_at_once():
-    assert next_step(members("123", "4", 7), placed("125", 8), ready("123"), ReplicaId(1)) == members("123", "5", 8)
+    assert next_step(members("123", "4", 7), placed("125", 8), ready("123")) == members("123", "5", 8)
 
 
-def test_a_leader_is_the_last_to_go():
-    step = next_step(members("123", "", 7), placed("2"), ready("123"), ReplicaId(1))
-
-    assert step == members("12", "", 7)
+def test_a_joint_membership_ends_before_a_newer_place_is_obeyed_and_keeps_whom_that_wants():
+    assert next_step(joint("123", "124"), placed("135", 8), ready("1234")) == members("124", "3", 7)
 
 
 def test_a_voter_that_dies_amid_a_move_gives_its_vote_back_and_gets_it_again():
-    """Four voters of which one is dead survive nothing; three that live survive one more failure."""
+    """Three voters of which one is dead survive nothing; three that live survive one more failure."""
     placement = placed("124")
 
-    demoted = next_step(members("1234", "", 7), placement, ready("123"), ReplicaId(1))
+    back = next_step(joint("123", "124"), placement, ready("123"))
 
-    assert demoted == members("123", "4", 7)
-    assert next_step(demoted, placement, ready("123"), ReplicaId(1)) is None
-    assert next_step(demoted, placement, ready("1234"), ReplicaId(1)) == members("1234", "", 7)
+    assert back == members("123", "4", 7)
+    assert next_step(back, placement, ready("123")) is None
+    assert next_step(back, placement, ready("1234")) == joint("123", "124")
+
+
+def test_who_goes_stays_to_vote_for_one_that_should_stay_and_dies_amid_the_move():
+    placement = placed("124")
+
+    back = next_step(joint("123", "124"), placement, ready("134"))
+
+    assert back == members("123", "4", 7)
+    assert next_step(back, placement, ready("134")) == joint("123", "134")
+    assert next_step(joint("123", "134"), placement, ready("134")) == members("134", "2", 7)

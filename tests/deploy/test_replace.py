@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from maintenance.commit_times import CommitTimes
-from maintenance.group_changes import changes_in, count_copies, even_spans_s, least_moves, vote_changes
+from maintenance.group_changes import changes_in, count_copies, joint_spans_s, least_moves, vote_changes
 from maintenance.pauses import pauses_ms
 from maintenance.replacing import Replaced, Sizes
 from maintenance.spreading import Commits, Spread
@@ -15,7 +15,7 @@ from reports.replacing_document import Found, write
 NOON_S = datetime(2026, 1, 1, 12, tzinfo=UTC).timestamp()
 LOG = """\
 2026-01-01T12:00:01.000000Z [info     ] a partition's replicas change  learners=['n4'] node=n1 partition=2 voters=['n1', 'n2', 'n3']
-2026-01-01T12:00:02.000000Z [info     ] a partition's replicas change  learners=[] node=n1 partition=2 voters=['n1', 'n2', 'n3', 'n4']
+2026-01-01T12:00:02.000000Z [info     ] a partition's replicas change  learners=[] node=n1 old_voters=['n1', 'n2', 'n3'] partition=2 voters=['n2', 'n3', 'n4']
 2026-01-01T12:00:02.200000Z [info     ] handing over to the node that should lead node=n1 partition=2 to=n4
 2026-01-01T12:00:02.260000Z [info     ] leader                         leader=n4 node=n1 partition=2 term=7
 2026-01-01T12:00:02.250000Z [info     ] leader                         leader=n4 node=n4 partition=2 term=7
@@ -28,8 +28,8 @@ def test_logs_tell_of_copies_votes_and_leaders_each_of_them_once() -> None:
     changes = changes_in(LOG.splitlines(), clocks_apart_s=NOON_S)
 
     assert [(each.partition, each.leader, each.at_s) for each in changes.leaders] == [(2, "n4", pytest.approx(2.25))]
-    assert [each.at_s for each in vote_changes(changes.members, 3)] == pytest.approx([2.0, 2.5])
-    assert even_spans_s(changes.members) == pytest.approx([0.5])
+    assert [each.at_s for each in vote_changes(changes.members)] == pytest.approx([2.0, 2.5])
+    assert joint_spans_s(changes.members) == pytest.approx([0.5])
     assert count_copies(changes.members) == 1  # partition 0 is on every node anyway
 
 

@@ -45,6 +45,8 @@ SEEDS = {  # each has failed once
     101_452: "welcomes of a process that has stopped arrive together with the end of their connection",
     124_311: "a hello arrives when its node has been upgraded and runs again",
     124_593: "the same, after a crash",
+    120_398: "a voter of partition 0 is cut off and leaves, and another loses its disk just before the votes change",
+    123_035: "partition 0 grows to five voters just after two of them have lost their disks",
 }
 
 

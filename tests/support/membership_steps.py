@@ -1,4 +1,4 @@
-"""The steps of membership changes that no node takes by itself yet: what an operator's tool would propose.
+"""Changes of one vote or one member, which consensus allows beside the joint ones that the controller makes.
 
 Whether a step may follow is for the leader to say, see `Membership.check_change`.
 """
@@ -14,12 +14,12 @@ def learners(membership: Membership) -> tuple[ReplicaId, ...]:
 
 def promote(membership: Membership, replica: int) -> Membership:
     """Return a membership with a replica made a voter."""
-    return membership.with_vote(ReplicaId(replica), voter=True)
+    return membership.with_voters({*membership.voters, replica})
 
 
 def demote(membership: Membership, replica: int) -> Membership:
     """Return a membership with a replica made a learner."""
-    return membership.with_vote(ReplicaId(replica), voter=False)
+    return membership.with_voters(set(membership.voters) - {replica})
 
 
 def remove(membership: Membership, replica: int) -> Membership:

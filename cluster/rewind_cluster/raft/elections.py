@@ -211,12 +211,13 @@ class Elector:
                 self._outbox.send_late(replica, vote)
 
     def _count_votes(self) -> None:
-        result = count_votes(self.membership.voters, self._votes)
-        if result is VoteResult.LOST:
+        results = {count_votes(voters, self._votes) for voters in self.membership.electorates}
+        won = results == {VoteResult.WON}
+        if VoteResult.LOST in results:
             self._become_follower(self.term)
-        elif result is VoteResult.WON and self.role is Role.PRE_CANDIDATE:
+        elif won and self.role is Role.PRE_CANDIDATE:
             self._campaign(transfer=False)
-        elif result is VoteResult.WON and self.replica in self._votes:
+        elif won and self.replica in self._votes:
             self._become_leader()
 
     def _become_follower(self, term: int) -> None:

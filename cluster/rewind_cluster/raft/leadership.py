@@ -10,6 +10,7 @@ chapters 3, 4 and 10.
 """
 
 from rewind_cluster.entry import EntryKind
+from rewind_cluster.raft.electorate import Electorate
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import (
@@ -25,7 +26,6 @@ from rewind_cluster.raft.messages import (
 from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 from rewind_cluster.raft.outbox import Outbox
 from rewind_cluster.raft.progress import NEVER_US, Progress, ProgressState
-from rewind_cluster.raft.quorum import agreed_index, majority
 from rewind_cluster.raft.read_rounds import ReadRounds
 from rewind_cluster.raft.reserve import Reserve
 
@@ -75,9 +75,8 @@ class Leadership:
             progress = kept.get(replica) or Progress(replica, member.voter, next=self._log.last_index + 1)
             progress.voter = member.voter
             self.followers[replica] = progress
-        self._votes_itself = self._replica in membership.voters
         self._voters = [progress for progress in self.followers.values() if progress.voter]
-        self._majority = majority(len(membership.voters))
+        self._electorates = [Electorate(voters, self._replica, self.followers) for voters in membership.electorates]
         self._reserve.dissolve()
 
     @property
@@ -104,8 +103,7 @@ class Leadership:
         """Return whether a majority was heard from within the last election timeout."""
         if self._since_us is None or now_us - self._since_us < self._timeout_us:
             return True
-        active = sum(1 for progress in self._voters if progress.heard_us > now_us - self._timeout_us)
-        return active + self._votes_itself >= self._majority
+        return all(each.is_heard(now_us - self._timeout_us) for each in self._electorates)
 
     def knows_who_answers(self, now_us: int) -> bool:
         """Return whether each voter was heard in this term, or has had an election timeout to be."""
@@ -113,14 +111,9 @@ class Leadership:
             return True
         return all(progress.heard_us > NEVER_US for progress in self._voters)
 
-    def silent_us(self, replica: ReplicaId, now_us: int) -> int:
-        """Return for how long a follower has not been heard, in this term."""
-        return 0 if self._since_us is None else now_us - max(self._since_us, self.followers[replica].heard_us)
-
     def quorum_full(self, *, full: bool) -> bool:
         """Return whether so many voters' storage is full, ours being so if `full`, that no majority takes events."""
-        able = sum([not progress.full for progress in self._voters])
-        return able + (self._votes_itself and not full) < self._majority
+        return True in [each.is_full(leader_full=full) for each in self._electorates]
 
     def append_answered(self, sender: ReplicaId, reply: AppendReply, now_us: int) -> bool:
         """Take in a follower's answer in our term and return whether it has more than before."""
@@ -167,19 +160,13 @@ class Leadership:
 
     def agreed(self) -> int:
         """Return the highest index that is durable on a majority of the voters."""
-        indexes = [progress.match for progress in self._voters]
-        if self._votes_itself:
-            indexes.append(self._log.persisted)
-        return agreed_index(indexes)
+        return min([each.agreed(self._log.persisted) for each in self._electorates])
 
     def confirmed_round(self) -> int | None:
         """Return the highest round newly answered by a majority, once something is committed in our term."""
         if not self.committed_in_term:
             return None
-        answered = [progress.round for progress in self._voters]
-        if self._votes_itself:
-            answered.append(self.rounds.current)
-        return self.rounds.confirm(answered)
+        return self.rounds.confirm(min([each.answered(self.rounds.current) for each in self._electorates]))
 
     def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
         """Begin to hand over to a voter, by default the one that has most; return False where that cannot work."""
@@ -206,8 +193,8 @@ class Leadership:
     def committed(self, index: int) -> None:
         """Learn that what a majority has is committed, and in our term."""
         self.committed_in_term = True
-        if self._reserve.undecided:
-            self._reserve.choose(index, self._voters, self._majority - self._votes_itself)
+        if self._reserve.undecided and len(self._electorates) == 1:  # a joint membership is brief: all are asked
+            self._reserve.choose(index, self._voters, self._electorates[0].needed)
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
         """Send each follower what it is owed in this turn; with the last messages all that is known."""

@@ -1,15 +1,17 @@
-"""Membership: who replicates a partition, who of them votes, and the one-at-a-time steps that change it.
+"""Membership: who replicates a partition, who of them votes, and the steps that change it.
 
-Two memberships that follow one another in a log differ by one voter at most, so that any two of their majorities
-share a voter (Ongaro's thesis, section 4.1). A membership counts from the moment its entry is appended, committed
-or not, and stops counting when the entry is truncated; `MembershipHistory` keeps the one before it for that case.
-One is enough: a leader proposes a change only after the change before it is committed, and what is committed is
-never truncated.
+Whoever wins or commits under one membership shares a voter with whoever does under the next in the log. So the two
+differ by one voter at most (Ongaro's thesis, section 4.1), or one of them is joint: it needs a majority of the old
+voters and one of the new, and the other one has just the old or just the new (4.3).
+
+A membership counts from the moment its entry is appended, committed or not, and stops counting when the entry is
+truncated; `MembershipHistory` keeps the one before it for that case. One is enough: a leader proposes a change only
+after the change before it is committed, and what is committed is never truncated.
 
 A membership names the `Place` of partition 0 that it obeys, so that no later leader goes back to an older one.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Self
@@ -23,6 +25,7 @@ from rewind_cluster.wire import UINT_MAX
 MEMBERS_MAX = 1024  # partition 0 has a learner on every node; no cluster is meant to have more of them
 MEMBER_FIELDS = 3  # replica, node, voter; from level 2 on a 4th, the place; later versions may append more
 NODE_BYTES_MAX = 255  # a node's ID or name, as in the names of streams
+ONLY_OLD, ONLY_NEW = "old", "new"  # stored in place of `voter`: a program that knows no joint membership stops at them
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,16 +41,41 @@ class Membership:
     """The replicas of a partition. `voters` is derived, in ascending order.
 
     `place`: the index of the record that said where they should be, 0 for the founding's.
+    `going`, `coming`: in a joint membership, the voters that are only among the old ones, and only among the new.
     """
 
     members: Mapping[ReplicaId, Member]
     place: int = 0
+    going: frozenset[ReplicaId] = frozenset()
+    coming: frozenset[ReplicaId] = frozenset()
     voters: tuple[ReplicaId, ...] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
         members = {replica: self.members[replica] for replica in sorted(self.members)}
         object.__setattr__(self, "members", MappingProxyType(members))
         object.__setattr__(self, "voters", tuple(replica for replica, member in members.items() if member.voter))
+
+    @property
+    def joint(self) -> bool:
+        """Whether the group is between two sets of voters."""
+        return bool(self.going or self.coming)
+
+    @property
+    def electorates(self) -> tuple[frozenset[ReplicaId], ...]:
+        """The sets of voters of which each must have a majority: one, or the old and the new."""
+        voters = frozenset(self.voters)
+        return (voters - self.coming, voters - self.going) if self.joint else (voters,)
+
+    def with_voters(self, voters: Collection[ReplicaId]) -> Self:
+        """Return the membership, not joint, in which these members vote and all others learn."""
+        members = {replica: Member(member.node, replica in voters) for replica, member in self.members.items()}
+        return type(self)(members, self.place)
+
+    def towards(self, voters: Collection[ReplicaId]) -> Self:
+        """Return the joint membership of this one's voters and these members."""
+        assert not self.joint
+        old, new = frozenset(self.voters), frozenset(voters)
+        return replace(self.with_voters(old | new), going=old - new, coming=new - old)
 
     def add_learner(self, replica: ReplicaId, node: str) -> Self:
         """Return this membership with a new learner."""
@@ -57,20 +85,13 @@ class Membership:
             raise InvalidArgumentError(f"a partition has at most {MEMBERS_MAX} replicas")
         return replace(self, members={**self.members, replica: Member(node, voter=False)})
 
-    def with_vote(self, replica: ReplicaId, *, voter: bool) -> Self:
-        """Return this membership with a member made a voter or a learner."""
-        return replace(self, members={**self.members, replica: Member(self.members[replica].node, voter)})
-
     def without(self, replica: ReplicaId) -> Self:
         """Return this membership without a replica."""
         return replace(self, members={other: self.members[other] for other in self.members if other != replica})
 
     def check_change(self, change: "Membership") -> None:
         """Raise `InvalidArgumentError` unless `change` may follow this membership in a log."""
-        if not change.voters:
-            raise InvalidArgumentError("a membership needs a voter")
-        if len(set(self.voters) ^ set(change.voters)) > 1:
-            raise InvalidArgumentError("a membership change may add or take away one voter, not more")
+        self._check_voters(change)
         if change.place < self.place:
             raise InvalidArgumentError(
                 f"the group obeys place {self.place} already, which is newer than {change.place}"
@@ -82,11 +103,29 @@ class Membership:
                     f"replica {replica} is on {known.node}; a replica never moves, a new one is added"
                 )
 
+    def _check_voters(self, change: "Membership") -> None:
+        if not all(change.electorates):
+            raise InvalidArgumentError("a membership needs a voter")
+        if not change.going.union(change.coming).issubset(change.voters) or change.going & change.coming:
+            raise InvalidArgumentError("who goes or comes in a joint membership must be a voter, and not do both")
+        if self.joint:
+            if change.joint or change.electorates[0] not in self.electorates:
+                raise InvalidArgumentError("a joint membership ends with its old voters or with its new ones")
+        elif change.joint:
+            if change.electorates[0] != self.electorates[0]:
+                raise InvalidArgumentError("the old voters of a joint membership must be those that vote before it")
+        elif len(set(self.voters) ^ set(change.voters)) > 1:
+            raise InvalidArgumentError("a membership change may add or take away one voter, not more")
+
     def pack(self) -> bytes:
         """Return the body of this membership's entry. Its rows are longer where it obeys a place: from level 2 on."""
         place = [self.place] if self.place else []
+        only = dict.fromkeys(self.going, ONLY_OLD) | dict.fromkeys(self.coming, ONLY_NEW)
         packed: bytes = msgpack.packb(
-            [[replica, member.node, member.voter, *place] for replica, member in self.members.items()]
+            [
+                [replica, member.node, only.get(replica, member.voter), *place]
+                for replica, member in self.members.items()
+            ]
         )
         return packed
 
@@ -106,7 +145,11 @@ class Membership:
         place = places.pop()
         if places or type(place) is not int or place < 0:
             raise DamagedError("a membership does not say which place it obeys")
-        return cls(members, place)
+        going, coming = (frozenset(row[0] for row in rows if row[2] == only) for only in (ONLY_OLD, ONLY_NEW))
+        membership = cls(members, place, going, coming)
+        if membership.joint and not all(membership.electorates):
+            raise DamagedError("a joint membership lacks old voters or new ones")
+        return membership
 
 
 def _unpack_member(row: Any) -> tuple[ReplicaId, Member]:
@@ -115,9 +158,10 @@ def _unpack_member(row: Any) -> tuple[ReplicaId, Member]:
     replica, node, voter = row[:MEMBER_FIELDS]
     if type(replica) is not int or not NOBODY < replica <= UINT_MAX:
         raise DamagedError(f"a member's replica ID {replica!r} is no positive 64-bit number")
-    if type(node) is not str or not 0 < len(node) <= NODE_BYTES_MAX or type(voter) is not bool:
+    says_vote = type(voter) is bool or voter in (ONLY_OLD, ONLY_NEW)
+    if type(node) is not str or not 0 < len(node) <= NODE_BYTES_MAX or not says_vote:
         raise DamagedError(f"the member {replica} has a malformed node or voter field")
-    return ReplicaId(replica), Member(node, voter)
+    return ReplicaId(replica), Member(node, bool(voter))
 
 
 class MembershipHistory:

@@ -182,7 +182,7 @@ class Raft(Elector):
 
         Raises `NotLeaderError`; `ChangeRefusedError` until an entry of this term is committed, because only then no
         other leader can still commit another change (Ongaro, raft-dev, 2015), and until the change before is
-        committed; `InvalidArgumentError` if more than one voter differs.
+        committed; `InvalidArgumentError` if it may not follow the present one, see `Membership.check_change`.
         """
         leadership = self._proposing()
         if not leadership.committed_in_term:
@@ -276,10 +276,6 @@ class Raft(Elector):
     def knows_who_answers(self, now_us: int) -> bool:
         """Return whether we lead, and for long enough to take a voter that was not heard for one that is silent."""
         return self._leadership is not None and self._leadership.knows_who_answers(now_us)
-
-    def silent_us(self, replica: ReplicaId, now_us: int) -> int:
-        """Return for how long we have led without hearing another member."""
-        return 0 if self._leadership is None else self._leadership.silent_us(replica, now_us)
 
     def progress(self, replica: ReplicaId) -> Progress | None:
         """Return what the leader knows of another replica; None if we do not lead, or for ourselves and strangers."""

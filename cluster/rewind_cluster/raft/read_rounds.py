@@ -6,10 +6,6 @@ committed (Ongaro's thesis, section 6.4). No clock is involved. All reads of one
 numbered within a term, from 1.
 """
 
-from collections.abc import Collection
-
-from rewind_cluster.raft.quorum import agreed_index
-
 FIRST_ROUND = 1  # 0 in a heartbeat asks for no answer
 
 
@@ -33,11 +29,10 @@ class ReadRounds:
         self.current += 1
         self.pending = True
 
-    def confirm(self, answered: Collection[int]) -> int | None:
-        """Return the highest round newly confirmed, given the last round that each voter answered."""
-        confirmed = agreed_index(answered)
-        if confirmed <= self._confirmed:
+    def confirm(self, answered: int) -> int | None:
+        """Take in the highest round that a majority has answered, and return it if that is news."""
+        if answered <= self._confirmed:
             return None
-        self._confirmed = confirmed
-        self.pending = confirmed < self.current
-        return confirmed
+        self._confirmed = answered
+        self.pending = answered < self.current
+        return answered

@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from rewind_cluster.names import CONTROL
@@ -24,6 +24,7 @@ class MembersChange(NamedTuple):
     at_s: float
     voters: tuple[str, ...]
     learners: tuple[str, ...]
+    joint: bool
 
 
 class LeaderChange(NamedTuple):
@@ -68,7 +69,8 @@ def changes_in(lines: Iterable[str], clocks_apart_s: float) -> GroupChanges:
             change = LeaderChange(partition, int(values["term"]), at_s, values["leader"])
             leaders[change[:2]] = min(change, leaders.get(change[:2], change))
         else:
-            members.append(MembersChange(partition, at_s, _names(values["voters"]), _names(values["learners"])))
+            voters, learners = _names(values["voters"]), _names(values["learners"])
+            members.append(MembersChange(partition, at_s, voters, learners, joint="old_voters" in values))
     return GroupChanges(sorted(members), sorted(leaders.values()))
 
 
@@ -80,27 +82,20 @@ def _by_partition(changes: Sequence[MembersChange]) -> Iterator[list[MembersChan
     return (list(each) for _, each in groupby(changes, key=lambda change: change.partition))
 
 
-def vote_changes(changes: Sequence[MembersChange], voters: int) -> list[MembersChange]:
-    """Return the changes that gave or took a vote; `voters`: how many each group had before."""
-    found = []
+def _joint_ones(changes: Sequence[MembersChange]) -> Iterator[tuple[MembersChange, MembersChange]]:
+    """Yield the beginning and the end of each joint membership; one that still lasts is left out."""
     for group in _by_partition(changes):
-        counts = [voters, *(len(change.voters) for change in group)]
-        found += [change for before, change in zip(counts, group, strict=False) if len(change.voters) != before]
-    return found
+        yield from ((begun, ended) for begun, ended in pairwise(group) if begun.joint)
 
 
-def even_spans_s(changes: Sequence[MembersChange]) -> list[float]:
-    """Return for how long each time a group had an even number of voters; one that still has is left out."""
-    spans = []
-    for group in _by_partition(changes):
-        since_s = None
-        for change in group:
-            if len(change.voters) % 2 == 0:
-                since_s = change.at_s if since_s is None else since_s
-            elif since_s is not None:
-                spans.append(change.at_s - since_s)
-                since_s = None
-    return spans
+def vote_changes(changes: Sequence[MembersChange]) -> list[MembersChange]:
+    """Return the changes that gave or took votes."""
+    return [change for both in _joint_ones(changes) for change in both]
+
+
+def joint_spans_s(changes: Sequence[MembersChange]) -> list[float]:
+    """Return for how long each time a group needed a majority of its old voters and one of its new ones."""
+    return [ended.at_s - begun.at_s for begun, ended in _joint_ones(changes)]
 
 
 def count_copies(changes: Sequence[MembersChange]) -> int:

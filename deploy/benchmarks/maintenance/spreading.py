@@ -13,7 +13,7 @@ from programs import say
 
 from maintenance.catching_up import CONTEXT
 from maintenance.commit_times import CommitTimes, commit_times
-from maintenance.group_changes import changes_told_by, count_copies, even_spans_s, least_moves, vote_changes
+from maintenance.group_changes import changes_told_by, count_copies, joint_spans_s, least_moves, vote_changes
 from maintenance.pauses import NEAR_S, SightedLoad, acknowledged, pauses_ms
 from maintenance.replacing import POLL_S, Sizes, Status, wait_until
 from maintenance.steady_load import Slice, figures_between
@@ -48,7 +48,7 @@ class Spread:
     quiet_ms: list[float]
     hand_overs_ms: list[float]
     votes_ms: list[float]
-    even_ms: list[float]
+    joint_ms: list[float]
     commits: list[Commits]
 
 
@@ -104,8 +104,8 @@ def spread(cluster: LocalCluster, sizes: Sizes, after_s: float) -> Spread:
         least_moves=least_moves(list(before.values()), len(cluster.nodes)),
         quiet_ms=pauses_ms(times_s, quiet),
         hand_overs_ms=pauses_ms(times_s, [(each.partition, each.at_s) for each in changes.leaders]),
-        votes_ms=pauses_ms(times_s, [(each.partition, each.at_s) for each in vote_changes(changes.members, NODES)]),
-        even_ms=[1000 * span_s for span_s in even_spans_s(changes.members)],
+        votes_ms=pauses_ms(times_s, [(each.partition, each.at_s) for each in vote_changes(changes.members)]),
+        joint_ms=[1000 * span_s for span_s in joint_spans_s(changes.members)],
         commits=_commits(samples, slices, (started_s - sizes.around_s, started_s, spread_s, ended_s)),
     )
 

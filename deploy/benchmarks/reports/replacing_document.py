@@ -17,7 +17,7 @@ from rewind_cluster.settings import Settings
 
 GIGABYTE = 1000 * MEGABYTE
 GOAL_S = 15  # for each gigabyte while nobody appends, and twice that beside appends
-GOAL_MS = 10  # without appends, or with an even number of voters
+GOAL_MS = 10  # without appends, or under a joint membership
 FELT = (
     "seconds",
     "appends a second",
@@ -140,7 +140,7 @@ def _goals(found: Found) -> Iterator[tuple[str, float, float]]:
     for name, times_ms in (
         ("no append at a hand-over", [*found.drains_ms, *spread.hand_overs_ms]),
         ("no append at a change of voters", spread.votes_ms),
-        ("voters were even", spread.even_ms),
+        ("old and new voters were both needed", spread.joint_ms),
     ):
         if times_ms:
             yield f"{name}, median, ms", GOAL_MS, statistics.median(times_ms)
@@ -181,8 +181,8 @@ def _pauses(found: Found) -> list[str]:
         *prose(
             f"The longest time without an acknowledged append in a partition, beside {found.spread_rate:,.0f} appends "
             "a second to all of them: around any moment for comparison, around each hand-over of its lead, and around "
-            "each change of its voters as replicas moved. While these are even in number, the partition survives no "
-            "more failures than with one less:"
+            "each change of its voters as replicas moved. During such a change it needs a majority of its old "
+            "voters and one of its new ones:"
         ),
         "",
         *markdown_table(
@@ -192,7 +192,7 @@ def _pauses(found: Found) -> list[str]:
                 _times("no append, at a hand-over by `rewind node drain`", found.drains_ms),
                 _times("no append, at a hand-over as replicas and leads move", spread.hand_overs_ms),
                 _times("no append, at a change of voters", spread.votes_ms),
-                _times("voters were even", spread.even_ms),
+                _times("old and new voters were both needed", spread.joint_ms),
             ],
         ),
         "",

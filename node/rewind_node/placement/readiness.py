@@ -1,14 +1,10 @@
 """Which replicas of a group its leader can count on."""
 
-from rewind_cluster.control_group import SAFE_VOTERS
-from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import Progress, ProgressState
 from rewind_cluster.raft.raft import Raft
-from rewind_node.placement.rows import told
-from rewind_node.placement.silences import SILENT_US, VOTE_SILENCE_US
 from rewind_node.placement.space import HEIR_LAG_MAX
 from rewind_node.state import State
 
@@ -52,32 +48,13 @@ def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 
 
 def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
-    """Return whether a change that leaves an even number of voters is to wait.
+    """Return whether a step into a joint membership is to wait.
 
-    It counts from its proposal on, and may need all who answer for a majority. One that was heard a second ago may have
-    lost its disk since: so each must have answered the last heartbeat. Even that is no proof, and two voters do not
-    survive the loss: so the third keeps its vote for as long as it is expected back.
+    From its proposal on the group needs a majority of the new voters. One that was heard a second ago may have lost its
+    disk since: so those that are counted on must have answered the last heartbeat.
     """
-    voters, answering = set(raft.membership.voters), answering_replicas(state, raft)
-    if len(change.voters) % 2 or voters == set(change.voters):
+    if not change.joint:
         return False
-    dropped = voters - answering - set(change.voters)
-    if len(change.voters) < SAFE_VOTERS and any(_is_expected_back(state, raft, voter) for voter in dropped):
-        return True
     since_us = state.now_us - state.options.heartbeat_ms * US_PER_MS
-    needed = map(raft.progress, answering.intersection(change.voters))
-    return any(progress is not None and progress.heard_us < since_us for progress in needed)
-
-
-def _is_expected_back(state: State, raft: Raft, voter: ReplicaId) -> bool:
-    """Return whether a silent voter may only be cut off, or starting."""
-    assert state.map is not None
-    members = raft.membership.members
-    node = members[voter].node
-    begins_anew = any(member.node == node for replica, member in members.items() if replica != voter)
-    report = state.peers.reports.get(node)
-    rows = [told(row) for row in report.replicas if row[0] == raft.partition] if report else []
-    if begins_anew or any(row is not None and row.lost and row.replica == voter for row in rows):
-        return False  # it has lost its vote for good
-    patience_us = SILENT_US if state.map.state(node) is NodeState.LEAVING else VOTE_SILENCE_US
-    return raft.silent_us(voter, state.now_us) < min(patience_us, state.map.settings.replace_after_us or patience_us)
+    counted = map(raft.progress, answering_replicas(state, raft).intersection(change.electorates[-1]))
+    return any(progress is not None and progress.heard_us < since_us for progress in counted)

@@ -6,6 +6,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import ProgressState
+from rewind_cluster.raft.quorum import majority
 from rewind_node.state import State
 
 if TYPE_CHECKING:
@@ -21,8 +22,8 @@ def has_space(state: State, replica: "Replica") -> bool:
     if not state.peers.full:
         return True
     members = replica.raft.membership
-    full = sum(members.members[voter].node in state.peers.full for voter in members.voters)
-    return full <= (len(members.voters) - 1) // 2
+    roomy = {voter for voter in members.voters if members.members[voter].node not in state.peers.full}
+    return all(len(voters & roomy) >= majority(len(voters)) for voters in members.electorates)
 
 
 def choose_heir(state: State, replica: "Replica", number: int) -> ReplicaId | None:

@@ -4,7 +4,7 @@ Each step is a function of the log, the map and who is ready, so that any leader
 stopped. A leader whose map is older than the place that its log obeys does nothing.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from rewind_cluster import levels
 from rewind_cluster.errors import ChangeRefusedError
@@ -27,14 +27,14 @@ def follow_places(state: State) -> None:
             _follow_place(state, replica)
 
 
-def end_even_votes(state: State, seen: dict[int, tuple[int, int]]) -> None:
-    """Take the next step at once where voters have become even in number: two of four may stand in one zone.
+def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> None:
+    """Take the next step at once where a joint membership is committed: while it lasts, appends need more voters.
 
     `seen`: the partitions that move, each with the term and the membership at which that was last tried.
     """
     for partition, tried in seen.items():
         replica = state.touched.get(partition)
-        if replica is None or len(replica.raft.membership.voters) % 2:
+        if replica is None or not replica.raft.membership.joint:
             continue
         present = replica.raft.term, replica.raft.membership_index
         if present != tried and may_change(replica, state.now_us):
@@ -52,7 +52,7 @@ def may_change(replica: Replica, now_us: int) -> bool:
 def _follow_place(state: State, replica: Replica) -> None:
     assert state.map is not None
     raft, placement = replica.raft, state.map.placement(replica.partition)
-    change = next_step(raft.membership, placement, ready_replicas(state, raft), raft.replica)
+    change = next_step(raft.membership, placement, ready_replicas(state, raft))
     if change is not None:
         take_step(state, replica, change, list(placement.replicas.values()))
     elif has_arrived(raft.membership, placement, complete_replicas(state, raft)):
@@ -79,7 +79,12 @@ def take_step(state: State, replica: Replica, change: Membership, heirs: Sequenc
     state.log.info(
         "a partition's replicas change",
         partition=replica.partition,
-        voters=[state.name_of(change.members[voter].node) for voter in change.voters],
-        learners=[state.name_of(member.node) for member in change.members.values() if not member.voter],
+        voters=_names(state, change, change.electorates[-1]),
+        learners=_names(state, change, change.members.keys() - change.voters),
+        **({"old_voters": _names(state, change, change.electorates[0])} if change.joint else {}),
     )
     return True
+
+
+def _names(state: State, membership: Membership, replicas: Collection[ReplicaId]) -> list[str]:
+    return [state.name_of(membership.members[replica].node) for replica in sorted(replicas)]

@@ -45,16 +45,16 @@ class Groups:
 
     def can_commit(self):
         return all(
-            len(self.ready(partition) & set(membership.voters)) >= majority(len(membership.voters))
+            len(self.ready(partition) & voters) >= majority(len(voters))
             for partition, membership in self.members.items()
+            for voters in membership.electorates
         )
 
     def step(self, partition):
         """Let a partition's leader do what it does next."""
         membership, ready = self.members[partition], self.ready(partition)
         placement = self.cluster.map.placement(partition)
-        leader = next(replica for replica in membership.voters if replica in ready)
-        change = next_step(membership, placement, ready, leader)
+        change = next_step(membership, placement, ready)
         if change is not None:
             membership.check_change(change)
             self.members[partition] = change

@@ -58,7 +58,7 @@ class History:
             (0.50, self.release_disk),
             (0.01, self.drop_connection),
             (0.01, self.transfer),
-            (0.03, self.change_membership),
+            (0.10, self.change_membership),
             (0.01, self.fill_storage),
             (0.20, self.empty_storage),
             (0.05, self.listen),
@@ -152,9 +152,15 @@ class History:
         replica = ReplicaId(self.random.choice(list(self.group.nodes)))
         if not self.changes:
             return
-        step = demote if replica in raft.membership.voters else promote
+        membership = raft.membership
+        if membership.joint:
+            change = membership.with_voters(self.random.choice(membership.electorates))
+        elif self.random.random() < 0.5:
+            change = membership.towards([each for each in self.group.nodes if self.random.random() < 0.5])
+        else:
+            change = (demote if replica in membership.voters else promote)(membership, replica)
         with suppress(NotLeaderError, ChangeRefusedError, InvalidArgumentError):
-            raft.propose_membership(step(raft.membership, replica))
+            raft.propose_membership(change)
 
     def propose(self, node: Any) -> None:
         if node.up and node.raft.role is Role.LEADER and not node.raft.transferring:
@@ -193,7 +199,7 @@ class History:
             if index <= len(node.disk.log) and node.disk.log[index - 1] == data
         }
         memberships = [node.raft.membership for node in self.group.nodes.values()]
-        assert any(2 * len(holders & set(membership.voters)) > len(membership.voters) for membership in memberships)
+        assert any(all(2 * len(holders & voters) > len(voters) for voters in each.electorates) for each in memberships)
 
     def check_reads(self, node: Any) -> None:
         for number, index in node.reads:

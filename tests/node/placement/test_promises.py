@@ -5,7 +5,7 @@ import pytest
 from rewind_cluster import levels, next_step
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import NodeState, Place, SettingChange, Settled, StateChange
+from rewind_cluster.control_records import Place, Settled
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
@@ -161,7 +161,7 @@ def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_grou
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
     away, lost = (host for host in elastic.hosts[:3] if host is not leader)
     with monkeypatch.context() as patch:
-        patch.setattr(next_step, "next_voters", lambda voters, *_: voters)  # as during a long copy
+        patch.setattr(next_step, "begin_joint", lambda *_: None)  # as during a long copy
         place(elastic, leader, n4, away if stays else lost)
         away.paused = True
         elastic.turns(1200)
@@ -176,29 +176,37 @@ def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_grou
     elastic.await_leader(1)
 
 
-@pytest.mark.parametrize("given_up", ["after a minute", "after replace-after", "because it leaves"])
-def test_two_voters_are_left_alone_only_when_the_third_is_given_up(elastic, given_up):
+@pytest.mark.parametrize("lost", range(4))
+@pytest.mark.parametrize("step", ["into the joint membership", "out of it"])
+def test_any_disk_may_be_lost_in_the_turn_in_which_votes_change(elastic, named, step, lost):
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
-    away, stays = sorted(
-        (host for host in elastic.hosts[:3] if host is not leader), key=lambda host: host.state.control.leading
-    )
-    changes, patience_ms = {
-        "after a minute": ([], 60_000),
-        "after replace-after": ([SettingChange("replace-after", "10s")], 10_000),
-        "because it leaves": ([StateChange(away.node_id, NodeState.LEAVING)], 5000),
-    }[given_up]
-    raft, voter = leader.state.replicas[1].raft, away.state.replicas[1].raft.replica
-    away.paused = True
-    elastic.turns(1200)
-    changes.append(Place(1, [host.node_id for host in (leader, stays, n4)], by_hand=True))
-    elastic.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
+    raft, stays = leader.state.replicas[1].raft, next(host for host in elastic.hosts if host is not leader)
+    elastic.client("early").append("order", named("a"))
+    control = elastic.await_leader(CONTROL).state.control
+    control.change(lambda: [Place(1, [host.node_id for host in (leader, stays, n4)], by_hand=True)], lambda *_: None)
+    elastic.until(lambda: raft.membership.joint)
+    if step == "out of it":
+        elastic.until(lambda: not raft.membership.joint)
 
-    elastic.turns(patience_ms - 2500)
-    assert voter in raft.membership.voters
-    elastic.turns(2500)
+    elastic.hosts[lost].wipe()
+    elastic.turns(3000)
 
-    assert voter not in raft.membership.voters
-    assert len(raft.membership.voters) == 3
+    assert elastic.client("late").append("order", named("b"), 1)[0] == Code.OK
+
+
+def test_two_that_should_vote_and_have_missed_a_heartbeat_are_not_counted_on(elastic, monkeypatch):
+    leader, n4 = elastic.await_leader(1), elastic.hosts[3]
+    stays = next(host for host in elastic.hosts if host is not leader)
+    with monkeypatch.context() as patch:
+        patch.setattr(next_step, "begin_joint", lambda *_: None)
+        place(elastic, leader, stays, n4)
+        elastic.turns(500)
+        stays.paused = n4.paused = True
+        elastic.turns(300)
+
+    elastic.turns(3000)
+
+    assert elastic.leader(1) is leader
 
 
 def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(elastic, monkeypatch):
@@ -219,17 +227,3 @@ def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(el
     elastic.turns(4000)
 
     assert elastic.await_leader(1) is away
-
-
-def test_the_controller_works_on_while_a_silent_voter_of_its_own_group_is_waited_for(elastic):
-    control = elastic.await_leader(CONTROL).state.control
-    away = next(host for host in elastic.hosts[:3] if host.state.control is not control)
-    elastic.turns(1500)  # until all have told their room
-    away.paused = True
-    elastic.turns(1200)
-
-    control.change(lambda: [StateChange(away.node_id, NodeState.LEAVING)], lambda *_: None)
-    elastic.turns(1500)
-
-    assert away.state.control.raft.replica in control.raft.membership.voters
-    assert away.node_id not in control.map.placement(1).nodes

@@ -3,6 +3,7 @@
 from planted.plant import Change, Plant
 from rewind_cluster.raft.acceptance import _unknown, accept
 from rewind_cluster.raft.elections import Elector
+from rewind_cluster.raft.electorate import Electorate
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
 
@@ -101,10 +102,10 @@ PLANTS = (
         ("elections", "crashes", "cuts"),
         (
             Change(
-                Leadership.agreed,
+                Electorate.agreed,
                 """
-                  indexes.append(self._log.persisted)
-                + indexes.append(self._log.persisted)
+                  indexes.append(persisted)
+                + indexes.append(persisted)
                 + indexes.remove(min(indexes))
                 """,
             ),

@@ -4,7 +4,7 @@ from simulator.flavours import FLAVOURS
 
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.next_step import next_step, next_voters
+from rewind_cluster.next_step import begin_joint, next_step
 from rewind_cluster.placements import PartitionPlaces
 from rewind_cluster.planning.balancing import _levellings
 from rewind_cluster.raft.membership import Membership
@@ -98,10 +98,11 @@ PLANTS = (
         ALL,
         (
             Change(
-                next_voters,
+                begin_joint,
                 """
-                - return spare, keeps, -majority(len(step)), -len((step ^ voters) & ready), leader in step
-                + return -len(step), _spare(step, ready), -len((step ^ voters) & ready), leader in step
+                  voters = frozenset(membership.voters)
+                + if len(voters) == len(wanted) > 1 and voters != wanted and wanted <= ready:
+                +     return membership.without(min(voters - wanted))
                 """,
             ),
         ),

@@ -17,9 +17,7 @@ from rewind_node.placement import controller, departures, leads, readiness, sile
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (silences, "SILENT_US", 2_500_000),
     (situation, "SILENT_US", 2_500_000),
-    (readiness, "SILENT_US", 2_500_000),
     (controller, "VOTE_SILENCE_US", 4_000_000),
-    (readiness, "VOTE_SILENCE_US", 4_000_000),
     (controller, "RISE_AFTER_US", 2_000_000),
     (departures, "GRACE_US", 2_000_000),
     (leads, "STEADY_US", 3_000_000),

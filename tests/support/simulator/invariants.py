@@ -178,7 +178,7 @@ class Invariants:
         if raft.membership.place < before.place:
             text = f"{host.name} goes from place {before.place} back to {raft.membership.place}"
             self._note(OLDER_PLACE, partition, text)
-        if before.voters == raft.membership.voters:
+        if before.electorates == raft.membership.electorates:
             return
         assert host.node is not None
         state, after = host.node.state, raft.membership
@@ -195,8 +195,8 @@ class Invariants:
         if partition == CONTROL:
             return
         wanted = state.map.placement(partition).replicas.values() if state.map else ()
-        ends = _spare(before.voters, ready), _spare(tuple(wanted), ready)
-        if _spare(after.voters, ready) < min(ends):
+        ends = [_spare(voters, ready) for voters in (*before.electorates, tuple(wanted))]
+        if min(_spare(voters, ready) for voters in after.electorates) < min(ends):
             text = f"voters {before.voters} became {after.voters} of {tuple(wanted)} while {sorted(ready)} were ready"
             self._note(WEAKER_GROUP, partition, text)
 

@@ -58,7 +58,7 @@ def has_majority(world: World, partition: int, membership: Membership, without: 
     """Return whether the replicas that are not missing, `without` one host's, are a majority of a membership."""
     if world.shape.elastic:
         whole = {_replica_id(host, partition) for host in world.hosts if host is not without}
-        return 2 * len(whole.intersection(membership.voters)) > len(membership.voters)
+        return all(2 * len(whole & voters) > len(voters) for voters in membership.electorates)
     left = {_identity(host) for host in world.hosts if host is not without and not is_missing(host, partition)}
     voters = [membership.members[voter].node for voter in membership.voters]
     return 2 * sum(voter in left for voter in voters) > len(voters)

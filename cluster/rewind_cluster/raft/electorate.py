@@ -1,0 +1,43 @@
+"""A set of voters as its leader sees it: what a majority of them has, has answered, and can do.
+
+A leader has one, or under a joint membership two. Then only that counts which holds of both.
+"""
+
+from collections.abc import Collection, Mapping
+
+from rewind_cluster.raft.messages import ReplicaId
+from rewind_cluster.raft.progress import Progress
+from rewind_cluster.raft.quorum import agreed_index, majority
+
+
+class Electorate:
+    """Voters. `needed`: how many of them make a majority, the leader not counted."""
+
+    def __init__(
+        self, voters: Collection[ReplicaId], leader: ReplicaId, followers: Mapping[ReplicaId, Progress]
+    ) -> None:
+        self._has_leader = leader in voters
+        self._others = [progress for replica, progress in followers.items() if replica in voters]
+        self.needed = majority(len(voters)) - self._has_leader
+
+    def agreed(self, persisted: int) -> int:
+        """Return the highest index that is durable on a majority; `persisted` is the leader's."""
+        indexes = [progress.match for progress in self._others]
+        if self._has_leader:
+            indexes.append(persisted)
+        return agreed_index(indexes)
+
+    def answered(self, current: int) -> int:
+        """Return the highest round that a majority has answered; `current` is the one that the leader began last."""
+        rounds = [progress.round for progress in self._others]
+        if self._has_leader:
+            rounds.append(current)
+        return agreed_index(rounds)
+
+    def is_heard(self, since_us: int) -> bool:
+        """Return whether a majority was heard after a time."""
+        return sum(progress.heard_us > since_us for progress in self._others) >= self.needed
+
+    def is_full(self, *, leader_full: bool) -> bool:
+        """Return whether no majority takes events."""
+        return sum([not progress.full for progress in self._others]) < self.needed + (self._has_leader and leader_full)

@@ -130,9 +130,10 @@ class GroupDesk:
             self._fail(client, message, Code.FENCED, text)
             return
         known = state is not None and state.epoch == message.epoch
-        if known:
+        up_to_date = self._index.applied >= self._inherited
+        if known or not up_to_date:  # its claim may be left to apply, and then the answer renews its lease
             self._heard_us[key] = self._now_us()
-        stands = known and key not in self._ending and self._index.applied >= self._inherited
+        stands = known and up_to_date and key not in self._ending
         if stands and not (settle.settled or settle.attempts or settle.parks or settle.replayed or settle.release):
             self._answer(client, message, key, Outcome(), 0)
         else:

@@ -458,3 +458,15 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
     desk.settle(client, settlement(7))
 
     assert len(outbox.take(0)) == answers
+
+
+def test_a_settlement_of_a_claim_that_is_not_applied_yet_is_a_sign_of_life():
+    index, client = EventIndex(1, Store(MemoryEngine()), 0), Client(b"route", "test", 0)
+    now_us = 0
+    desk = GroupDesk(index, Outbox({}), lambda: None, lambda: now_us, 7)
+    now_us = GROUP_LEASE_US // 2
+
+    desk.settle(client, settlement(7))
+    now_us = GROUP_LEASE_US
+
+    assert desk.is_alive((CONTEXT, GROUP))

@@ -31,7 +31,7 @@ from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record, contradiction
 from rewind_node.peers.peer_protocol import PeerProtocol
 from rewind_node.peers.wall_clocks import WallClocks
-from rewind_node.peers.whereabouts import dialled_by, unlogged
+from rewind_node.peers.whereabouts import dialled_by
 from rewind_node.placement.arrivals import Arrivals
 from rewind_node.placement.chores import Chores
 from rewind_node.placement.controller import Controller
@@ -251,8 +251,6 @@ class Node:
             self.replicas.damaged.work()
         if state.control is not None:
             state.touch(state.control)
-            if state.control.leading:
-                state.control.learn_nodes(unlogged(self.state))
         self._controller.work()
         self._warden.work()
         reached = set(state.reached.items())

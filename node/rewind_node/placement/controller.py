@@ -12,6 +12,7 @@ from rewind_cluster.control_group import next_control_step
 from rewind_cluster.control_records import Change, LevelRise, Settled
 from rewind_cluster.planning.planner import next_changes
 from rewind_node.partition.control_partition import ControlPartition
+from rewind_node.peers.whereabouts import unlogged
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.rows import told
 from rewind_node.placement.silences import VOTE_SILENCE_US
@@ -43,6 +44,7 @@ class Controller:
             self._term = control.led_term
             self._well_since_us = self._plan_us = state.now_us
             state.silences.begin(state.now_us)
+        control.learn_nodes(unlogged(state))  # not before silences are counted anew: a name goes by them
         if not control.idle or self._follow_nodes(control):
             return
         if changes := self._due():

@@ -265,6 +265,21 @@ def test_the_leader_of_partition_0_is_not_silent_to_itself_and_keeps_its_name(el
     assert unlogged(state) == []
 
 
+def test_a_new_leader_of_partition_0_gives_no_name_away_for_a_silence_from_before(elastic):
+    old = elastic.await_leader(CONTROL)
+    new, holder = (host for host in elastic.hosts if host is not old)
+    elastic.cut(new, holder)
+    elastic.turns(6000)
+    namesake = NodeInfo("f" * 32, holder.name, "h:1", "h:2", "h:3", {}, holder.level)
+    new.state.peers.hear(Speaker(b"nonce", namesake, 0, elastic.now_us, reported_us=elastic.now_us))
+
+    old.state.touch(old.state.control).raft.transfer(new.state.control.raft.replica, elastic.now_us)
+    elastic.turns(1000)
+
+    assert new.state.control.leading
+    assert namesake.id not in new.state.map.nodes
+
+
 def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):
     wiped = elastic.hosts[1]
     ids = [wiped.node_id]

@@ -15,6 +15,7 @@ which says what is missing.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 from rewind_cluster import levels
@@ -40,6 +41,16 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
         raise InvalidArgumentError(f"{verb!r} takes texts only")
     changes = operation(Layout(situation), **arguments)
     return [*_level_rise(situation, changes), *changes]
+
+
+def remarks_on(verb: str, arguments: Mapping[str, Any], situation: Situation) -> list[str]:
+    """Return what to tell of an operation that `changes_for` takes, where it does less than may have been meant."""
+    if verb != "node undrain" or _taken_back(Layout(situation), name := arguments["node"]) is not None:
+        return []
+    remarks = [f"nothing is taken back: {name} is not drained, and does not leave"]
+    if name in situation.map.removed.values():
+        remarks.append(f"the {name} of before has been removed for ever")
+    return remarks
 
 
 def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
@@ -78,13 +89,23 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
 def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
     removed = layout.situation.map.removed
     gone = {*removed, *removed.values()} - {each.name for each in layout.nodes.values()}
-    leaving = [_node(layout, name) for name in node.split(",") if name not in gone]
+    names = [name for name in node.split(",") if name not in gone]
+    leaving = [_node(layout, name) for name in names]
     if not leaving:
         return []
     changes: list[Change] = [SettingChange("replicas", replicas)] if replicas else []
     settings = layout.settings.change("replicas", replicas) if replicas else layout.settings
     _check_rest(layout, leaving, settings.replicas, ", or say --replicas {}")
-    return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in leaving)]
+    lost = [each for name in names for each in _lost_disks(layout, name)]
+    return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in (*leaving, *lost))]
+
+
+def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
+    """Return the nodes that had a name before the one that has it, and are not given up yet: they go with that one."""
+    meant = _node(layout, name)
+    earlier = takewhile(lambda node: node is not meant, layout.nodes.values())
+    namesakes = (node for node in earlier if node.name == name and layout.states[node.id] in _STAYING)
+    return [node for node in namesakes if not layout.is_connected(node.id)]
 
 
 def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_say: str = "") -> None:
@@ -115,7 +136,8 @@ def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
     _check_target(layout, new)
     _check_rest(layout, [old], layout.settings.replicas)
     # The new node was started for this, so that nothing else has to move.
-    return [StateChange(old.id, NodeState.LEAVING, new.id), SettingChange("balance", "no")]
+    leaving = [StateChange(each.id, NodeState.LEAVING, new.id) for each in (old, *_lost_disks(layout, node))]
+    return [*leaving, SettingChange("balance", "no")]
 
 
 def _drain(layout: Layout, node: str) -> list[Change]:
@@ -133,9 +155,9 @@ def _drain(layout: Layout, node: str) -> list[Change]:
 
 
 def _undrain(layout: Layout, node: str) -> list[Change]:
-    kept = _node(layout, node)
-    if layout.states[kept.id] is not NodeState.DRAINED:
-        kept = _node(layout, node, leaving=True)
+    kept = _taken_back(layout, node)
+    if kept is None:
+        return []
     changes: list[Change] = [StateChange(kept.id, NodeState.ACTIVE)]
     successor = layout.nodes.get(layout.successors[kept.id])
     if successor is not None and successor.name == kept.name:
@@ -145,6 +167,14 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
             )
         changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only there in its place
     return [*changes, *_given_back(layout, kept.id)]
+
+
+def _taken_back(layout: Layout, name: str) -> NodeInfo | None:
+    """Return the node of a name or an ID that is drained, or else leaves; None where it does neither."""
+    kept = _node(layout, name)
+    if layout.states[kept.id] is not NodeState.DRAINED:
+        kept = _node(layout, name, leaving=True)
+    return None if layout.states[kept.id] is NodeState.ACTIVE else kept
 
 
 def _given_back(layout: Layout, node: str) -> Iterator[Place]:

@@ -12,7 +12,7 @@ from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingC
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast
 from rewind_cluster.planning.obstacles import obstacles
-from rewind_cluster.planning.operations import changes_for
+from rewind_cluster.planning.operations import changes_for, remarks_on
 
 GIGABYTE = 10**9
 HOUR_US = 3_600_000_000
@@ -176,6 +176,31 @@ def test_undrain_never_gives_the_places_back_to_a_node_that_is_gone(cluster):
 
     assert "start it with its old data first" in told
     assert changes == [StateChange("new", NodeState.ACTIVE)]
+
+
+def test_undrain_says_where_there_is_nothing_to_take_back(cluster):
+    cluster.join(node("n2", node_id="new"))
+    cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
+    in_time = remarks_on("node undrain", {"node": "n2"}, cluster.situation)
+    cluster.run(Random(1))
+
+    assert in_time == []
+    assert changes_for("node undrain", {"node": "n2"}, cluster.situation) == []
+    assert remarks_on("node undrain", {"node": "n2"}, cluster.situation) == [
+        "nothing is taken back: n2 is not drained, and does not leave",
+        "the n2 of before has been removed for ever",
+    ]
+
+
+@pytest.mark.parametrize(("verb", "more"), [("node remove", {}), ("node replace", {"successor": "n5"})])
+@pytest.mark.parametrize(("called", "gone"), [("n6", {"old", "new"}), ("new", {"new"}), ("old", {"old"})])
+def test_a_name_that_goes_takes_along_its_lost_disk_that_was_not_given_up_yet(cluster, verb, more, called, gone):
+    cluster.join(node("n6", node_id="old"), node("n6", node_id="new"))
+    cluster.silent = {"old": 1}
+
+    changes = changes_for(verb, {"node": called, **more}, cluster.situation)
+
+    assert {change.node for change in changes if isinstance(change, StateChange)} == gone
 
 
 def test_a_partition_is_moved_and_led_as_the_operator_says(cluster):

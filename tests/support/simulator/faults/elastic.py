@@ -274,10 +274,11 @@ def settle_down(world: World) -> None:
         if gone := [node for node in cluster_map.nodes if node not in there]:
             order(world, "node remove", {"node": ",".join(gone)})  # nothing else lets the cluster rise
         return
+    staying = {name for node, name in there.items() if cluster_map.state(node) is not NodeState.LEAVING}
     for node, info in cluster_map.nodes.items():
         if cluster_map.state(node) is NodeState.DRAINED:
             order(world, "node undrain", {"node": node})
-        elif node not in there and info.name not in there.values():
+        elif node not in there and info.name not in staying:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
 
 

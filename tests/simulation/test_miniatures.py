@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from simulator.faults import crossfires
 from simulator.faults.ambushes import AMBUSHES
 from simulator.faults.elastic import ELASTIC_KINDS
 from simulator.findings import TOO_MANY_COPIES
@@ -22,7 +23,7 @@ def growing(*faults: Fault) -> Plan:
     return replace(plan, shape=shape, faults=faults)
 
 
-@pytest.mark.parametrize("kind", AMBUSHES)
+@pytest.mark.parametrize("kind", [*AMBUSHES, crossfires.KIND])
 def test_a_move_that_is_struck_goes_on_and_nothing_is_lost(kind: str) -> None:
     outcome = run(growing(Fault(FROM_US, kind, (0, 1, 2, 3), 2_000_000, 1)))
 
@@ -44,3 +45,8 @@ def test_miniatures_have_all_elastic_faults_and_half_of_them_old_nodes() -> None
 
     assert {fault.kind for plan in plans for fault in plan.faults} >= {*ELASTIC_KINDS, *AMBUSHES, "upgrade"}
     assert 20 <= sum(plan.shape.old_level for plan in plans) <= 40
+
+
+@pytest.mark.parametrize(("seed", "has_some"), [(crossfires.FIRST_SEED - 1, False), (crossfires.FIRST_SEED, True)])
+def test_only_later_miniatures_have_crossfires(seed: int, has_some: bool) -> None:
+    assert any(fault.kind == crossfires.KIND for fault in draw_plan(seed).faults) == has_some

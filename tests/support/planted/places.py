@@ -7,6 +7,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.next_step import begin_joint, next_step
 from rewind_cluster.placements import PartitionPlaces
 from rewind_cluster.planning.balancing import _levellings
+from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
 from rewind_node.peers.admission import judge
 from rewind_node.peers.peer_protocol import PeerProtocol
@@ -103,6 +104,23 @@ PLANTS = (
                   voters = frozenset(membership.voters)
                 + if len(voters) == len(wanted) > 1 and voters != wanted and wanted <= ready:
                 +     return membership.without(min(voters - wanted))
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "old voters not asked",
+        "under a joint membership a majority of the new voters commits",
+        "old voters that have not heard of it elect a leader of their own",
+        1,
+        ALL,
+        (
+            Change(
+                Leadership.agreed,
+                """
+                - return min([each.agreed(self._log.persisted) for each in self._electorates])
+                + return self._electorates[-1].agreed(self._log.persisted)
                 """,
             ),
         ),

@@ -11,7 +11,7 @@ from random import Random
 from simulator import miniatures
 from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_operations
-from simulator.faults import elastic
+from simulator.faults import crossfires, elastic
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
@@ -89,6 +89,8 @@ def draw_plan(seed: int) -> Plan:
         faults = [fault for fault in faults if fault.kind != "wipe"]
         if shape.miniature:
             faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, faults)
+            if seed >= crossfires.FIRST_SEED:
+                faults += miniatures.draw_crossfires(source(seed, "crossfires"), shape)
         else:
             faults += elastic.draw_elastic_faults(source(seed, "elastic"), shape)
         faults.sort(key=lambda fault: fault.at_us)

@@ -7,6 +7,7 @@ Seeds from `FIRST_SEED` on are such. Their logs are short, and the limits of the
 from dataclasses import replace
 from random import Random
 
+from simulator.faults import crossfires
 from simulator.faults.ambushes import AMBUSHES
 from simulator.faults.elastic import ELASTIC_KINDS
 from simulator.faults.sequels import SEQUELS
@@ -21,6 +22,7 @@ LAST_US = 4_000_000  # elastic faults come so close to the end, where the cluste
 SEQUEL_SHARE = 0.3  # of the runs have one
 LONG_US = 4_000_000
 ORDINARY_FAULTS, ELASTIC_FAULTS, AMBUSHING_FAULTS = (0, 2), (1, 3), (1, 3)
+CROSSFIRES = (1, 3)
 
 
 def miniature_shape(random: Random, shape: Shape) -> Shape:
@@ -58,3 +60,9 @@ def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -
     if random.random() < SEQUEL_SHARE:
         faults.append(draw(random.choice(list(SEQUELS)), FROM_US, FROM_US))
     return faults
+
+
+def draw_crossfires(random: Random, shape: Shape) -> list[Fault]:
+    """Return a few faults that wait for votes to change."""
+    times_us = [random.randint(FROM_US, shape.duration_us) for _ in range(random.randint(*CROSSFIRES))]
+    return [Fault(at_us, crossfires.KIND, (), random.randint(0, LONG_US), random.getrandbits(32)) for at_us in times_us]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulator.faults import ambushes, elastic, identities, misfortunes, sequels, stragglers
+from simulator.faults import ambushes, crossfires, elastic, identities, misfortunes, sequels, stragglers
 from simulator.faults.misfortunes import Misfortune
 from simulator.world import World
 
@@ -175,5 +175,6 @@ _DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
     "impatience": elastic.impatience,
     "upgrade": elastic.upgrade,
     **dict.fromkeys(ambushes.AMBUSHES, ambushes.lie_in_wait),
+    crossfires.KIND: crossfires.lie_in_wait,
     **dict.fromkeys(sequels.SEQUELS, sequels.play),
 }

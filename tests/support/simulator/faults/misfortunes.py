@@ -163,6 +163,11 @@ def cut_off(it: Misfortune) -> None:
     _cut(it, [*out, *into])
 
 
+def cut_apart(it: Misfortune, some: list[Host], others: list[Host]) -> None:
+    """Cut some hosts from others, in both directions; clients reach all."""
+    _cut(it, _both_ways([(one, other) for one in some for other in others]))
+
+
 def cut_in_two(it: Misfortune) -> None:
     """Cut the hosts into two halves; each client reaches one half or both."""
     half = set(it.fault.nodes[: it.random.randint(1, max(1, len(it.fault.nodes) // 2))])

@@ -1,0 +1,49 @@
+"""Faults that wait for a joint membership, in partition 0 too, and strike two of its voters at once.
+
+A joint membership lasts some milliseconds. Miniatures from `FIRST_SEED` on have such faults, drawn from a source of
+their own, so whatever was recorded of earlier seeds stays true.
+"""
+
+from rewind_cluster.raft.membership import Membership
+from simulator.faults import elastic, misfortunes
+from simulator.faults.ambushes import Ambush
+from simulator.faults.misfortunes import Misfortune
+from simulator.host import Host
+
+FIRST_SEED = 200_001
+KIND = "crossfire"
+DELAYS_US = (0, 0, 2_000, 20_000)  # at most, after the proposal: before it has left, and when it may have ended
+ABSENCES = (misfortunes.crash, misfortunes.cut_off, misfortunes.pause)
+
+
+class Crossfire(Ambush):
+    """One voter loses its disk while another is away, or the voters are cut in two."""
+
+    def _look(self, host: Host) -> None:
+        if self._over or host.node is None:
+            return
+        led = (replica.raft.membership for replica in host.node.state.replicas.values() if replica.leading)
+        if joint := next((membership for membership in led if membership.joint), None):
+            world, random = self._world, self._it.random
+            self._struck = True
+            world.ambushes[KIND] += 1
+            world.at(world.now_us + random.randint(0, random.choice(DELAYS_US)), self._strike, joint)
+
+    def _strike(self, joint: Membership) -> None:
+        it, nodes = self._it, {joint.members[voter].node for voter in joint.voters}
+        voters = [host for host in self._world.hosts if host.node_id in nodes]
+        it.random.shuffle(voters)
+        self._world.note("ambush", fault=KIND, voters=[host.name for host in voters])
+        if self._healings != self._world.healings:
+            return
+        if it.random.random() < 0.5:
+            misfortunes.cut_apart(it, voters[: len(voters) // 2], voters[len(voters) // 2 :])
+            return
+        for host, strike in zip(voters, (elastic.replace_disk, it.random.choice(ABSENCES)), strict=False):
+            it.hosts = [host]
+            strike(it)
+
+
+def lie_in_wait(it: Misfortune) -> None:
+    """Let a fault strike when votes change."""
+    Crossfire(it).begin()

@@ -19,14 +19,18 @@ SAFE_VOTERS = 3  # the fewest that survive a failure
 
 
 def next_control_step(
-    membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], silent: Collection[str]
+    membership: Membership,
+    cluster_map: ClusterMap,
+    ready: Collection[ReplicaId],
+    silent: Collection[str],
+    leader: ReplicaId,
 ) -> Membership | None:
     """Return the membership that partition 0's leader should propose next, None where nothing is due.
 
     `ready` as for `next_step`; `silent`: nodes that have not answered for so long that another should vote for them.
     """
     if membership.joint:
-        return end_joint(membership, frozenset(ready))
+        return end_joint(membership, frozenset(ready), leader)
     placed = {member.node: replica for replica, member in membership.members.items()}
     going = {node for node in cluster_map.nodes if _is_gone(cluster_map, node)}
     missing = next((node for node in cluster_map.nodes if node not in placed and node not in going), None)

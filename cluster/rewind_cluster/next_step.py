@@ -8,8 +8,8 @@ Votes change in two steps, through a joint membership. So the group survives on 
 and after. Changing one vote at a time would not: a group that went through two voters, because the third was away,
 would be lost with one disk.
 
-While one that should vote is not ready, votes change only where that leaves the group stronger than it is, and nobody
-who answers loses its vote.
+While one that should vote is not ready, a change begins only where it leaves the group stronger than it is, and takes
+the vote of nobody who answers.
 """
 
 from collections.abc import Collection
@@ -24,7 +24,9 @@ from rewind_cluster.raft.quorum import majority
 Replicas = frozenset[ReplicaId]
 
 
-def next_step(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> Membership | None:
+def next_step(
+    membership: Membership, placement: Placement, ready: Collection[ReplicaId], leader: ReplicaId
+) -> Membership | None:
     """Return the membership that a group's leader should propose next, None where it has arrived or must wait.
 
     The first step names the placement, brings learners to its nodes and drops learners that are not wanted any more. A
@@ -34,7 +36,7 @@ def next_step(membership: Membership, placement: Placement, ready: Collection[Re
         return None  # this leader has not read so far yet: what it knows is out of date
     wanted = frozenset(placement.replicas.values())
     if membership.joint:
-        return _needed(end_joint(membership, frozenset(ready)), wanted)
+        return _needed(end_joint(membership, frozenset(ready), leader), wanted)
     if membership.place < placement.index or not wanted <= membership.members.keys():
         learners = {replica: Member(node, voter=False) for node, replica in placement.replicas.items()}
         return Membership({**learners, **_needed(membership, wanted).members}, placement.index)
@@ -65,10 +67,15 @@ def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Me
     return None if goal == voters else membership.towards(goal)
 
 
-def end_joint(membership: Membership, ready: Replicas) -> Membership:
-    """Return what follows a joint membership: its new voters, or its old ones if the new have ceased to be better."""
+def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Membership:
+    """Return what follows a joint membership: its new voters, or its old ones if the new have ceased to be better.
+
+    A leader that is among the new voters alone never goes back: it would hand over to one that may hear them all, and
+    would hand over again.
+    """
     old, new = membership.electorates
-    return membership.with_voters(new if new <= ready or _spare(new, ready) > _spare(old, ready) else old)
+    goes_on = leader in membership.coming or new <= ready or _spare(new, ready) > _spare(old, ready)
+    return membership.with_voters(new if goes_on else old)
 
 
 def _strongest(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:

@@ -7,6 +7,7 @@ from rewind_cluster import levels
 from rewind_cluster.control_group import next_control_step
 from rewind_cluster.control_records import NodeState, StateChange
 from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.messages import ReplicaId
 
 
 def nodes(count, first=1, **labels):
@@ -18,7 +19,7 @@ def arrive(cluster, membership, silent=()):
     way = [membership]
     for _ in range(50):
         ready = {replica for replica, member in way[-1].members.items() if member.node not in silent}
-        step = next_control_step(way[-1], cluster.map, ready, silent)
+        step = next_control_step(way[-1], cluster.map, ready, silent, ReplicaId(1))
         if step is None:
             return way[-1], way
         way[-1].check_change(step)

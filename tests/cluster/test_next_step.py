@@ -10,6 +10,7 @@ from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
+LEADER = ReplicaId(1)
 STEPS_MAX = 2
 
 
@@ -27,7 +28,7 @@ def follow(voters, wanted, ready):
     placement = Placement(7, {f"n{replica}": replica for replica in wanted})
     way = [voters]
     for _ in range(STEPS_MAX + 1):
-        if (step := next_step(membership, placement, ready)) is None:
+        if (step := next_step(membership, placement, ready, min(voters & ready))) is None:
             assert not membership.joint
             return way
         membership.check_change(step)
@@ -91,7 +92,7 @@ def joint(old, new, place=7):
 def test_a_replica_is_replaced_step_by_step():
     membership, placement = members("123"), placed("124")
     way = []
-    while (step := next_step(membership, placement, ready("1234"))) is not None:
+    while (step := next_step(membership, placement, ready("1234"), LEADER)) is not None:
         membership.check_change(step)
         membership = step
         way.append(step)
@@ -106,43 +107,47 @@ def test_a_group_that_grows_has_not_arrived_while_it_needs_its_old_majority():
 
 
 def test_a_learner_without_the_log_keeps_all_waiting():
-    assert next_step(members("123", "4", 7), placed("124"), ready("123")) is None
+    assert next_step(members("123", "4", 7), placed("124"), ready("123"), LEADER) is None
 
 
 def test_a_place_is_named_in_the_log_even_where_nobody_changes():
-    assert next_step(members("123"), placed("321"), ready("123")) == members("123", "", 7)
+    assert next_step(members("123"), placed("321"), ready("123"), LEADER) == members("123", "", 7)
     assert not has_arrived(members("123"), placed("321"), ready("123"))
 
 
 @pytest.mark.parametrize("membership", [members("124", "", 8), joint("123", "124", 8)])
 def test_a_leader_whose_map_is_older_than_its_log_waits(membership):
-    assert next_step(membership, placed("123"), ready("1234")) is None
+    assert next_step(membership, placed("123"), ready("1234"), LEADER) is None
 
 
 def test_a_learner_that_is_not_wanted_any_more_goes_at_once():
-    assert next_step(members("123", "4", 7), placed("125", 8), ready("123")) == members("123", "5", 8)
+    assert next_step(members("123", "4", 7), placed("125", 8), ready("123"), LEADER) == members("123", "5", 8)
 
 
 def test_a_joint_membership_ends_before_a_newer_place_is_obeyed_and_keeps_whom_that_wants():
-    assert next_step(joint("123", "124"), placed("135", 8), ready("1234")) == members("124", "3", 7)
+    assert next_step(joint("123", "124"), placed("135", 8), ready("1234"), LEADER) == members("124", "3", 7)
 
 
 def test_a_voter_that_dies_amid_a_move_gives_its_vote_back_and_gets_it_again():
     """Three voters of which one is dead survive nothing; three that live survive one more failure."""
     placement = placed("124")
 
-    back = next_step(joint("123", "124"), placement, ready("123"))
+    back = next_step(joint("123", "124"), placement, ready("123"), LEADER)
 
     assert back == members("123", "4", 7)
-    assert next_step(back, placement, ready("123")) is None
-    assert next_step(back, placement, ready("1234")) == joint("123", "124")
+    assert next_step(back, placement, ready("123"), LEADER) is None
+    assert next_step(back, placement, ready("1234"), LEADER) == joint("123", "124")
 
 
 def test_who_goes_stays_to_vote_for_one_that_should_stay_and_dies_amid_the_move():
     placement = placed("124")
 
-    back = next_step(joint("123", "124"), placement, ready("134"))
+    back = next_step(joint("123", "124"), placement, ready("134"), LEADER)
 
     assert back == members("123", "4", 7)
-    assert next_step(back, placement, ready("134")) == joint("123", "134")
-    assert next_step(joint("123", "134"), placement, ready("134")) == members("134", "2", 7)
+    assert next_step(back, placement, ready("134"), LEADER) == joint("123", "134")
+    assert next_step(joint("123", "134"), placement, ready("134"), LEADER) == members("134", "2", 7)
+
+
+def test_a_leader_that_has_just_come_does_not_go_back():
+    assert next_step(joint("123", "124"), placed("124"), ready("134"), ReplicaId(4)) == members("124", "", 7)

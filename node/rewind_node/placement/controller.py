@@ -58,7 +58,7 @@ class Controller:
         silences = state.silences.of(control.map.nodes, state.now_us)
         silent = [node for node, silent_us in silences.items() if silent_us >= VOTE_SILENCE_US and node != state.me.id]
         raft = control.raft
-        change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent)
+        change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent, raft.replica)
         return change is not None and take_step(state, control, change, change.voters)
 
     def _due(self) -> Sequence[Change]:

@@ -100,6 +100,6 @@ class Leads:
     def _hand_over(self, replica: Replica, node: str) -> None:
         state = self._state
         members = replica.raft.membership.members
-        heir = next(each for each, member in members.items() if member.node == node and member.voter)
+        heir = max(each for each, member in members.items() if member.node == node and member.voter)  # its newest
         state.touch(replica).raft.transfer(heir, state.now_us)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

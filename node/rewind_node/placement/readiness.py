@@ -4,6 +4,7 @@ from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import Progress, ProgressState
+from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
 from rewind_node.placement.space import HEIR_LAG_MAX
 from rewind_node.state import State
@@ -42,19 +43,23 @@ def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 
 
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
-    """Return voters that answer, and learners that could vote from now on."""
+    """Return voters that answer, and learners that could vote from now on; one that is just coming must have room."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)
-    return voters | complete_replicas(state, raft)
+    full = {replica for replica in raft.membership.coming if (progress := raft.progress(replica)) and progress.full}
+    return (voters - full) | complete_replicas(state, raft)
 
 
 def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
     """Return whether a step into a joint membership is to wait.
 
-    From its proposal on the group needs a majority of the new voters. One that was heard a second ago may have lost its
-    disk since: so those that are counted on must have answered the last heartbeat.
+    From its proposal on appends need a majority of the new voters, so that must have the log. One that was heard a
+    second ago may have lost its disk since: so all that are counted on must have answered the last heartbeat.
     """
     if not change.joint:
         return False
+    new = change.electorates[-1]
+    if len(new & complete_replicas(state, raft)) < majority(len(new)):
+        return True
     since_us = state.now_us - state.options.heartbeat_ms * US_PER_MS
-    counted = map(raft.progress, answering_replicas(state, raft).intersection(change.electorates[-1]))
+    counted = map(raft.progress, new & answering_replicas(state, raft))
     return any(progress is not None and progress.heard_us < since_us for progress in counted)

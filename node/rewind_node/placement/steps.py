@@ -11,6 +11,7 @@ from rewind_cluster.errors import ChangeRefusedError
 from rewind_cluster.next_step import has_arrived, next_step
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
+from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import complete_replicas, is_too_bold, ready_replicas
 from rewind_node.state import State
@@ -52,7 +53,7 @@ def may_change(replica: Replica, now_us: int) -> bool:
 def _follow_place(state: State, replica: Replica) -> None:
     assert state.map is not None
     raft, placement = replica.raft, state.map.placement(replica.partition)
-    change = next_step(raft.membership, placement, ready_replicas(state, raft))
+    change = next_step(raft.membership, placement, ready_replicas(state, raft), raft.replica)
     if change is not None:
         take_step(state, replica, change, list(placement.replicas.values()))
     elif has_arrived(raft.membership, placement, complete_replicas(state, raft)):
@@ -62,15 +63,14 @@ def _follow_place(state: State, replica: Replica) -> None:
 def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
     """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
 
-    Returns False where the step has to wait.
+    Where none is, it steps down when the change is committed. Returns False where the step has to wait.
     """
     raft = replica.raft
     if is_too_bold(state, raft, change):
         return False
     state.touch(replica)
-    if raft.replica in raft.membership.voters and raft.replica not in change.voters:
-        able = complete_replicas(state, raft).intersection(change.voters)
-        raft.transfer(next((heir for heir in heirs if heir in able), None), state.now_us)
+    loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
+    if loses_vote and _hand_over(state, raft, [heir for heir in (*heirs, *change.voters) if heir in change.voters]):
         return True
     try:
         raft.propose_membership(change)
@@ -84,6 +84,12 @@ def take_step(state: State, replica: Replica, change: Membership, heirs: Sequenc
         **({"old_voters": _names(state, change, change.electorates[0])} if change.joint else {}),
     )
     return True
+
+
+def _hand_over(state: State, raft: Raft, heirs: Sequence[ReplicaId]) -> bool:
+    """Begin to hand over, if possible to one that has the log; return whether anybody takes it."""
+    complete = complete_replicas(state, raft)
+    return any(raft.transfer(heir, state.now_us) for heir in sorted(heirs, key=lambda heir: heir not in complete))
 
 
 def _names(state: State, membership: Membership, replicas: Collection[ReplicaId]) -> list[str]:

@@ -54,7 +54,8 @@ class Groups:
         """Let a partition's leader do what it does next."""
         membership, ready = self.members[partition], self.ready(partition)
         placement = self.cluster.map.placement(partition)
-        change = next_step(membership, placement, ready)
+        leader = next(replica for replica in membership.voters if replica in ready)
+        change = next_step(membership, placement, ready, leader)
         if change is not None:
             membership.check_change(change)
             self.members[partition] = change

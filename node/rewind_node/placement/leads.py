@@ -4,9 +4,14 @@ The first node of a partition's place should lead. Where nobody has placed anyth
 out evenly: each node comes to the same by itself, whatever its cluster's level.
 
 Another leader hands over once that node has been connected and caught up for a while: one just back has enough to do.
+Partition 0 goes to a voter of its own that leads fewer of the others, so that leads are even with it, too.
 """
 
+from collections import Counter
+
+from rewind_cluster import levels
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.leads import next_hand_overs
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import complete_replicas
@@ -71,7 +76,7 @@ class Leads:
         led = {
             partition: replica
             for partition, replica in state.replicas.items()
-            if partition in self._order and replica.leading
+            if (partition in self._order or partition == CONTROL) and replica.leading
         }
         self._able_us = {
             (partition, node): self._able_us.get((partition, node), state.now_us)
@@ -79,11 +84,26 @@ class Leads:
             for node in self._able_nodes(replica)
         }
         for partition, replica in led.items():
-            first = self._order[partition][0]
+            first = self._first_of_control() if partition == CONTROL else self._order[partition][0]
             able_us = state.now_us - self._able_us.get((partition, first), state.now_us)
             if first != state.me.id and able_us >= STEADY_US and may_change(replica, state.now_us):
                 self._hand_over(replica, first)
                 return
+
+    def _first_of_control(self) -> str:
+        """Return who should lead partition 0, which this node does.
+
+        It stays here while anything moves or a node is silent: a new controller would count silences anew.
+        """
+        state, cluster_map = self._state, self._state.map
+        assert cluster_map is not None
+        silent = state.silences.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us)
+        if cluster_map.level < levels.PLACES or cluster_map.moving or cluster_map.settings.balance or silent:
+            return state.me.id
+        counts = Counter(nodes[0] for nodes in self._order.values())
+        able = [node for partition, node in self._able_us if partition == CONTROL]
+        active = sorted(node for node in able if cluster_map.state(node) is NodeState.ACTIVE)
+        return min([state.me.id, *active], key=counts.__getitem__)
 
     def _able_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""

@@ -101,3 +101,21 @@ def test_a_node_that_has_been_well_for_long_gets_the_lead_that_it_is_given_at_on
     control.change(lambda: [Place(1, tuple(nodes), (), by_hand=True)], lambda *_: None)
 
     cluster.until(lambda: cluster.leader(1) is heir, 2000)
+
+
+@pytest.mark.usefixtures("soon")
+@pytest.mark.parametrize("controller", range(3))
+def test_leads_are_even_with_that_of_partition_0_too_and_stay_so(make_cluster, controller):
+    cluster = make_cluster(3, partitions=4, level=levels.PLACES).start()
+    cluster.turns(500)
+    old, new = cluster.leader(CONTROL).state, cluster.hosts[controller]
+    old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
+    cluster.until(lambda: cluster.leader(CONTROL) is new)
+
+    cluster.turns(9000)
+    terms_after = terms(new)
+    cluster.turns(5000)
+
+    assert leads(cluster) == [1, 1, 2]
+    assert sorted(host.core.leads for host in cluster.hosts) == [1, 2, 2]
+    assert terms(new) == terms_after

@@ -72,11 +72,17 @@ def _has_data(host: Host, partition: int) -> bool:
 
 
 def _uneven_leads(world: World, cluster_map: ClusterMap) -> Iterator[str]:
-    """Yield where a node leads two partitions more than another; what was placed by hand stays as it was placed."""
+    """Yield where a node leads two partitions more than another; what was placed by hand stays as it was placed.
+
+    Partition 0 counts where all nodes vote in it.
+    """
     if any(map(cluster_map.is_placed_by_hand, cluster_map.partitions)):
         return
     leads = Counter(dict.fromkeys(cluster_map.nodes, 0))
     leads.update(host.node_id for partition in cluster_map.partitions if (host := world.leader(partition)))
+    controller = world.leader(CONTROL)
+    if len(world.replica(controller, CONTROL).raft.membership.voters) == len(cluster_map.nodes):
+        leads[controller.node_id] += 1
     if max(leads.values()) - min(leads.values()) > 1:
         names = {cluster_map.nodes[node].name: count for node, count in leads.items() if node in cluster_map.nodes}
         yield f"leads are uneven: {names}"

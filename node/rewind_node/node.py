@@ -41,7 +41,7 @@ from rewind_node.placement.reporting import with_places
 from rewind_node.placement.steps import end_joint_memberships, follow_places
 from rewind_node.replicas import Replicas
 from rewind_node.state import NO_SEED_YET, Pick, State
-from rewind_node.status import copied_bytes, report
+from rewind_node.status import copies_under_way, report
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
@@ -275,7 +275,7 @@ class Node:
             self._want_links()
             self.peer_protocol.repeat_hellos()
             self.peer_protocol.report(with_places(state, report(state)))
-            state.pace.look(copied_bytes(state), state.now_us)
+            state.pace.look(copies_under_way(state), state.now_us)
 
     def _end_deleted_groups(self) -> None:
         state = self.state

@@ -20,6 +20,7 @@ from rewind_node.admin.work import RELEASES, Work, work_of
 from rewind_node.group_report import group_rows
 from rewind_node.peers.peers import REASONS_TOLD_MAX
 from rewind_node.peers.whereabouts import moved
+from rewind_node.placement.pace import Copy
 from rewind_node.placement.reporting import own_replicas
 from rewind_node.placement.rows import told
 from rewind_node.placement.situation import current_situation
@@ -155,15 +156,15 @@ def _work(state: State, heard: Mapping[int, _Heard]) -> Work:
     return work_of(current_situation(state), lambda partition, node: heard[partition].copied(node))
 
 
-def copied_bytes(state: State) -> dict[tuple[int, str], int]:
-    """Return how many bytes are there of each copy that is under way, by partition and node."""
+def copies_under_way(state: State) -> dict[tuple[int, str], Copy]:
+    """Return how far each copy is that is under way, by partition and node."""
     if state.map is None or not state.map.moving:
         return {}
     layout, reports = Layout(current_situation(state)), _reports(state)
     return {
-        (partition, node): _heard(state, partition, reports).copied(node)
-        * layout.situation.sizes.get(partition, 0)
-        // 100
+        (partition, node): Copy(
+            _heard(state, partition, reports).copied(node), layout.situation.sizes.get(partition, 0)
+        )
         for partition, nodes in layout.comers.items()
         for node in nodes
     }

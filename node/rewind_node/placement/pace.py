@@ -6,8 +6,15 @@ from typing import NamedTuple
 SMOOTHING = 4  # looks that count: reports and looks do not fall together
 
 
+class Copy(NamedTuple):
+    """How much of a log is there, and how many bytes the whole has."""
+
+    percent: int
+    size: int
+
+
 class _Seen(NamedTuple):
-    bytes: int
+    percent: int
     at_us: int
 
 
@@ -18,13 +25,13 @@ class Pace:
         self.bytes_per_s = 0
         self._seen: dict[tuple[int, str], _Seen] = {}  # by partition and node, when more of it was last there
 
-    def look(self, copied: Mapping[tuple[int, str], int], now_us: int) -> None:
-        """Take in how many bytes are there of each copy that is under way."""
+    def look(self, copied: Mapping[tuple[int, str], Copy], now_us: int) -> None:
+        """Take in how far each copy is that is under way. That its log grows is no progress."""
         seen = {}
-        for copy, size in copied.items():
-            before = self._seen.get(copy, _Seen(size, now_us))
-            if size > before.bytes:
-                pace = (size - before.bytes) * 1_000_000 // (now_us - before.at_us)
+        for copy, (percent, size) in copied.items():
+            before = self._seen.get(copy, _Seen(percent, now_us))
+            if percent > before.percent:
+                pace = (percent - before.percent) * size * 1_000_000 // (100 * (now_us - before.at_us))
                 self.bytes_per_s += (pace - self.bytes_per_s) // SMOOTHING if self.bytes_per_s else pace
-            seen[copy] = _Seen(size, now_us) if size != before.bytes else before
+            seen[copy] = _Seen(percent, now_us) if percent != before.percent else before
         self._seen = seen

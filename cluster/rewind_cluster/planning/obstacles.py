@@ -50,6 +50,9 @@ def _obstacle(layout: Layout, partition: int, node: str) -> str:
     up = [other for other in able if layout.answers(other)]
     if not able:
         return f"no other node can take over from {names[node]}; start another node"
+    if not up and [names[other] for other in able] == [names[node]]:
+        or_keep = f", or keep the former: rewind node undrain {names[node]}" if layout.answers(node) else ""
+        return f"the new {names[node]} does not answer; start it{or_keep}"
     if not up:
         return f"{listed([names[other] for other in able])} should take over from {names[node]}, but does not answer"
     largest = max(up, key=lambda other: layout.room.get(other, 0))

@@ -22,6 +22,7 @@ from rewind_cluster import levels
 from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange, holds_level
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.founding import NodeInfo, odd
+from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
 
@@ -41,16 +42,6 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
         raise InvalidArgumentError(f"{verb!r} takes texts only")
     changes = operation(Layout(situation), **arguments)
     return [*_level_rise(situation, changes), *changes]
-
-
-def remarks_on(verb: str, arguments: Mapping[str, Any], situation: Situation) -> list[str]:
-    """Return what to tell of an operation that `changes_for` takes, where it does less than may have been meant."""
-    if verb != "node undrain" or _taken_back(Layout(situation), name := arguments["node"]) is not None:
-        return []
-    remarks = [f"nothing is taken back: {name} is not drained, and does not leave"]
-    if name in situation.map.removed.values():
-        remarks.append(f"the {name} of before has been removed for ever")
-    return remarks
 
 
 def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
@@ -155,8 +146,10 @@ def _drain(layout: Layout, node: str) -> list[Change]:
 
 
 def _undrain(layout: Layout, node: str) -> list[Change]:
-    kept = _taken_back(layout, node)
-    if kept is None:
+    kept = _node(layout, node)
+    if layout.states[kept.id] is not NodeState.DRAINED:
+        kept = _node(layout, node, leaving=True)
+    if layout.states[kept.id] is NodeState.ACTIVE:
         return []
     changes: list[Change] = [StateChange(kept.id, NodeState.ACTIVE)]
     successor = layout.nodes.get(layout.successors[kept.id])
@@ -167,14 +160,6 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
             )
         changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only there in its place
     return [*changes, *_given_back(layout, kept.id)]
-
-
-def _taken_back(layout: Layout, name: str) -> NodeInfo | None:
-    """Return the node of a name or an ID that is drained, or else leaves; None where it does neither."""
-    kept = _node(layout, name)
-    if layout.states[kept.id] is not NodeState.DRAINED:
-        kept = _node(layout, name, leaving=True)
-    return None if layout.states[kept.id] is NodeState.ACTIVE else kept
 
 
 def _given_back(layout: Layout, node: str) -> Iterator[Place]:
@@ -250,6 +235,8 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
 
 def _partition(layout: Layout, text: str) -> int:
     partitions = layout.situation.map.partitions
+    if text == str(CONTROL):
+        raise InvalidArgumentError("partition 0 is on every node, and chooses its leader by itself")
     if not (text.isascii() and text.isdigit() and len(text) <= len(str(partitions[-1])) and int(text) in partitions):
         raise InvalidArgumentError(f"there is no partition {text!r}; they are 1 to {partitions[-1]}")
     return int(text)

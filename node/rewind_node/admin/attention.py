@@ -34,7 +34,7 @@ def attention(
         lines.extend(_of_replicas(row))
     names = Counter(row["name"] for row in nodes)
     lines += [
-        _of_state(row, is_former=names[row["name"]] > 1)
+        _of_state(row, is_former=names[row["name"]] > 1, places_replicas=places_replicas)
         for row in nodes
         if row["state"] != "up" and not _is_done_with(row)
     ]
@@ -79,13 +79,16 @@ def _is_done_with(row: Row) -> bool:
     return row.get("duty") == NodeState.LEAVING and not row.get("replicas")
 
 
-def _of_state(row: Row, *, is_former: bool) -> str:
+def _of_state(row: Row, *, is_former: bool, places_replicas: bool) -> str:
     """Return a line about a node that is not up. `is_former`: another has come in its place, under its name."""
     if row.get("duty") == NodeState.LEAVING:
         count = row["replicas"]
         name = f"the former {row['name']}" if is_former else row["name"]
         return f"{name} leaves and is {row['state']}: {count} replica{'' if count == 1 else 's'} to replace"
-    return f"node {row['name']} at {row['address']} is {row['state']}"
+    line = f"node {row['name']} at {row['address']} is {row['state']}"
+    if places_replicas and row["state"] == "down" and row.get("replicas") == 0 and not is_former:
+        return f"{line}, and has no replicas: start it, or say: rewind node remove {row['name']}"
+    return line
 
 
 def _of_addresses(nodes: Sequence[Row]) -> Iterator[str]:

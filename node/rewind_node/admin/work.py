@@ -185,7 +185,7 @@ class _Teller:
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
         waits = ""
         if absent := [self._names[node] for node in active if not layout.is_connected(node)]:
-            waits = f"; that goes on until {listed(absent)} can take part"
+            waits = f"; that goes on until {listed(absent)} can take part, or is removed"
         elif short := [self._names[node] for node in lacking_room(layout)]:
             waits = f"; that waits for room on {listed(short)}, or ends with: rewind settings balance no"
         return f"replicas are being spread evenly{waits}"

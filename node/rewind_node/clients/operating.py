@@ -11,7 +11,8 @@ from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast
-from rewind_cluster.planning.operations import changes_for, remarks_on
+from rewind_cluster.planning.operations import changes_for
+from rewind_cluster.planning.remarks import remarks_on
 from rewind_node.clients.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.situation import current_situation
@@ -43,8 +44,9 @@ class _Operating:
         self._fail = fail
         situation = current_situation(state)
         situation = replace(situation, pace=situation.pace or PACE_ASSUMED)
-        self._forecast = Forecast(situation, changes_for(message.verb, message.arguments, situation))
-        self._remarks = remarks_on(message.verb, message.arguments, situation)
+        changes = changes_for(message.verb, message.arguments, situation)
+        self._forecast = Forecast(situation, changes)
+        self._remarks = remarks_on(message.verb, message.arguments, changes, situation)
         self._foreseen = False
 
     def take_turn(self) -> None:
@@ -72,5 +74,5 @@ class _Operating:
         else:
             assert self._state.map is not None
             result = {**self._forecast.result(), "map_index": self._state.map.index}
-            answer = OperateDone(self._message.request, self._remarks or self._forecast.lines(), result)
+            answer = OperateDone(self._message.request, self._forecast.lines() + self._remarks, result)
             self._state.outbox.send(self._client, answer)

@@ -7,7 +7,7 @@ slow, or because this one was away itself.
 from collections.abc import Iterable
 
 SILENT_US = 5_000_000  # reports missed for this long: a shorter pause is none
-VOTE_SILENCE_US = 60_000_000  # after which another may vote for one that does not answer
+VOTE_SILENCE_US = 60_000_000  # after which another may vote for one that does not answer, or after `replace-after`
 
 
 class Silences:

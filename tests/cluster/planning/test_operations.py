@@ -12,7 +12,8 @@ from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingC
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast
 from rewind_cluster.planning.obstacles import obstacles
-from rewind_cluster.planning.operations import changes_for, remarks_on
+from rewind_cluster.planning.operations import changes_for
+from rewind_cluster.planning.remarks import remarks_on
 
 GIGABYTE = 10**9
 HOUR_US = 3_600_000_000
@@ -163,6 +164,7 @@ def test_a_node_that_is_gone_may_be_removed_again(cluster):
 
     assert again == []
     assert forecast(cluster, again).lines() == ["no data moves"]
+    assert remarks(cluster, "node remove", node="n2") == ["nothing is left to do: n2 has been removed"]
 
 
 def test_undrain_never_gives_the_places_back_to_a_node_that_is_gone(cluster):
@@ -178,18 +180,47 @@ def test_undrain_never_gives_the_places_back_to_a_node_that_is_gone(cluster):
     assert changes == [StateChange("new", NodeState.ACTIVE)]
 
 
+def remarks(cluster, verb, **arguments):
+    return remarks_on(verb, arguments, changes_for(verb, arguments, cluster.situation), cluster.situation)
+
+
 def test_undrain_says_where_there_is_nothing_to_take_back(cluster):
     cluster.join(node("n2", node_id="new"))
     cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
-    in_time = remarks_on("node undrain", {"node": "n2"}, cluster.situation)
+    in_time = remarks(cluster, "node undrain", node="n2")
     cluster.run(Random(1))
 
     assert in_time == []
     assert changes_for("node undrain", {"node": "n2"}, cluster.situation) == []
-    assert remarks_on("node undrain", {"node": "n2"}, cluster.situation) == [
+    assert remarks(cluster, "node undrain", node="n2") == [
         "nothing is taken back: n2 is not drained, and does not leave",
-        "the n2 of before has been removed for ever",
+        "another node of this name has been removed for ever",
     ]
+
+
+@pytest.mark.parametrize(
+    ("verb", "arguments", "told"),
+    [
+        ("node drain", {"node": "n1"}, "node n1 will lead nothing, and get nothing new"),
+        ("set", {"name": "replace-after", "value": "2h"}, "the setting replace-after will be '2h'"),
+        ("set", {"name": "replicas", "value": "5"}, "the setting replicas will be '5'"),
+        ("set", {"name": "replicas", "value": "7"}, "there are nodes for 5 only: start 2 more"),
+        ("node remove", {"node": "n1", "replicas": "5"}, "there are nodes for 3 only: start 1 more"),
+        ("node remove", {"node": "n1", "replicas": "1"}, "lost with its disk"),
+    ],
+)
+def test_an_operator_is_told_what_changes_beside_data(cluster, verb, arguments, told):
+    assert remarks(cluster, verb, **arguments)[-1].endswith(told)
+
+
+def test_a_replacement_that_waits_for_a_namesake_tells_how_to_keep_the_former(cluster):
+    cluster.join(node("n2", node_id="new"))
+    cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
+    cluster.silent = {"new": 1}
+
+    assert set(obstacles(cluster.situation).values()) == {
+        "the new n2 does not answer; start it, or keep the former: rewind node undrain n2"
+    }
 
 
 @pytest.mark.parametrize(("verb", "more"), [("node remove", {}), ("node replace", {"successor": "n5"})])
@@ -241,6 +272,7 @@ def test_balance_says_what_it_will_do(cluster):
         ("partition move", {"partition": "1", "source": "n4", "target": "n5"}, "n2, n3 and n1 have"),
         ("partition move", {"partition": "1", "source": "n1", "target": "n2"}, "already"),
         ("partition transfer", {"partition": "1", "node": "n5"}, "no replica"),
+        ("partition transfer", {"partition": "0", "node": "n5"}, "on every node"),
         ("set", {"name": "colour", "value": "red"}, "there are replicas, replace-after"),
         ("set", {"name": "replace-after", "value": "soon"}, "such as 30m nor never"),
         ("set", {"name": "spread", "value": "zone,zone"}, "such as zone,rack"),

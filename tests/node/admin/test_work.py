@@ -74,7 +74,7 @@ def test_balancing_that_waits_for_a_silent_node_names_it(four: PlacedCluster) ->
     operate(four, "balance")
     four.silent = {"n3": 60 * 10**6}
 
-    assert told(four).lines == ["replicas are being spread evenly; that goes on until n3 can take part"]
+    assert told(four).lines == ["replicas are being spread evenly; that goes on until n3 can take part, or is removed"]
 
 
 def test_nodes_that_must_be_upgraded_first_are_named() -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from rewind_cluster import levels
 from rewind_cluster.client_messages import Code
+from rewind_cluster.control_records import SettingChange
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
@@ -278,6 +279,24 @@ def test_a_new_leader_of_partition_0_gives_no_name_away_for_a_silence_from_befor
 
     assert new.state.control.leading
     assert namesake.id not in new.state.map.nodes
+
+
+def test_a_node_that_is_given_up_loses_its_vote_in_partition_0_as_soon_as_its_replicas(elastic):
+    controller, fourth = elastic.await_leader(CONTROL), knock(elastic, "n4")
+    elastic.until(lambda: is_settled(controller))
+    controller.state.control.change(lambda: [SettingChange("replace-after", "10s")], lambda *_: None)
+    dead = next(host for host in elastic.hosts if host is not controller)
+
+    dead.crash()
+    elastic.turns(13_000)
+
+    assert voters(elastic, CONTROL) == {host.name for host in elastic.hosts if host is not dead}
+    assert status(fourth.state)["attention"] == [
+        (
+            f"node {dead.name} at {dead.address} is down, and has no replicas: start it, or say: "
+            f"rewind node remove {dead.name}"
+        )
+    ]
 
 
 def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):

@@ -103,7 +103,8 @@ class PeerStatus:
     has. `room`: bytes that it can take, its reserve left alone, nil where it does not say.
 
     `appended`: events that it has committed as a leader since its start; who tells that takes `PeerLookup`. `groups`:
-    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have.
+    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have. `hears_all`:
+    it is connected to all other nodes of its map, and has their reports.
     """
 
     cluster_id: str
@@ -116,6 +117,7 @@ class PeerStatus:
     room: int | None = None
     appended: int | None = None
     groups: list[Any] | None = None
+    hears_all: bool = False
 
 
 @message(PEER_CODEC, 21)

@@ -122,12 +122,13 @@ def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
 
 def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
     old, new = _node(layout, node), _node(layout, successor)
-    if new.id == old.id:
+    going = [old, *_lost_disks(layout, node)]
+    if new in going:
         raise InvalidArgumentError(f"{old.name} cannot replace itself; start another node")
     _check_target(layout, new)
     _check_rest(layout, [old], layout.settings.replicas)
     # The new node was started for this, so that nothing else has to move.
-    leaving = [StateChange(each.id, NodeState.LEAVING, new.id) for each in (old, *_lost_disks(layout, node))]
+    leaving = [StateChange(each.id, NodeState.LEAVING, new.id) for each in going]
     return [*leaving, SettingChange("balance", "no")]
 
 

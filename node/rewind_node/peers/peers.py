@@ -100,6 +100,7 @@ class PeerReport:
     room: int | None = None
     appended: int | None = None
     groups: list[Any] = field(default_factory=list)
+    hears_all: bool = False
 
     @property
     def takes_lookups(self) -> bool:
@@ -316,7 +317,16 @@ def report_of(message: PeerStatus, now_us: int) -> PeerReport:
     moved = dict(check_moved(row) for row in message.moved or ())
     groups = [check_shape("a group's report", row, int, int, str, int, int)[:5] for row in message.groups or ()]
     return PeerReport(
-        message.pid, message.state, message.replicas, reasons, moved, now_us, message.room, message.appended, groups
+        message.pid,
+        message.state,
+        message.replicas,
+        reasons,
+        moved,
+        now_us,
+        message.room,
+        message.appended,
+        groups,
+        message.hears_all,
     )
 
 

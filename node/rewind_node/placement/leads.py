@@ -15,6 +15,8 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.leads import next_hand_overs
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import complete_replicas
+from rewind_node.placement.reporting import hears_all
+from rewind_node.placement.space import keeps_leads
 from rewind_node.placement.steps import may_change
 from rewind_node.state import State
 
@@ -93,17 +95,18 @@ class Leads:
     def _first_of_control(self) -> str:
         """Return who should lead partition 0, which this node does.
 
-        It stays here while anything moves or a node is silent: a new controller would count silences anew.
+        It stays here while anything moves or a node is silent: a new controller would count silences anew. It goes only
+        to one that hears all nodes: another would give up those that it is cut off from.
         """
         state, cluster_map = self._state, self._state.map
         assert cluster_map is not None
-        silent = state.silences.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us)
-        if cluster_map.level < levels.PLACES or cluster_map.moving or cluster_map.settings.balance or silent:
+        is_quiet = not cluster_map.moving and not cluster_map.settings.balance and hears_all(state)
+        if cluster_map.level < levels.PLACES or not is_quiet:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
         able = [node for partition, node in self._able_us if partition == CONTROL]
-        active = sorted(node for node in able if cluster_map.state(node) is NodeState.ACTIVE)
-        return min([state.me.id, *active], key=counts.__getitem__)
+        heirs = sorted(node for node in able if keeps_leads(state, node) and state.peers.reports[node].hears_all)
+        return min([state.me.id, *heirs], key=counts.__getitem__)
 
     def _able_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""

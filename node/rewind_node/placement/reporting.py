@@ -31,6 +31,12 @@ def own_id(state: State, partition: int) -> ReplicaId:
     return ReplicaId(highest_id(state.store, partition)) or founded
 
 
+def hears_all(state: State) -> bool:
+    """Return whether this node is connected to all others, and has their reports."""
+    heard = state.peers.current_reports(state.now_us)
+    return state.map is not None and all(node in heard or node == state.me.id for node in state.map.nodes)
+
+
 def with_places(state: State, status: PeerStatus) -> PeerStatus:
     """Return a report with what level 2 adds to it."""
     told = own_replicas(state)
@@ -45,4 +51,5 @@ def with_places(state: State, status: PeerStatus) -> PeerStatus:
         state.room,
         state.metrics.events_appended,
         groups_told(state),
+        hears_all(state),
     )

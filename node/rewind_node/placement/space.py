@@ -26,21 +26,26 @@ def has_space(state: State, replica: "Replica") -> bool:
     return all(len(voters & roomy) >= majority(len(voters)) for voters in members.electorates)
 
 
+def keeps_leads(state: State, node: str) -> bool:
+    """Return whether another node is up, and would not hand a lead on at once: as one that is full, or rests, does."""
+    is_active = state.map is None or state.map.state(node) is NodeState.ACTIVE
+    return is_active and state.peers.is_up(node) and node not in state.peers.full
+
+
 def choose_heir(state: State, replica: "Replica", number: int) -> ReplicaId | None:
     """Return a voter, as far along as any, whose node is up, has disk space and may lead, or None.
 
     Who lacks the latest entries only because nobody has sent them yet will do as well. Where there are several,
     `number` chooses: a node that counts does not leave all that it led to the same one.
     """
-    raft, peers = replica.raft, state.peers
+    raft = replica.raft
     silent_us = state.now_us - state.options.election_timeout_ms * US_PER_MS  # whoever was not heard since then is
     able = []
     for voter in sorted(raft.membership.voters):
         node_id, progress = raft.membership.members[voter].node, raft.progress(voter)
         if progress is None or progress.heard_us <= silent_us:
             continue
-        may_lead = state.map is None or state.map.state(node_id) is NodeState.ACTIVE
-        if may_lead and peers.is_up(node_id) and node_id not in peers.full:
+        if keeps_leads(state, node_id):
             waits = progress.state is ProgressState.REPLICATE and not progress.inflight
             able.append((progress.match, voter, waits))
     if not able:

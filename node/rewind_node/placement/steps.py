@@ -14,6 +14,7 @@ from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.readiness import complete_replicas, is_too_bold, ready_replicas
+from rewind_node.placement.space import keeps_leads
 from rewind_node.state import State
 
 
@@ -89,7 +90,8 @@ def take_step(state: State, replica: Replica, change: Membership, heirs: Sequenc
 def _hand_over(state: State, raft: Raft, heirs: Sequence[ReplicaId]) -> bool:
     """Begin to hand over, if possible to one that has the log; return whether anybody takes it."""
     complete = complete_replicas(state, raft)
-    return any(raft.transfer(heir, state.now_us) for heir in sorted(heirs, key=lambda heir: heir not in complete))
+    able = [heir for heir in heirs if keeps_leads(state, raft.membership.members[heir].node)]
+    return any(raft.transfer(heir, state.now_us) for heir in sorted(able, key=lambda heir: heir not in complete))
 
 
 def _names(state: State, membership: Membership, replicas: Collection[ReplicaId]) -> list[str]:

@@ -234,6 +234,14 @@ def test_a_name_that_goes_takes_along_its_lost_disk_that_was_not_given_up_yet(cl
     assert {change.node for change in changes if isinstance(change, StateChange)} == gone
 
 
+def test_a_name_is_not_replaced_by_its_lost_disk(cluster):
+    cluster.join(node("n6", node_id="old"), node("n6", node_id="new"))
+    situation = replace(cluster.situation, unconfirmed=["old"])
+
+    with pytest.raises(InvalidArgumentError, match="itself"):
+        changes_for("node replace", {"node": "n6", "successor": "old"}, situation)
+
+
 def test_a_partition_is_moved_and_led_as_the_operator_says(cluster):
     assert cluster.map.placement(1).nodes == ("n2", "n3", "n1")
 

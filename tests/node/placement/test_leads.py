@@ -119,3 +119,20 @@ def test_leads_are_even_with_that_of_partition_0_too_and_stay_so(make_cluster, c
     assert leads(cluster) == [1, 1, 2]
     assert sorted(host.core.leads for host in cluster.hosts) == [1, 2, 2]
     assert terms(new) == terms_after
+
+
+@pytest.mark.usefixtures("soon")
+def test_partition_0_is_not_given_to_a_node_that_is_cut_off_from_another(make_cluster):
+    cluster = make_cluster(3, partitions=1, level=levels.PLACES).start()
+    cluster.turns(500)
+    old, busy = cluster.leader(CONTROL).state, cluster.leader(1)
+    cluster.cut(*(host for host in cluster.hosts if host is not busy))
+    cluster.turns(6000)
+    old.touch(old.control).raft.transfer(busy.state.control.raft.replica, cluster.now_us)
+
+    cluster.turns(8000)
+    while_cut = busy.core.leads
+    cluster.heal()
+    cluster.turns(3000)
+
+    assert (while_cut, busy.core.leads) == (2, 1)

@@ -4,7 +4,7 @@ import pytest
 
 from rewind_cluster import levels, next_step
 from rewind_cluster.client_messages import Code
-from rewind_cluster.control_records import Place
+from rewind_cluster.control_records import NodeState, Place, StateChange
 from rewind_cluster.names import CONTROL
 from rewind_node.placement.controller import Controller
 
@@ -94,4 +94,22 @@ def test_a_leader_that_must_go_and_finds_no_heir_with_room_goes_all_the_same(ela
     elastic.turns(4000)
 
     assert voters(elastic) == {last}
+    assert raft_of(elastic).term == term + 1
+
+
+@pytest.mark.parametrize("heir_is", ["drained", "full"])
+def test_a_leader_that_must_go_does_not_hand_over_to_one_that_would_hand_back(elastic, heir_is):
+    leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term
+    heir, other = (host for host in elastic.hosts[:3] if host is not leader)
+    if heir_is == "drained":
+        changes = [StateChange(heir.node_id, NodeState.DRAINED)]
+        elastic.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
+    heir.full = heir_is == "full"
+    elastic.turns(1500)
+    elastic.cut(heir, comer)
+
+    place(elastic, heir, other, comer)
+    elastic.turns(4000)
+
+    assert voters(elastic) == {heir, other, comer}
     assert raft_of(elastic).term == term + 1

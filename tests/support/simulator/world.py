@@ -48,6 +48,7 @@ class World:
         self._random = source(seed, "world")
         self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # told what nodes say
         self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
+        self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.ambushes: Counter[str] = Counter()  # that have struck, by kind
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off

@@ -19,7 +19,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.placement.situation import current_situation
 from simulator.faults.misfortunes import Misfortune
-from simulator.faults.promises import may_lose
+from simulator.faults.promises import may_lose, may_lose_at_once
 from simulator.host import Host
 from simulator.world import World
 
@@ -154,10 +154,11 @@ def replace_disk(it: Misfortune) -> None:
         it.left_out("no cluster has been founded on it")
     elif host.node_id not in active_nodes(it.world):
         it.left_out("the cluster does not know it, or not any more")
-    elif not may_lose(it.world, host):
+    elif not may_lose(it.world, host) or not may_lose_at_once(it.world, host):
         it.left_out("too much would be lost")
     else:
         host.crash(notice=False)
+        it.world.lost_us[host.node_id] = it.world.now_us
         it.world.old_disks.append((host.node_name, host.engine, host.level))
         host.wipe(rename=it.world.level < levels.PLACES)  # only from then on may it come under the old name
         host.stay_down(it.fault.for_us)

@@ -2,18 +2,22 @@
 
 A replica is missing where its host has lost its data, where its vote or membership is damaged, and as long as a damaged
 byte of it is not repaired. Of the voters of every partition a majority must be left, by every membership that any host
-may still go by.
+may still go by. Nor may a majority of the voters that it is about to have lose their disks at once.
 """
 
 from collections.abc import Iterator
 
+from rewind_cluster.control_group import next_control_step
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Membership
 from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, unpack_state
 from simulator.disk import Flip
 from simulator.host import Host
 from simulator.world import World
+
+UNNOTICED_US = 250_000  # a heartbeat, and the way of its answer
 
 
 def partition_of(flip: Flip) -> int:
@@ -47,6 +51,25 @@ def is_lost(host: Host, partition: int) -> bool:
 def may_lose(world: World, host: Host) -> bool:
     """Return whether a host may lose all its data."""
     return all(may_miss(world, host, partition) for partition in range(world.shape.partitions + 1))
+
+
+def may_lose_at_once(world: World, host: Host) -> bool:
+    """Return whether a host may lose its disk beside those lost so lately that leaders still count on them."""
+    lost = {node for node, at_us in world.lost_us.items() if world.now_us - at_us < UNNOTICED_US}
+    return not lost or all(2 * len(nodes & {*lost, host.node_id}) < len(nodes) for nodes in _next_voters(world))
+
+
+def _next_voters(world: World) -> Iterator[set[str]]:
+    """Yield the nodes that are to vote, of each partition whose votes are about to change."""
+    controller = world.leader(CONTROL)
+    control = world.replica(controller, CONTROL) if controller is not None else None
+    if control is None:
+        return
+    yield from (set(control.map.placement(partition).nodes) for partition in control.map.moving)
+    membership = control.raft.membership
+    change = next_control_step(membership, control.map, membership.members, (), control.raft.replica)
+    if change is not None and change.joint:
+        yield {change.members[voter].node for voter in change.electorates[-1]}
 
 
 def may_miss(world: World, host: Host, partition: int) -> bool:

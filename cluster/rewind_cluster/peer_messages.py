@@ -103,8 +103,8 @@ class PeerStatus:
     has. `room`: bytes that it can take, its reserve left alone, nil where it does not say.
 
     `appended`: events that it has committed as a leader since its start; who tells that takes `PeerLookup`. `groups`:
-    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have. `hears_all`:
-    it is connected to all other nodes of its map, and has their reports.
+    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have. `unheard`:
+    IDs of the other nodes of its map that it is not connected to, or has no report of.
     """
 
     cluster_id: str
@@ -117,7 +117,7 @@ class PeerStatus:
     room: int | None = None
     appended: int | None = None
     groups: list[Any] | None = None
-    hears_all: bool = False
+    unheard: list[Any] | None = None
 
 
 @message(PEER_CODEC, 21)

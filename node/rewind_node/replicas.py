@@ -23,8 +23,9 @@ from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.backlog import Backlog
+from rewind_node.placement.heirs import choose_heir
 from rewind_node.placement.replica_ids import keep_id
-from rewind_node.placement.space import choose_heir, has_space
+from rewind_node.placement.space import has_space
 from rewind_node.repair import DROP_ROWS
 from rewind_node.state import State
 from rewind_node.storage.store import ReplicaState, Store
@@ -178,7 +179,7 @@ class Replicas:
         state = self._state
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
         for number, replica in enumerate(led):
-            heir = choose_heir(state, replica, number)
+            heir = choose_heir(state, replica.raft, number)
             if state.draining or heir is not None:
                 replica.raft.transfer(heir, state.now_us)
                 state.touch(replica)

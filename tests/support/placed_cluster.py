@@ -27,6 +27,7 @@ class PlacedCluster:
         self.map = ClusterMap(Founding("cluster", partitions, replicas, nodes))
         self.silent: dict[str, int] = {}
         self.unconfirmed: set[str] = set()
+        self.cuts: set[tuple[str, str]] = set()
         self.room: dict[str, int] = {}
         self.sizes: dict[int, int] = {}
         self.complete: set[Any] = set()  # of partitions and replica IDs, and so is the next
@@ -52,7 +53,7 @@ class PlacedCluster:
     def situation(self) -> Situation:
         room = {each: self.room.get(each, TERABYTE) for each in self.map.nodes}
         known = {"silent_us": self.silent, "room": room, "sizes": self.sizes, "unconfirmed": self.unconfirmed}
-        return Situation(self.map, (), **known, complete=self.complete, lost=self.lost)
+        return Situation(self.map, (), **known, complete=self.complete, lost=self.lost, cuts=self.cuts)
 
     def step(self) -> list[Change]:
         """Let the controller do what is due, and check what holds of each of its steps."""

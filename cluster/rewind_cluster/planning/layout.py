@@ -27,6 +27,7 @@ class Situation:
     bytes of a replica, by partition. `complete` and `lost`: replicas, as `(partition, replica ID)`, that have the log
     but for the last entries, and that have lost their vote for good. `pace`: bytes a second of a copy, 0 where none has
     been seen. `unconfirmed`: nodes that are not connected at this moment, or with another level than the map has.
+    `cuts`: pairs of other nodes that answer, but do not hear each other.
     """
 
     map: ClusterMap
@@ -39,6 +40,7 @@ class Situation:
     lost: Collection[tuple[int, ReplicaId]] = ()
     pace: int = 0
     unconfirmed: Collection[str] = ()
+    cuts: Collection[tuple[str, str]] = ()
 
 
 class Layout:

@@ -111,6 +111,8 @@ class _Teller:
         self._others()
         if self._layout.settings.balance and not self._work.lines:
             self._work.lines.append(self._balancing())
+        if self._work.lines:
+            self._cuts()
         return self._work
 
     def _moving(self, partition: int) -> str:
@@ -178,6 +180,12 @@ class _Teller:
             alone = len(partitions) == 1
             told = f"partition {partitions[0]} {text}" if alone else f"partitions {ranges(partitions)} {_plural(text)}"
             self._work.lines.append(told)
+
+    def _cuts(self) -> None:
+        """Tell of nodes that do not hear each other: no partition is left to voters that could elect nobody."""
+        known = [pair for pair in self._layout.situation.cuts if set(pair) <= self._names.keys()]
+        if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):
+            self._work.lines.append(f"that may wait for the network: no connection between {', or '.join(pairs)}")
 
     def _balancing(self) -> str:
         """Tell that replicas are being spread evenly, and for whom that waits."""

@@ -100,7 +100,7 @@ class PeerReport:
     room: int | None = None
     appended: int | None = None
     groups: list[Any] = field(default_factory=list)
-    hears_all: bool = False
+    unheard: frozenset[str] = frozenset()
 
     @property
     def takes_lookups(self) -> bool:
@@ -316,6 +316,8 @@ def report_of(message: PeerStatus, now_us: int) -> PeerReport:
     reasons = [reason[:REASON_SHOWN_MAX] for reason in message.reasons[:REASONS_TOLD_MAX]]
     moved = dict(check_moved(row) for row in message.moved or ())
     groups = [check_shape("a group's report", row, int, int, str, int, int)[:5] for row in message.groups or ()]
+    unheard = message.unheard or []
+    check_shape("the nodes that one does not hear", unheard, *[str] * len(unheard))
     return PeerReport(
         message.pid,
         message.state,
@@ -326,7 +328,7 @@ def report_of(message: PeerStatus, now_us: int) -> PeerReport:
         message.room,
         message.appended,
         groups,
-        message.hears_all,
+        frozenset(unheard),
     )
 
 

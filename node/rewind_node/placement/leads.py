@@ -14,9 +14,9 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.leads import next_hand_overs
 from rewind_node.partition.replica import Replica
+from rewind_node.placement.heirs import is_electable, keeps_leads
 from rewind_node.placement.readiness import complete_replicas
-from rewind_node.placement.reporting import hears_all
-from rewind_node.placement.space import keeps_leads
+from rewind_node.placement.reporting import unheard_nodes
 from rewind_node.placement.steps import may_change
 from rewind_node.state import State
 
@@ -100,20 +100,20 @@ class Leads:
         """
         state, cluster_map = self._state, self._state.map
         assert cluster_map is not None
-        is_quiet = not cluster_map.moving and not cluster_map.settings.balance and hears_all(state)
+        is_quiet = not cluster_map.moving and not cluster_map.settings.balance and not unheard_nodes(state)
         if cluster_map.level < levels.PLACES or not is_quiet:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
         able = [node for partition, node in self._able_us if partition == CONTROL]
-        heirs = sorted(node for node in able if keeps_leads(state, node) and state.peers.reports[node].hears_all)
+        heirs = sorted(node for node in able if keeps_leads(state, node) and not state.peers.reports[node].unheard)
         return min([state.me.id, *heirs], key=counts.__getitem__)
 
     def _able_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""
-        members = replica.raft.membership.members
-        complete = complete_replicas(self._state, replica.raft)
-        able = [members[each] for each in complete if each in members]  # a leader may lead that is no member any more
-        return {member.node for member in able if member.voter and self._is_up(member.node)}
+        state, raft = self._state, replica.raft
+        voters = complete_replicas(state, raft).intersection(raft.membership.voters)
+        able = [raft.membership.members[voter].node for voter in voters if is_electable(state, raft, voter)]
+        return set(filter(self._is_up, able))
 
     def _is_up(self, node: str) -> bool:
         peers = self._state.peers

@@ -1,13 +1,16 @@
 """Which replicas of a group its leader can count on."""
 
+from collections.abc import Collection
+
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import Progress, ProgressState
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
-from rewind_node.placement.space import HEIR_LAG_MAX
 from rewind_node.state import State
+
+HEIR_LAG_MAX = 100  # entries: what a follower that no append waits for may lack until the next heartbeat
 
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
@@ -42,6 +45,19 @@ def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     return answering
 
 
+def heard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
+    """Return those that answer here, but for those that a replica's node has said it does not hear."""
+    members = raft.membership.members
+    report = state.peers.reports.get(members[replica].node)
+    unheard = report.unheard - {state.me.id} if report else ()  # that it hears this one, its answers show
+    return {each for each in answering_replicas(state, raft) if each in members and members[each].node not in unheard}
+
+
+def hears_majority(state: State, raft: Raft, replica: ReplicaId, voters: Collection[ReplicaId]) -> bool:
+    """Return whether a replica could be elected by these voters."""
+    return len(heard_by(state, raft, replica).intersection(voters)) >= majority(len(voters))
+
+
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     """Return voters that answer, and learners that could vote from now on; one that is just coming must have room."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)
@@ -52,13 +68,15 @@ def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
     """Return whether a step into a joint membership is to wait.
 
-    From its proposal on appends need a majority of the new voters, so that must have the log. One that was heard a
-    second ago may have lost its disk since: so all that are counted on must have answered the last heartbeat.
+    From its proposal on appends need a majority of the new voters, so that must have the log. Afterwards they are on
+    their own, so they must be able to elect one of them. One that was heard a second ago may have lost its disk since:
+    so all that are counted on must have answered the last heartbeat.
     """
     if not change.joint:
         return False
     new = change.electorates[-1]
-    if len(new & complete_replicas(state, raft)) < majority(len(new)):
+    complete = new & complete_replicas(state, raft)
+    if len(complete) < majority(len(new)) or not any(hears_majority(state, raft, each, new) for each in complete):
         return True
     since_us = state.now_us - state.options.heartbeat_ms * US_PER_MS
     counted = map(raft.progress, new & answering_replicas(state, raft))

@@ -31,10 +31,10 @@ def own_id(state: State, partition: int) -> ReplicaId:
     return ReplicaId(highest_id(state.store, partition)) or founded
 
 
-def hears_all(state: State) -> bool:
-    """Return whether this node is connected to all others, and has their reports."""
+def unheard_nodes(state: State) -> list[str]:
+    """Return the other nodes of the map that this one is not connected to, or has no report of."""
     heard = state.peers.current_reports(state.now_us)
-    return state.map is not None and all(node in heard or node == state.me.id for node in state.map.nodes)
+    return [node for node in (state.map.nodes if state.map else ()) if node not in heard and node != state.me.id]
 
 
 def with_places(state: State, status: PeerStatus) -> PeerStatus:
@@ -51,5 +51,5 @@ def with_places(state: State, status: PeerStatus) -> PeerStatus:
         state.room,
         state.metrics.events_appended,
         groups_told(state),
-        hears_all(state),
+        unheard_nodes(state),
     )

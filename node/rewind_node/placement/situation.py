@@ -5,11 +5,10 @@ from collections.abc import Iterator
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Situation
 from rewind_cluster.raft.messages import ReplicaId
-from rewind_node.placement.readiness import complete_replicas
+from rewind_node.placement.readiness import HEIR_LAG_MAX, complete_replicas
 from rewind_node.placement.reporting import own_replicas
 from rewind_node.placement.rows import ReplicaTold, told
 from rewind_node.placement.silences import SILENT_US
-from rewind_node.placement.space import HEIR_LAG_MAX
 from rewind_node.state import State
 
 
@@ -43,7 +42,19 @@ def current_situation(state: State) -> Situation:
         lost=lost,
         pace=state.pace.bytes_per_s,
         unconfirmed=[node for node in others if running.get(node) != state.map.nodes[node].level],
+        cuts=_cuts(state),
     )
+
+
+def _cuts(state: State) -> set[tuple[str, str]]:
+    """Return the pairs of nodes that are both heard here, and say of each other that they do not hear it."""
+    reports = state.peers.current_reports(state.now_us)
+    return {
+        (node, other)
+        for node, report in reports.items()
+        for other in report.unheard
+        if node < other and other in reports and node in reports[other].unheard
+    }
 
 
 def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:

@@ -11,10 +11,9 @@ from rewind_cluster.errors import ChangeRefusedError
 from rewind_cluster.next_step import has_arrived, next_step
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
-from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
+from rewind_node.placement.heirs import rank_heirs
 from rewind_node.placement.readiness import complete_replicas, is_too_bold, ready_replicas
-from rewind_node.placement.space import keeps_leads
 from rewind_node.state import State
 
 
@@ -64,15 +63,19 @@ def _follow_place(state: State, replica: Replica) -> None:
 def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
     """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
 
-    Where none is, it steps down when the change is committed. Returns False where the step has to wait.
+    Where none is, it steps down when the change is committed. So does one that was elected during the joint membership:
+    a hand-over may have failed before, and would again. Returns False where the step has to wait.
     """
     raft = replica.raft
     if is_too_bold(state, raft, change):
         return False
     state.touch(replica)
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
-    if loses_vote and _hand_over(state, raft, [heir for heir in (*heirs, *change.voters) if heir in change.voters]):
-        return True
+    began_it = raft.log.term_at(raft.membership_index) == raft.term
+    if loses_vote and began_it:
+        wished = [heir for heir in (*heirs, *change.voters) if heir in change.voters]
+        if any(raft.transfer(heir, state.now_us) for heir in rank_heirs(state, raft, wished)):
+            return True
     try:
         raft.propose_membership(change)
     except ChangeRefusedError:
@@ -85,13 +88,6 @@ def take_step(state: State, replica: Replica, change: Membership, heirs: Sequenc
         **({"old_voters": _names(state, change, change.electorates[0])} if change.joint else {}),
     )
     return True
-
-
-def _hand_over(state: State, raft: Raft, heirs: Sequence[ReplicaId]) -> bool:
-    """Begin to hand over, if possible to one that has the log; return whether anybody takes it."""
-    complete = complete_replicas(state, raft)
-    able = [heir for heir in heirs if keeps_leads(state, raft.membership.members[heir].node)]
-    return any(raft.transfer(heir, state.now_us) for heir in sorted(able, key=lambda heir: heir not in complete))
 
 
 def _names(state: State, membership: Membership, replicas: Collection[ReplicaId]) -> list[str]:

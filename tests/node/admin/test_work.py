@@ -31,6 +31,16 @@ def test_where_all_is_in_its_place_there_is_no_work(four: PlacedCluster) -> None
     assert told(four) == Work()
 
 
+def test_nodes_that_do_not_hear_each_other_are_told_of_beside_work_only(four: PlacedCluster) -> None:
+    four.cuts = {("n3", "n4"), ("n1", "n3"), ("n1", "removed")}
+    idle = told(four)
+
+    operate(four, "node remove", node="n2")
+
+    assert idle == Work()
+    assert told(four).lines[1:] == ["that may wait for the network: no connection between n1 and n3, or n3 and n4"]
+
+
 def test_a_node_that_leaves_is_told_of_with_what_is_on_its_way(four: PlacedCluster) -> None:
     operate(four, "node remove", node="n2")
     four.step()

@@ -116,11 +116,14 @@ def test_what_is_told_of_addresses_counts_for_nodes_of_the_cluster_alone(cluster
     assert not {"stranger:1", "self:1"} & host.state.peers.links.keys()
 
 
-@pytest.mark.parametrize("row", [5, ["x"], ["x", 5], ["x", "nowhere"], ["x", "h:0x1"]])
-def test_nonsense_about_addresses_ends_the_connection_only(cluster, row):
+@pytest.mark.parametrize(
+    "nonsense",
+    [*({"moved": [row]} for row in (5, ["x"], ["x", 5], ["x", "nowhere"], ["x", "h:0x1"])), {"unheard": [["x"]]}],
+)
+def test_nonsense_about_other_nodes_ends_the_connection_only(cluster, nonsense):
     host, other = cluster.hosts[:2]
     node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}).pack()
-    told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, [row])
+    told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, **nonsense)
 
     peer_says(host, peer_hello(cluster, node), told)
     cluster.turns(5)

@@ -1,12 +1,18 @@
 """A group whose votes change comes to rest, whatever its voters cannot hear or store."""
 
+from itertools import combinations
+
 import pytest
 
 from rewind_cluster import levels, next_step
 from rewind_cluster.client_messages import Code
 from rewind_cluster.control_records import NodeState, Place, StateChange
 from rewind_cluster.names import CONTROL
+from rewind_node.placement import reporting
 from rewind_node.placement.controller import Controller
+from rewind_node.status import status
+
+REPORTED_MS = 7000  # until a silent cut is noticed, and told of
 
 
 @pytest.fixture
@@ -113,3 +119,47 @@ def test_a_leader_that_must_go_does_not_hand_over_to_one_that_would_hand_back(el
 
     assert voters(elastic) == {heir, other, comer}
     assert raft_of(elastic).term == term + 1
+
+
+def test_a_leader_that_must_go_hands_over_to_the_one_that_hears_the_most(elastic):
+    new, term = elastic.hosts[3:], raft_of(elastic).term
+    elastic.cut(new[0], new[1])
+    elastic.turns(REPORTED_MS)
+
+    place(elastic, *new)
+    elastic.turns(2000)
+
+    assert voters(elastic) == set(new)
+    assert (elastic.leader(1), raft_of(elastic).term) == (new[2], term + 1)
+
+
+def test_a_hand_over_that_fails_for_a_cut_that_nobody_has_told_of_yet_is_not_tried_for_ever(elastic, monkeypatch):
+    monkeypatch.setattr(reporting, "unheard_nodes", lambda _: [])
+    leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term
+    other, lonely = (host for host in elastic.hosts[:3] if host is not leader)
+    elastic.cut(lonely, other)
+    elastic.cut(lonely, comer)
+    elastic.turns(1500)
+
+    place(elastic, lonely, other, comer)
+    elastic.turns(10_000)
+
+    assert voters(elastic) == {lonely, other, comer}
+    assert raft_of(elastic).term <= term + 4
+
+
+def test_a_group_is_not_left_to_voters_that_do_not_hear_each_other(elastic, named):
+    old, new, term = elastic.hosts[:3], elastic.hosts[3:], raft_of(elastic).term
+    for pair in combinations(new, 2):
+        elastic.cut(*pair)
+    elastic.turns(REPORTED_MS)
+
+    place(elastic, *new)
+    elastic.turns(4000)
+
+    assert (voters(elastic), raft_of(elastic).term) == (set(old), term)
+    assert elastic.client().append("order", named("a"))[0] == Code.OK
+    assert status(old[0].state)["work"][-1].endswith("no connection between n4 and n5, or n4 and n6, or n5 and n6")
+    elastic.heal()
+    elastic.turns(4000)
+    assert voters(elastic) == set(new)

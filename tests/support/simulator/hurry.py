@@ -12,7 +12,7 @@ from unittest.mock import patch
 from rewind_cluster.raft import reserve
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.placement import controller, departures, leads, readiness, silences, situation, space
+from rewind_node.placement import controller, departures, heirs, leads, readiness, silences, situation
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (silences, "SILENT_US", 2_500_000),
@@ -25,7 +25,7 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
 MINIATURE_LAG_MAX = 4
 MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256, inflight_appends_max=8)
 MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
-    *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (readiness, situation, space)),
+    *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (heirs, readiness, situation)),
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),
     (reserve, "HELD_BYTES_MAX", 512),
 )

@@ -17,7 +17,7 @@ from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
-from rewind_node.placement import space
+from rewind_node.placement import readiness
 from rewind_node.placement.readiness import ready_replicas
 from rewind_node.placement.situation import current_situation
 from rewind_node.state import State
@@ -285,7 +285,7 @@ def _has_copy(raft: Raft, member: ReplicaId) -> bool:
     progress = raft.progress(member)
     if progress is None or progress.voter:
         return True
-    return progress.next > raft.commit and progress.match >= max(1, raft.commit - space.HEIR_LAG_MAX)
+    return progress.next > raft.commit and progress.match >= max(1, raft.commit - readiness.HEIR_LAG_MAX)
 
 
 def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:

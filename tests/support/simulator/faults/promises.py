@@ -56,7 +56,8 @@ def may_lose(world: World, host: Host) -> bool:
 def may_lose_at_once(world: World, host: Host) -> bool:
     """Return whether a host may lose its disk beside those lost so lately that leaders still count on them."""
     lost = {node for node, at_us in world.lost_us.items() if world.now_us - at_us < UNNOTICED_US}
-    return not lost or all(2 * len(nodes & {*lost, host.node_id}) < len(nodes) for nodes in _next_voters(world))
+    among = (nodes for nodes in _next_voters(world) if host.node_id in nodes)
+    return not lost or all(2 * len(nodes & {*lost, host.node_id}) < len(nodes) for nodes in among)
 
 
 def _next_voters(world: World) -> Iterator[set[str]]:

@@ -238,6 +238,12 @@ class Peers:
             if now_us - report.heard_us <= REPORT_AGE_MAX_US and self.is_up(node_id)
         }
 
+    def cut_off_from(self, node_id: str) -> set[str]:
+        """Return the nodes that another one does not hear, by the word of both: one alone may be out of date."""
+        reports = self.reports
+        unheard = reports[node_id].unheard if node_id in reports else ()
+        return {other for other in unheard if other in reports and node_id in reports[other].unheard}
+
     def own_addresses(self) -> frozenset[str]:
         """Return the addresses at which this node met itself."""
         return frozenset(link.address for link in self.links.values() if link.self_link)

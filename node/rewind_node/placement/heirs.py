@@ -14,8 +14,8 @@ from rewind_node.placement.readiness import (
     HEIR_LAG_MAX,
     answering_replicas,
     complete_replicas,
-    heard_by,
-    hears_majority,
+    is_cut_off,
+    unheard_by,
 )
 from rewind_node.state import State
 
@@ -28,7 +28,7 @@ def keeps_leads(state: State, node: str) -> bool:
 
 def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
     """Return whether a voter hears enough of the others to win an election."""
-    return all(hears_majority(state, raft, voter, voters) for voters in raft.membership.electorates)
+    return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.electorates)
 
 
 def _may_inherit(state: State, raft: Raft, voter: ReplicaId) -> bool:
@@ -51,8 +51,8 @@ def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
         return None
     most, *_ = max(able)
     near = [voter for match, voter, waits in able if match == most or (waits and match >= most - HEIR_LAG_MAX)]
-    hears = {voter: len(heard_by(state, raft, voter)) for voter in near}
-    heirs = [voter for voter in near if hears[voter] == max(hears.values())]
+    cuts = {voter: len(unheard_by(state, raft, voter)) for voter in near}
+    heirs = [voter for voter in near if cuts[voter] == min(cuts.values())]
     return heirs[number % len(heirs)]
 
 
@@ -60,4 +60,4 @@ def rank_heirs(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[
     """Return those that may inherit: first who has the log, then who hears the most replicas, then as wished."""
     complete = complete_replicas(state, raft)
     able = [heir for heir in wished if _may_inherit(state, raft, heir)]
-    return sorted(able, key=lambda heir: (heir not in complete, -len(heard_by(state, raft, heir))))
+    return sorted(able, key=lambda heir: (heir not in complete, len(unheard_by(state, raft, heir))))

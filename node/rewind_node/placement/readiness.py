@@ -45,17 +45,21 @@ def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     return answering
 
 
-def heard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
-    """Return those that answer here, but for those that a replica's node has said it does not hear."""
+def unheard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
+    """Return those that answer here, but are cut off from a replica."""
     members = raft.membership.members
-    report = state.peers.reports.get(members[replica].node)
-    unheard = report.unheard - {state.me.id} if report else ()  # that it hears this one, its answers show
-    return {each for each in answering_replicas(state, raft) if each in members and members[each].node not in unheard}
+    nodes = state.peers.cut_off_from(members[replica].node)
+    if not nodes:
+        return set()
+    return answering_replicas(state, raft) & {each for each, member in members.items() if member.node in nodes}
 
 
-def hears_majority(state: State, raft: Raft, replica: ReplicaId, voters: Collection[ReplicaId]) -> bool:
-    """Return whether a replica could be elected by these voters."""
-    return len(heard_by(state, raft, replica).intersection(voters)) >= majority(len(voters))
+def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[ReplicaId]) -> bool:
+    """Return whether a cut keeps a replica from being elected by these voters."""
+    unheard = unheard_by(state, raft, replica)
+    if not unheard:
+        return False
+    return len(answering_replicas(state, raft).intersection(voters) - unheard) < majority(len(voters))
 
 
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
@@ -76,7 +80,7 @@ def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
         return False
     new = change.electorates[-1]
     complete = new & complete_replicas(state, raft)
-    if len(complete) < majority(len(new)) or not any(hears_majority(state, raft, each, new) for each in complete):
+    if len(complete) < majority(len(new)) or all(is_cut_off(state, raft, each, new) for each in complete):
         return True
     since_us = state.now_us - state.options.heartbeat_ms * US_PER_MS
     counted = map(raft.progress, new & answering_replicas(state, raft))

@@ -47,14 +47,9 @@ def current_situation(state: State) -> Situation:
 
 
 def _cuts(state: State) -> set[tuple[str, str]]:
-    """Return the pairs of nodes that are both heard here, and say of each other that they do not hear it."""
-    reports = state.peers.current_reports(state.now_us)
-    return {
-        (node, other)
-        for node, report in reports.items()
-        for other in report.unheard
-        if node < other and other in reports and node in reports[other].unheard
-    }
+    """Return the pairs of nodes that are both heard here, but not by each other."""
+    heard = state.peers.current_reports(state.now_us)
+    return {(one, other) for one in heard for other in state.peers.cut_off_from(one) if one < other and other in heard}
 
 
 def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:

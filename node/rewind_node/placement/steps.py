@@ -63,18 +63,19 @@ def _follow_place(state: State, replica: Replica) -> None:
 def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
     """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
 
-    Where none is, it steps down when the change is committed. So does one that was elected during the joint membership:
-    a hand-over may have failed before, and would again. Returns False where the step has to wait.
+    Where none is, it steps down when the change is committed. So does one that is elected again after it has handed
+    over: that would only fail once more. Returns False where the step has to wait.
     """
     raft = replica.raft
     if is_too_bold(state, raft, change):
         return False
     state.touch(replica)
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
-    began_it = raft.log.term_at(raft.membership_index) == raft.term
-    if loses_vote and began_it:
+    index, term = replica.handed_over
+    if loses_vote and (index != raft.membership_index or term == raft.term):
         wished = [heir for heir in (*heirs, *change.voters) if heir in change.voters]
         if any(raft.transfer(heir, state.now_us) for heir in rank_heirs(state, raft, wished)):
+            replica.handed_over = raft.membership_index, raft.term
             return True
     try:
         raft.propose_membership(change)

@@ -55,6 +55,23 @@ def test_a_drained_leader_stays_while_nobody_else_could_be_elected(five):
     assert term_while_cut == term
 
 
+@pytest.mark.parametrize("after_ms", [50, 300])
+def test_a_node_that_stops_spreads_its_leads_though_another_is_only_just_back(make_cluster, after_ms):
+    cluster = make_cluster(5, partitions=19, factor=5, level=levels.PLACES).start()
+    stopping, *others = cluster.hosts
+    cluster.turns(REPORTED_MS)
+    others[0].crash()
+    cluster.turns(1600)
+    others[0].start()
+    cluster.turns(after_ms)
+    led = [partition for partition in range(20) if cluster.leader(partition) is stopping]
+
+    stopping.core.drain()
+    cluster.until(lambda: all(cluster.leader(partition) in others for partition in led))
+
+    assert {cluster.leader(partition) for partition in led} == set(others)
+
+
 def test_a_node_that_should_lead_but_cannot_be_elected_gets_the_lead_when_it_can(five, monkeypatch):
     monkeypatch.setattr(leads, "STEADY_US", 1_000_000)
     leader = five.leader(1)

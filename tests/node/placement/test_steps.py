@@ -133,6 +133,21 @@ def test_a_leader_that_must_go_hands_over_to_the_one_that_hears_the_most(elastic
     assert (elastic.leader(1), raft_of(elastic).term) == (new[2], term + 1)
 
 
+def test_a_leader_that_must_go_and_was_elected_amid_the_change_hands_over_too(elastic):
+    first, new = elastic.await_leader(1), elastic.hosts[3:]
+    place(elastic, *new)
+    elastic.until(lambda: raft_of(elastic).membership.joint)
+    second = next(host for host in elastic.hosts[:3] if host is not first)
+    raft_of(elastic).transfer(second.state.replicas[1].raft.replica, elastic.now_us)
+    elastic.until(lambda: elastic.leader(1) is second)
+
+    elastic.turns(1000)
+
+    raft = raft_of(elastic)
+    assert voters(elastic) == set(new)
+    assert raft.log.term_at(raft.membership_index) == raft.term  # who steps down instead may find no heir under load
+
+
 def test_a_hand_over_that_fails_for_a_cut_that_nobody_has_told_of_yet_is_not_tried_for_ever(elastic, monkeypatch):
     monkeypatch.setattr(reporting, "unheard_nodes", lambda _: [])
     leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term

@@ -48,6 +48,7 @@ SEEDS = {  # each has failed once
     120_398: "a voter of partition 0 is cut off and leaves, and another loses its disk just before the votes change",
     123_035: "partition 0 grows to five voters just after two of them have lost their disks",
     126_058: "a node is replaced that has just come under the name of a lost one, which is not given up yet",
+    127_778: "a replica has lost its vote before the level rises",
     202_731: "two of the three that are about to vote in partition 0 would lose their disks at once",
 }
 

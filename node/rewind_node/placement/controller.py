@@ -10,6 +10,7 @@ from rewind_cluster import levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.control_group import next_control_step
 from rewind_cluster.control_records import Change, LevelRise, Settled
+from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.planner import next_changes
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.peers.whereabouts import unlogged
@@ -108,15 +109,18 @@ class Controller:
         return [LevelRise(possible)]
 
     def _is_well(self) -> bool:
-        """Return whether all nodes answer and none has a damaged replica."""
+        """Return whether all nodes answer, and no damaged replica is to be waited for.
+
+        One that has lost its vote is not, but in partition 0: only a higher level replaces it.
+        """
         state = self._state
         assert state.map is not None
         others = [node for node in state.map.nodes if node != state.me.id]
-        return (
-            not state.repairs
-            and all(map(state.peers.is_up, others))
-            and not any(row[1] == "quarantined" for report in state.peers.reports.values() for row in report.replicas)
-        )
+        damaged = [(partition, repair.hopeless) for partition, repair in state.repairs.items()]
+        for report in state.peers.reports.values():
+            rows = [(row[0], told(row)) for row in report.replicas if row[1] == "quarantined"]
+            damaged += [(partition, replica is not None and replica.lost) for partition, replica in rows]
+        return all(map(state.peers.is_up, others)) and all(lost and partition != CONTROL for partition, lost in damaged)
 
 
 def _nobody(_code: Code, _text: str) -> None:

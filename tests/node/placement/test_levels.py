@@ -2,6 +2,7 @@
 
 import msgpack
 import pytest
+from damage_by_hand import flip
 
 from rewind_cluster import levels
 from rewind_cluster.client_messages import Operate, OperateDone
@@ -12,6 +13,7 @@ from rewind_cluster.records import RecordKind, iterate_body
 from rewind_node.admin.work import UNREAD
 from rewind_node.placement import controller
 from rewind_node.status import status
+from rewind_node.storage.layout import RAFT, U16
 
 
 @pytest.fixture(autouse=True)
@@ -90,6 +92,26 @@ def test_the_level_does_not_rise_while_a_node_is_away(make_cluster):
     cluster.turns(8000)
 
     assert cluster.hosts[0].state.map.level == levels.FIRST
+
+
+@pytest.mark.parametrize("on_controller", [False, True])
+def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_replaces_it(make_cluster, on_controller):
+    cluster = make_cluster(3).start()
+    damaged = cluster.hosts[0]
+    damaged.crash()
+    flip(damaged, RAFT, U16.pack(1))
+    damaged.start()
+    for host in cluster.hosts:
+        restart(cluster, host, levels.PLACES)
+    cluster.turns(500)
+    old, new = cluster.await_leader(CONTROL).state, damaged if on_controller else cluster.hosts[1]
+    old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
+    cluster.until(lambda: cluster.leader(CONTROL) is new)
+    assert damaged.state.repairs[1].hopeless
+
+    cluster.until(lambda: 1 in damaged.state.replicas and not status(damaged.state)["attention"], 10_000)
+
+    assert damaged.state.map.level == levels.PLACES
 
 
 def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster):

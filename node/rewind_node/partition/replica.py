@@ -62,7 +62,7 @@ class Replica(ABC):
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # in which this replica leads and takes requests, as `follow_role` left it; 0 for none
-        self.handed_over = 0, 0  # index of the membership, and term, in which it last did so to give up its vote
+        self.handed_over = 0, 0  # its last hand-over before it loses its vote: the membership's index, and the term
         self.owed: list[Output] = []  # what waits for the disk
         self._must_commit = False  # something in it has to be made durable
         self._state_changed = False  # so that it has to be put into the store anew

@@ -109,9 +109,9 @@ class Controller:
         return [LevelRise(possible)]
 
     def _is_well(self) -> bool:
-        """Return whether all nodes answer, and no damaged replica is to be waited for.
+        """Return whether all nodes answer, and none has a damaged replica.
 
-        One that has lost its vote is not, but in partition 0: only a higher level replaces it.
+        A data partition's replica that cannot be repaired does not count: it is replaced only once the level has risen.
         """
         state = self._state
         assert state.map is not None

@@ -12,6 +12,7 @@ from rewind_cluster.raft.membership import MEMBER_FIELDS
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_node.admin.work import UNREAD
 from rewind_node.placement import controller
+from rewind_node.repair import Repair
 from rewind_node.status import status
 from rewind_node.storage.layout import RAFT, U16
 
@@ -112,6 +113,27 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
     cluster.until(lambda: 1 in damaged.state.replicas and not status(damaged.state)["attention"], 10_000)
 
     assert damaged.state.map.level == levels.PLACES
+
+
+@pytest.mark.parametrize("partition", [CONTROL, 1])
+def test_a_lost_vote_in_partition_0_or_a_repair_under_way_holds_the_level_down(make_cluster, monkeypatch, partition):
+    monkeypatch.setattr(Repair, "work", lambda _: None)  # it takes long
+    cluster = make_cluster(3).start()
+    for host in cluster.hosts:
+        restart(cluster, host, levels.PLACES)
+    damaged, other, _ = cluster.hosts
+    if partition == CONTROL:
+        damaged.crash()
+        flip(damaged, RAFT, U16.pack(CONTROL))
+        damaged.start()
+    else:
+        damaged.state.touch(damaged.state.replicas[partition]).quarantine("a bit is flipped")
+
+    cluster.turns(8000)
+
+    assert damaged.state.repairs[partition].hopeless == (partition == CONTROL)
+    assert other.state.map.possible_level() == levels.PLACES
+    assert other.state.map.level == levels.FIRST
 
 
 def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster):

@@ -8,4 +8,5 @@ FIRST = 1  # of a node that tells none: contexts and nodes are all that partitio
 PLACES = 2  # states of nodes, places of replicas and settings
 KEYS = 3  # users, their keys and their rights
 MARKS = 4  # tracking marks, deleted contexts, and positions found by time
-PROGRAM = MARKS  # what this program knows
+V0_3 = 5  # everything that version 0.3.0 adds to the log and to the protocols
+PROGRAM = V0_3  # what this program knows

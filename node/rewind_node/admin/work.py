@@ -14,7 +14,7 @@ from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
-RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.PROGRAM + 1), "0.2")  # by level
+RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.MARKS + 1), "0.2")  # by level
 UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
 MINUTE = 60
 

@@ -5,6 +5,7 @@ Every limit of the protocol stands here with the reason for its size.
 """
 
 import re
+import reprlib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from zlib import crc32
@@ -20,6 +21,9 @@ STREAM_BYTES_MAX = 255  # with partition, context and version it stays well belo
 TYPE_BYTES_MAX = 255
 METADATA_BYTES_MAX = 64 * 1024
 DATA_BYTES_MAX = 1024 * 1024  # per event; larger payloads belong in a blob store, with their address in the event
+# Levels of arrays and objects in metadata, and in data that is read as JSON; `{"a": [1]}` has two. msgpack 1.0 packs
+# 511, and Python's stack has room for this many beside the caller's frames. Events that 0.2.0 stored may have more.
+NESTING_MAX = 500
 APPEND_EVENTS_MAX = 4096  # the counter of a timestamp has 12 bits
 APPEND_BYTES_MAX = 8 * 1024 * 1024
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024  # one frame: an append of the largest size with room for its headers
@@ -32,17 +36,33 @@ CONTEXT_NUMBER_MAX = (1 << 32) - 1  # as entries and keys hold it; that of a del
 MARKS_MAX = 4096  # of a context in one partition: they are in each replica's memory, and one answer lists them
 APPEND_MARKS_MAX = 256  # an append has one for each source of what it is made of
 MARK_VALUE_MAX = (1 << 63) - 1  # what any database can hold beside it
+SHOWN_CHARACTERS_MAX = 100  # of a value in an error text: enough to recognise it, and the text stays a line or two
 
 SLOTS = 1 << 16
 NO_STREAM = 0
 CONTROL = 0  # the partition of the control group
 DEFAULT_CONTEXT = "default"
 
+_SHORT = reprlib.Repr()
+_SHORT.maxlevel = 2
+_SHORT.maxstring = _SHORT.maxother = SHOWN_CHARACTERS_MAX
+
+
+def shown(value: object) -> str:
+    """Return `repr(value)` for an error text: one printable line of at most `SHOWN_CHARACTERS_MAX`. Never raises."""
+    try:
+        text = _SHORT.repr(value)
+    except Exception:  # noqa: BLE001 - a number with too many digits to print, or a broken class
+        text = f"<{type(value).__name__}>"
+    if not text.isprintable():
+        text = repr(text)[1:-1]
+    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[: SHOWN_CHARACTERS_MAX - 3]}..."
+
 
 def check_context_name(name: object) -> str:
     """Return `name` if it may name a context, else raise `InvalidArgumentError`."""
     if not isinstance(name, str) or not CONTEXT_NAME.match(name):
-        raise InvalidArgumentError(f"context name {name!r} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
+        raise InvalidArgumentError(f"context name {shown(name)} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
     return name
 
 
@@ -97,16 +117,16 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
         return text  # nearly all are: ASCII without control characters
     if not isinstance(text, str) or not text:
         # What it is instead may be a stranger's: too deep, or too long, to be shown.
-        shown = "empty" if text == "" else f"of type {type(text).__name__}"
-        raise InvalidArgumentError(f"{what} is {shown}, not a text of 1 to {bytes_max} bytes")
+        found = "empty" if text == "" else f"of type {type(text).__name__}"
+        raise InvalidArgumentError(f"{what} is {found}, not a text of 1 to {bytes_max} bytes")
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
-        raise InvalidArgumentError(f"{what} {text[:bytes_max]!r} cannot be encoded as UTF-8") from None
+        raise InvalidArgumentError(f"{what} {shown(text)} cannot be encoded as UTF-8") from None
     if size > bytes_max:
         raise TooLargeError(f"{what} of {size} bytes is over the limit of {bytes_max}")
     if CONTROL_CHARACTER.search(text):
-        raise InvalidArgumentError(f"{what} {text!r} contains a control character")
+        raise InvalidArgumentError(f"{what} {shown(text)} contains a control character")
     return text
 
 

@@ -1,21 +1,25 @@
-"""What holds for every test: no skipping, and no settings that leak in from outside.
+"""What holds for every test: it has a tier, is never skipped, and sees no settings from outside.
 
 Side by side with others (`pytest -n`) a test process has a network of its own, so that no two ever want the same port.
 """
 
 import ctypes
+import fcntl
 import gc
 import os
 import signal
-import subprocess
+import socket
+import struct
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
 
 import pytest
 from fork_server import forked_nodes
 from hypothesis import settings
+from tiers import tier_of
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
+SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
 GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread any row of neighbours evenly
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
@@ -46,7 +50,8 @@ def _leave_the_shared_network() -> None:
     Only root may. Others share their ports, of which each cluster looks for free ones.
     """
     if ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0:
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # noqa: S607 - root's PATH
+        with socket.socket() as any_socket:
+            fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -54,6 +59,14 @@ def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
     """Side by side, where the processor is what tests wait for, fork nodes instead of starting each anew."""
     with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark a test with its tier, before `-m` selects."""
+    if (tier := tier_of(item)) != "quick":
+        item.add_marker(tier)
+    elif item.get_closest_marker("processes"):
+        item.add_marker(pytest.mark.xdist_group("ports"))  # one at a time: without root, all workers share their ports
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -16,6 +16,7 @@ import structlog
 
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
+from rewind_cluster.terminal import shown_error, shown_json, shown_lines
 from rewind_node import config_text, logs
 from rewind_node.exits import INTERNAL_ERROR, NodeExit
 from rewind_node.log_writer import standard_error_taken_over
@@ -106,7 +107,7 @@ def key(file: Path, *, add: bool, swap: bool, drop: bool) -> None:
     if add + swap + drop > 1:
         raise click.UsageError("take one step at a time, and copy the file to each node after it")
     step = key_file.add if add else key_file.swap if swap else key_file.drop if drop else key_file.make
-    click.echo(step(file))
+    click.echo(shown_lines(step(file)))
 
 
 @command_line.command()
@@ -141,11 +142,8 @@ def dump(data_dir: Path) -> None:
     """Print what a data directory holds, one JSON object per line. The node must not be running."""
     from rewind_node.storage.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
 
-    dump_directory(data_dir, _print_line)
-
-
-def _print_line(line: str) -> None:
-    sys.stdout.write(line)  # unlike click.echo it does not flush each of what may be millions of lines
+    write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
+    dump_directory(data_dir, (lambda line: write(shown_json(line))) if sys.stdout.isatty() else write)
 
 
 def execute(arguments: Sequence[str]) -> int:
@@ -161,7 +159,7 @@ def execute(arguments: Sequence[str]) -> int:
         return 0
     except Exception as error:  # noqa: BLE001 - the last line of defence against a traceback
         message, code = _explain(error)
-        click.echo(f"{PROGRAM}: {' '.join(message.split())}", err=True)
+        click.echo(f"{PROGRAM}: {shown_error(' '.join(message.split()))}", err=True)
         return code
     return result if isinstance(result, int) else 0
 

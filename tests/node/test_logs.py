@@ -50,6 +50,16 @@ def test_a_text_of_others_tells_a_terminal_nothing(capsys: pytest.CaptureFixture
     assert "reason=plain" in told
 
 
+def test_a_traceback_is_escaped_and_ordinary_text_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "text")
+
+    structlog.get_logger().error("failed", stream="👩‍🔬", exc_info=ValueError(COMMANDING))
+
+    line, traceback = capsys.readouterr().err.splitlines()
+    assert line.endswith("stream=👩‍🔬")
+    assert traceback == f"ValueError: {repr(COMMANDING)[1:-1]}"
+
+
 def test_json_says_what_was_said_in_characters_that_any_terminal_shows(capsys: pytest.CaptureFixture[str]) -> None:
     logs.configure("info", "json")
 

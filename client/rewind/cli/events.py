@@ -13,7 +13,8 @@ from rewind.arguments import Consistency
 from rewind.blocking.subscription import Subscription
 from rewind.cli.lines import time_text
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import event_fields, iso, notes, shown, shown_text
+from rewind.cli.output import event_fields, iso, notes, shown
+from rewind.cli.terminal import print_name
 from rewind.core.feed import NOW, Now
 from rewind.engine.calls import After
 from rewind.errors import InvalidArgument
@@ -136,7 +137,7 @@ def read(
             if options.as_json:
                 print_json(event_fields(event))
             else:
-                what = f"{shown_text(event.type)}  {shown(event.data)}{notes(event)}"
+                what = f"{event.type}  {shown(event.data)}{notes(event)}"
                 click.echo(f"{event.version:>6}  {iso(event)}  {what}")
 
 
@@ -150,7 +151,7 @@ def streams(options: Options, prefix: str) -> None:
             if options.as_json:
                 print_json({"stream": name})
             else:
-                click.echo(name)
+                print_name(name)
 
 
 @click.command()
@@ -162,7 +163,7 @@ def marks(options: Options) -> None:
             if options.as_json:
                 print_json({"mark": name, "value": value})
             else:
-                click.echo(f"{shown_text(name)}  {value}")
+                click.echo(f"{name}  {value}")
 
 
 @click.group()
@@ -262,7 +263,5 @@ def _print_live(options: Options, event: Event, subscription: Subscription) -> N
     if options.as_json:
         print_json({**event_fields(event), "checkpoint": subscription.checkpoint})
     else:
-        what = (
-            f"{shown_text(event.stream)} {event.version}  {shown_text(event.type)}  {shown(event.data)}{notes(event)}"
-        )
+        what = f"{event.stream} {event.version}  {event.type}  {shown(event.data)}{notes(event)}"
         click.echo(f"{iso(event)}  {what}")

@@ -1,5 +1,6 @@
 """What all commands share: the options before the command, and connecting as they say."""
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -12,6 +13,7 @@ from rewind.aio.store import Connecting
 from rewind.blocking.store import Store
 from rewind.cli.group_operator import GroupOperator
 from rewind.cli.lines import dump
+from rewind.cli.terminal import json_writer
 from rewind.urls import Target
 
 
@@ -53,7 +55,8 @@ class Options:
 
 def print_json(fields: object) -> None:
     """Print one line of JSON to stdout, at once: in UTF-8, whatever the terminal speaks, for JSON has no other."""
-    click.echo(dump(fields))
+    json_writer()(dump(fields) + b"\n")
+    sys.stdout.flush()
 
 
 def pass_options(command: Callable[..., Any]) -> Callable[..., Any]:

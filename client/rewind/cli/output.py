@@ -1,10 +1,6 @@
-"""How the command shows results, to people and as JSON.
-
-What people see of users' texts goes through `shown_text`: a text is shown, and tells the terminal nothing.
-"""
+"""How the command shows results, to people and as JSON. `rewind.cli.terminal` escapes them."""
 
 import json
-import re
 from contextlib import suppress
 from datetime import UTC
 from typing import Any
@@ -15,18 +11,17 @@ from rich.table import Table
 
 from rewind.cli.json_values import compact, load
 from rewind.cli.lines import data_fields
+from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
 from rewind.events import Event
+from rewind_cluster.terminal import shown_text as shown_text  # noqa: PLC0414 - commands import it from here
 
 UNFOLDED_CHARS = 10_000  # wider than any line
-
-# Control characters, among them those that begin a terminal's commands; ends of lines; what turns text's direction.
-_COMMANDING = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 
 
 def result_console() -> Console:
     """Return where tables and lines of results go: into a file or a pipe each line whole, for somebody searches it."""
-    console = Console()
+    console = EscapingConsole()
     if not console.is_terminal:
         console.width = UNFOLDED_CHARS
     return console
@@ -34,12 +29,7 @@ def result_console() -> Console:
 
 def result_table(*, plain: bool) -> Table:
     """Return a table without columns yet. `plain`: for a file or a pipe."""
-    return Table(box=None if plain else box.SIMPLE_HEAD, pad_edge=False, padding=(0, 2, 0, 0))
-
-
-def shown_text(text: str) -> str:
-    """Return a text of users' on one line, with escapes for what a terminal would obey in place of showing it."""
-    return _COMMANDING.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return EscapingTable(box=None if plain else box.SIMPLE_HEAD, pad_edge=False, padding=(0, 2, 0, 0))
 
 
 def event_fields(event: Event) -> dict[str, Any]:
@@ -78,11 +68,11 @@ def shown(data: bytes) -> str:
         text = data.decode()
     except UnicodeDecodeError:
         return f"<{len(data)} bytes>"
-    if text.isprintable():
+    if shown_text(text) == text:
         return text
     with suppress(InvalidArgument, ValueError, RecursionError):
         return shown_text(compact(load(data)).decode())  # JSON of several lines
-    return repr(text)
+    return "'" + shown_text(text.replace("\\", "\\\\")) + "'"
 
 
 def notes(event: Event) -> str:

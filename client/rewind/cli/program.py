@@ -12,6 +12,7 @@ from importlib.metadata import version as installed_version
 from io import TextIOWrapper
 
 import click
+from click.exceptions import NoArgsIsHelpError
 
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
@@ -19,15 +20,17 @@ from rewind.cli.groups import group
 from rewind.cli.http_tokens import token
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
-from rewind.cli.output import shown_text
 from rewind.cli.partitions import balance, partition
 from rewind.cli.settings import settings
 from rewind.cli.status import status
+from rewind.cli.terminal import escaped_output
 from rewind.cli.transfer import export, import_events
 from rewind.cli.users import unsecure, user
 from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
+from rewind_cluster.names import shown
+from rewind_cluster.terminal import shown_error
 
 DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"
@@ -105,10 +108,19 @@ for command in (
 
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit code."""
+    with escaped_output():
+        return _run(arguments)
+
+
+def _run(arguments: Sequence[str]) -> int:
     try:
         result = cli.main(list(arguments), prog_name="rewind", standalone_mode=False)
-    except click.ClickException as error:
+        sys.stdout.flush()
+    except NoArgsIsHelpError as error:
         error.show()
+        return error.exit_code
+    except click.ClickException as error:
+        click.UsageError(shown_error(error.format_message()), getattr(error, "ctx", None)).show()
         if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
             click.echo(f"It stands before the command: rewind {error.option_name} … COMMAND", err=True)
         elif isinstance(error, click.NoSuchOption) and not error.possibilities:
@@ -122,7 +134,7 @@ def run(arguments: Sequence[str]) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_ERROR
     except (RewindError, OSError) as error:
-        click.echo("rewind: " + shown_text(_explained(error).replace("\n", " ")), err=True)
+        click.echo("rewind: " + shown_error(_explained(error)), err=True)
         return EXIT_ERROR
     return result if isinstance(result, int) else 0
 
@@ -136,7 +148,8 @@ def _explained(error: RewindError | OSError) -> str:
 def _hint_at_dashes(option: str, arguments: Sequence[str]) -> None:
     """Tell who has named a stream that begins with a dash how that is done."""
     name = next((each for each in arguments if each.startswith(option)), option)
-    click.echo(f"If {name!r} is a stream's name, put -- before it, behind all options: … -- {name}", err=True)
+    hint = f"If {shown(name)} is a stream's name, put -- before it, behind all options: … -- {name}"
+    click.echo(shown_error(hint), err=True)
 
 
 def main() -> None:

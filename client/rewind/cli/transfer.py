@@ -10,7 +10,6 @@ from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import click
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from rewind.blocking.store import INTERRUPT_PATIENCE_S, Store
@@ -19,6 +18,7 @@ from rewind.cli.input_files import READ_BYTES
 from rewind.cli.json_objects import BadLineError
 from rewind.cli.lines import export_line
 from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.terminal import EscapingConsole, json_writer
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event
 
@@ -163,7 +163,7 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
         while True:
             print_json({"kind": "progress", "events": counts.events, "total": total})
             await asyncio.sleep(PROGRESS_S)
-    console = Console(stderr=True)
+    console = EscapingConsole(stderr=True)
     columns = (
         TextColumn("importing"),
         BarColumn(),
@@ -194,13 +194,13 @@ def export(options: Options, stream: str | None, prefix: str) -> None:
     """
     if stream is not None and prefix:
         raise click.UsageError("name a stream or give --prefix, not both")
-    output = sys.stdout.buffer  # JSON is UTF-8, whatever the terminal speaks
+    write = json_writer()
     with options.store() as store:
         is_whole = stream is None and not prefix
         marks = _marks(store) if is_whole else {}  # first: a mark ahead of the events would have work skipped
         for event in _events(store, stream, prefix):
-            output.write(export_line(event))
-        output.flush()
+            write(export_line(event))
+        sys.stdout.flush()
         for name, value in marks.items():
             print_json({"mark": name, "value": value})
         if is_whole and _marks(store) != marks:

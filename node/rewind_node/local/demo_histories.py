@@ -61,7 +61,7 @@ class Histories:
                 try:
                     event = json.loads(line)
                     stream, digest = event["stream"], _digest(event)
-                except (ValueError, KeyError, TypeError, AttributeError) as error:
+                except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
                     raise ValueError(
                         f"line {number} is no event ({type(error).__name__}: {error}); the demo wants one JSON object "
                         "on each line, as `rewind export` writes them"

@@ -18,6 +18,7 @@ from tempfile import TemporaryDirectory
 from rich.console import Console
 from rich.table import Table
 
+from rewind_cluster.terminal import shown_text
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeEndedError, ended_like_by_ctrl_c
 from rewind_node.log_writer import stream_to
@@ -32,7 +33,7 @@ def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: in
     """Run until Ctrl-C, SIGTERM, or until every node has ended by itself; return the exit code."""
     # What it says is a log as well: its nodes live on, and are started again, whether or not anybody reads it.
     with stream_to(sys.stdout, 1) as output, ended_like_by_ctrl_c(), _directory(data_dir) as directory:
-        console = Console(file=output, highlight=False)
+        console = Console(file=output, highlight=False, emoji=False)
         try:
             with LocalCluster(directory, nodes=nodes, partitions=partitions, port_base=port_base) as cluster:
                 with console.status("Starting the nodes …"):
@@ -77,9 +78,12 @@ def _introduce(cluster: LocalCluster, directory: Path, console: Console) -> None
         f"{rewind} status --watch",
         f"kill -9 {first.pid}        # {first.name}; it comes back",
     ):
-        console.print(f"    {command}", soft_wrap=True, markup=False)
+        console.print(f"    {shown_text(command)}", soft_wrap=True, markup=False)
     console.print(
-        f"\n  Data and logs are in {directory}. Ctrl-C stops everything.\n", style="dim", markup=False, soft_wrap=True
+        f"\n  Data and logs are in {shown_text(str(directory))}. Ctrl-C stops everything.\n",
+        style="dim",
+        markup=False,
+        soft_wrap=True,
     )
 
 
@@ -128,4 +132,6 @@ class Watch:
             self._say(node, f"was started again, pid {node.pid}")
 
     def _say(self, node: LocalNode, text: str) -> None:
-        self._console.print(f"{time.strftime('%H:%M:%S')}  {node.name} {text}", markup=False, soft_wrap=True)
+        self._console.print(
+            f"{time.strftime('%H:%M:%S')}  {node.name} {shown_text(text)}", markup=False, soft_wrap=True
+        )

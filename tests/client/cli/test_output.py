@@ -34,6 +34,7 @@ def test_metadata_commands_no_terminal() -> None:
         (b'{\n  "a": [\n    1\n  ]\n}\n', '{"a":[1]}'),
         (b'"\x7f\xc2\x9b"', r'"\x7f\x9b"'),
         (b"two\nlines", r"'two\nlines'"),
+        ("می\u200cروم 👩‍🔬\u3000".encode(), "می\u200cروم 👩‍🔬\u3000"),
         (b"\xff\x00", "<2 bytes>"),
     ],
 )

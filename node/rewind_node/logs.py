@@ -6,16 +6,14 @@ line to be written is `log_writer`'s to see to.
 """
 
 import logging
-import re
 import sys
+import traceback
 from typing import Any, TextIO, cast
 
 import structlog
 
+from rewind_cluster.terminal import shown_json, shown_lines, shown_text
 from rewind_node.log_writer import LogWriter
-
-# What JSON lets stand and a terminal may obey: late control characters, ends of lines, what turns text's direction.
-_COMMANDING = re.compile("[\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 
 
 class _Quoted:
@@ -54,7 +52,7 @@ def configure(level: str, log_format: str, **bound: Any) -> None:
             _escape,
         ]
     else:
-        plain = structlog.dev.plain_traceback
+        plain = _escaped_traceback
         processors += [_quote, structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=plain)]
     structlog.configure(
         processors=processors,
@@ -80,13 +78,17 @@ def _render(processors: list[structlog.typing.Processor], event: str, **details:
 def _quote(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
     """Names and reasons may be other nodes' and users' texts."""
     return {
-        key: _Quoted(value) if isinstance(value, str) and not value.isprintable() else value
+        key: _Quoted(value) if isinstance(value, str) and shown_text(value) != value else value
         for key, value in event.items()
     }
 
 
 def _escape(_logger: Any, _method: str, line: Any) -> str:
-    return _COMMANDING.sub(lambda found: f"\\u{ord(found[0]):04x}", line)
+    return shown_json(line)
+
+
+def _escaped_traceback(output: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
+    output.write("\n" + shown_lines("".join(traceback.format_exception(*exc_info))).rstrip("\n"))
 
 
 def _binder(bound: dict[str, Any]) -> structlog.typing.Processor:

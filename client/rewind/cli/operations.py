@@ -9,13 +9,14 @@ from functools import wraps
 from typing import Any
 
 import click
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, Plan, Status
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import shown_text
+from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
 
 LOOK_S = 1.0
@@ -67,7 +68,7 @@ def _sentence(line: str, names: Any) -> str:
 
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
     """Show what is under way until a status that knows the map at `map_index` says that it is done."""
-    console = Console(stderr=True)
+    console = EscapingConsole(stderr=True)
     try:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             told_s = time.monotonic()

@@ -260,7 +260,8 @@ class AppendsDone:
     `[sequence, code, …]` for one that did not: after WRONG_VERSION stream, expected, actual, logged; after NOT_LEADER
     the leader's node ID or "" and the term; after any other a text. A WRONG_VERSION that is `logged` stands under the
     append's number for every copy of it; one that is not speaks for its own copy alone, so it is final only where no
-    other copy is unanswered. STALE_MARK is told alike: mark, value, actual, logged.
+    other copy is unanswered. STALE_MARK is told alike: mark, value, actual, logged. Behind `logged` may follow, in hex,
+    the ID of an event that stands where the append expects it, with other content.
     """
 
     partition: int

@@ -7,6 +7,7 @@ accept longer arrays than they know. A record without a position (a session, a r
 it stands in the same entry.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ NUMBERS = 4  # of a run's fields, before its columns
 VERSION_MAX = 1 << 63  # no stream gets there, and what follows it in a run still has a number
 _INTEGERS_ONLY = {int}
 _TEXTS_ONLY = {str}
+_HEX_ID = re.compile("[0-9a-f]{32}")
 REFUSAL_FIELDS = 6
 MARKING_FIELDS = 4
 NO_SESSION = 0  # a session's ID is the index of an entry
@@ -100,6 +102,7 @@ class Refusal(NamedTuple):
     """The session's append `sequence` was refused: `stream` had version `actual`, not `expected`.
 
     `of_mark`, from level 4 on: `stream` names a mark, which was to be set to `expected` and stood at `actual`.
+    `duplicate_id`: in hex, the ID of one of its events that is stored with other content. Older nodes ignore it.
     """
 
     session: int
@@ -109,6 +112,7 @@ class Refusal(NamedTuple):
     expected: int
     actual: int
     of_mark: bool = False
+    duplicate_id: str = ""
 
 
 class Marking(NamedTuple):
@@ -148,7 +152,8 @@ def pack_run(run: Run, events: bytes) -> bytes:
 
 def pack_refusal(refusal: Refusal) -> bytes:
     """Return the bytes of a refusal's record."""
-    return pack_record(RecordKind.REFUSAL, refusal if refusal.of_mark else refusal[:REFUSAL_FIELDS])
+    fields = len(refusal) if refusal.duplicate_id else REFUSAL_FIELDS + refusal.of_mark
+    return pack_record(RecordKind.REFUSAL, refusal[:fields])
 
 
 def unpack_record(record: bytes | memoryview) -> Record:
@@ -203,8 +208,9 @@ def unpack_refusal(payload: Sequence[Any]) -> Refusal:
     """Return a refusal from its record's payload, or raise `DamagedError`."""
     if not isinstance(payload, list | tuple) or len(payload) < REFUSAL_FIELDS:
         raise DamagedError(f"a refusal's record is no array of {REFUSAL_FIELDS} or more")
-    of_mark = len(payload) > REFUSAL_FIELDS and payload[REFUSAL_FIELDS] is True
-    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark))
+    of_mark, duplicate_id, *_ = [*payload, False, ""][REFUSAL_FIELDS:]
+    duplicate_id = duplicate_id if type(duplicate_id) is str and _HEX_ID.fullmatch(duplicate_id) else ""
+    refusal = Refusal._make((*payload[:REFUSAL_FIELDS], of_mark is True, duplicate_id))
     if type(refusal.stream) is not str or set(map(type, (*refusal[:3], *refusal[4:6]))) != _INTEGERS_ONLY:
         raise DamagedError("a refusal's record holds other things than numbers and a stream")
     if min(refusal.session, refusal.sequence, refusal.low) < 0:

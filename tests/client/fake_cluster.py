@@ -52,6 +52,11 @@ PING_INTERVAL_US = 1_000_000
 NODE_CLOCK_AHEAD_US = 5_000_000  # a node's monotonic clock is not the client's
 
 
+def _contents(packed: bytes) -> list[tuple[str, bytes]]:
+    events = unpack_events(packed)
+    return list(zip(events.types, events.datas, strict=True))
+
+
 @dataclass
 class Stored:
     first_version: int
@@ -321,6 +326,9 @@ class FakeCluster:
         ids = unpack_events(packed).ids
         last = expected + len(ids) // ID_BYTES
         if expected == ANY_VERSION or b"".join(self.ids(stream, context)[expected:last]) != ids:
+            return None
+        held = [each for stored in self.streams[context, stream] for each in _contents(stored.events)]
+        if held[expected:last] != _contents(packed):
             return None
         for stored in self.streams.get((context, stream), []):
             ahead = last - stored.first_version

@@ -72,7 +72,8 @@ class Repeats:
             alike = self._known.get(_same(append))
             if alike:
                 caller = this_caller()
-                attempt = next((attempt for attempt in alike if attempt.caller() is caller), None)
+                own = (attempt for attempt in alike if attempt.caller() is caller)
+                attempt = next((attempt for attempt in own if _content(attempt) == _content(append)), None)
                 if attempt is not None:
                     self._forget(attempt)
                     append.parts, append.single, append.size = attempt.parts, attempt.single, attempt.size
@@ -112,6 +113,13 @@ def _events(append: Append) -> list[tuple[NewEvent, ...]]:
 def _has_drawn_ids(append: Append) -> bool:
     """Return whether an event has no ID of its own: by those that have one, an append is known without this."""
     return any(event.id is None for events in _events(append) for event in events)
+
+
+def _content(append: Append | Attempt) -> list[tuple[str, bytes]]:
+    """Return type and data of each event as it is sent: the caller may have refilled a `bytearray` since."""
+    if append.single is not None:
+        return [append.single[3:5]]
+    return [each for _, _, events in append.parts for each in zip(events.types, events.datas, strict=True)]
 
 
 def _same(append: Append) -> Same:

@@ -15,7 +15,7 @@ from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
-from rewind_cluster.columns import ID_BYTES, starts, unpack_columns
+from rewind_cluster.columns import starts, unpack_columns
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError, TooLargeError
 from rewind_cluster.raft.raft import Raft
@@ -36,12 +36,12 @@ from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.judging import Judge, Judged, WrongPartitionError
 from rewind_node.partition.overlay import Draft, Ended, Overlay, Pending, TailSession, Waiters
 from rewind_node.partition.sessions import answer_of
-from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
+from rewind_node.partition.stream_reader import FINGERPRINT_BYTES, Part, StoredRuns, StreamReader, fingerprints
 from rewind_node.partition.version_conflicts import Conflict, Conflicts
 
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted at one leader; beyond it appends are refused as `OVERLOADED`
-CONFLICTS_MAX = 4096  # refusals under way at one leader, each with its request's event IDs
+CONFLICTS_MAX = 4096  # refusals under way at one leader, each with its events' fingerprints
 OPENING_MAX = 1000  # sessions asked for in one turn; each is an entry, and a client needs one
 _BODY_BYTES = attrgetter("body_bytes")
 
@@ -240,8 +240,9 @@ class Appender:
                 self._write(burst, single, context.number, tail, judged)
                 return
             pieces = starts(single.counts, len(single.streams))
+            events = fingerprints(unpack_columns(single.events, single.event_count)) if single.streams else b""
             parts = [
-                Part(stream, expected, judged.ids[start * ID_BYTES : stop * ID_BYTES])
+                Part(stream, expected, events[start * FINGERPRINT_BYTES : stop * FINGERPRINT_BYTES])
                 for stream, expected, (start, stop) in zip(single.streams, single.expected, pieces, strict=True)
             ]
             waiters = [(burst, sequence, sequence)]

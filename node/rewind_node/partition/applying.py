@@ -172,8 +172,9 @@ class _Applying:
             elif record.kind == RecordKind.SESSION:
                 self._index.sessions.opened(entry.index)
             elif record.kind == RecordKind.REFUSAL:
-                session, sequence, low, stream, expected, actual, of_mark = unpack_refusal(record.payload)
-                answer = wrong_version(stream, expected, actual, of_mark, logged=True)
+                refusal = unpack_refusal(record.payload)
+                session, sequence, low = refusal[:3]
+                answer = wrong_version(*refusal[3:], logged=True)
                 self._settle(SessionRun(session, sequence, 1, entry.index, record.offset, low, answer))
             elif record.kind == RecordKind.GROUP:
                 self.groups.append(self._index.groups.apply(entry.index, record.payload, self._index.position))

@@ -27,11 +27,10 @@ from rewind_node.partition.version_conflicts import Mismatch, stale_mark
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """A run judged against the tail: each part's first version, the versions it would leave, its events' IDs."""
+    """A run judged against the tail: each part's first version, and the versions it would leave."""
 
     first_versions: list[int]
     heads: dict[str, int]
-    ids: bytes
     mismatch: Mismatch | None
 
 
@@ -55,7 +54,7 @@ class Judge:
         marks = check_marks(single.marks)
         for name in marks:
             self._check_owner(context, name)
-        judged = self.run(context, single) if single.streams else Judged([], {}, b"", None)
+        judged = self.run(context, single) if single.streams else Judged([], {}, None)
         stale = stale_mark(marks, self._overlay.marks(context.number))
         return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
 
@@ -67,12 +66,12 @@ class Judge:
             raise TooLargeError(f"an append of {run.largest_append} events is over the limit of {APPEND_EVENTS_MAX}")
         if len(run.events) > APPEND_BYTES_MAX:
             raise TooLargeError(f"an append of {len(run.events)} bytes is over the limit of {APPEND_BYTES_MAX}")
-        ids = checked_ids(run.events, total)
+        checked_ids(run.events, total)
         tail_heads = self._overlay.heads[context.number]
         if self._are_new(context, run, tail_heads):
             streams = run.streams
             begun = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
-            return Judged([1] * len(streams), begun, ids, None)
+            return Judged([1] * len(streams), begun, None)
         heads: dict[str, int] = {}
         first_versions: list[int] = []
         mismatch = None
@@ -88,7 +87,7 @@ class Judge:
                 mismatch = Mismatch(stream, expected, version)
             first_versions.append(version + 1)
             heads[stream] = version + (1 if counts is None else counts[place])
-        return Judged(first_versions, heads, ids, mismatch)
+        return Judged(first_versions, heads, mismatch)
 
     def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
         """Return whether each part of a run begins a stream, as it expects: the rule where much is appended.

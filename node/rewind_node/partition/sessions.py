@@ -181,9 +181,12 @@ def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
     return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
 
 
-def wrong_version(stream: str, expected: int, actual: int, of_mark: bool, *, logged: bool) -> list[Any]:
+def wrong_version(
+    stream: str, expected: int, actual: int, of_mark: bool, duplicate_id: str = "", *, logged: bool
+) -> list[Any]:
     """Return how an append ended that was refused. `logged`: under its number, for every copy."""
-    return [int(Code.STALE_MARK if of_mark else Code.WRONG_VERSION), stream, expected, actual, logged]
+    answer = [int(Code.STALE_MARK if of_mark else Code.WRONG_VERSION), stream, expected, actual, logged]
+    return [*answer, duplicate_id] if duplicate_id else answer
 
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:

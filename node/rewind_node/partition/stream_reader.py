@@ -9,15 +9,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from xxhash import xxh3_128_digest
+
 from rewind_cluster.client_messages import Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, starts, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, read_place
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.records import RecordKind, Run, unpack_record, unpack_run
 from rewind_node.partition.applying import EventIndex
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
+FINGERPRINT_BYTES = ID_BYTES + 16  # a refusal under way keeps these, not the events
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +106,28 @@ class StoredRuns:
 
 
 class Part(NamedTuple):
-    """What an append wants of one stream. `ids` are its events', one after the other."""
+    """The events that an append has for one stream, as their `fingerprints`, and the version that it expects."""
 
     stream: str
     expected: int
-    ids: bytes
+    fingerprints: bytes
+
+
+class DuplicateIdError(ClusterError):
+    """An event of an append stands where the append expects it, with the same ID and another type or other data."""
+
+    def __init__(self, event_id: bytes) -> None:
+        super().__init__(event_id)
+        self.event_id = event_id
+
+
+def fingerprints(events: Events) -> bytes:
+    """Return each event's ID and a hash of its type and data. Metadata is left out: a retry has another trace ID."""
+    ids = (events.ids[at : at + ID_BYTES] for at in range(0, len(events.ids), ID_BYTES))
+    return b"".join(
+        event_id + xxh3_128_digest(b"%b\0%b" % (kind.encode(), data))
+        for event_id, kind, data in zip(ids, events.types, events.datas, strict=True)
+    )
 
 
 class StreamReader:
@@ -158,35 +178,49 @@ class StreamReader:
             raise _hole(stream, version)
 
     def earlier_answer(self, context: int, parts: Sequence[Part], runs: StoredRuns) -> list[Any] | None:
-        """Return how an append ended whose events already stand where it expects them, or None."""
+        """Return how an append ended whose events already stand where it expects them, or None.
+
+        Raises `DuplicateIdError` where the first event that differs has the same ID.
+        """
         places: list[tuple[int, int, int]] = []
-        for stream, expected, ids in parts:
-            found = self._place_of(context, stream, expected, ids, runs)
+        for part in parts:
+            found = self._place_of(context, part, runs)
             if found is None:
                 return None
             places.append(found)
         versions, positions, timestamps = map(list, zip(*places, strict=True))
         return [int(Code.OK), versions, positions, timestamps, None, None if len(parts) == 1 else [len(parts)]]
 
-    def _place_of(
-        self, context: int, stream: str, expected: int, ids: bytes, runs: StoredRuns
-    ) -> tuple[int, int, int] | None:
-        """Return version, position and timestamp of the last of the events that these IDs name."""
-        last_version = expected + len(ids) // ID_BYTES
-        if expected < 0 or self._index.head(context, stream) < last_version:
+    def _place_of(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
+        """Return version, position and timestamp of the last event of a part, if all of its events are stored."""
+        stream, expected, wanted = part
+        if not 0 <= expected < self._index.head(context, stream):
             return None
+        last_version = expected + len(wanted) // FINGERPRINT_BYTES
         version = expected
         for append in self._appends(context, stream, expected, runs, reverse=False):
             skipped = version + 1 - append.first_version
             taken = min(append.last_version, last_version) - version
-            held = append.events.ids[skipped * ID_BYTES : (skipped + taken) * ID_BYTES]
-            if held != ids[(version - expected) * ID_BYTES : (version - expected + taken) * ID_BYTES]:
+            held = fingerprints(append.events.slice(skipped, skipped + taken))
+            start = (version - expected) * FINGERPRINT_BYTES
+            if not _are_same(held, wanted[start : start + len(held)]):
                 return None
             version += taken
             if version == last_version:
                 ahead = version - append.first_version
                 return version, append.position + ahead, append.timestamp + ahead
         return None
+
+
+def _are_same(held: bytes, wanted: bytes) -> bool:
+    """Compare fingerprints. Raises `DuplicateIdError` where the first two that differ have the same ID."""
+    for at in range(0, len(held), FINGERPRINT_BYTES):
+        event_id = held[at : at + ID_BYTES]
+        if not wanted.startswith(event_id, at):
+            return False
+        if not wanted.startswith(held[at : at + FINGERPRINT_BYTES], at):
+            raise DuplicateIdError(event_id)
+    return True
 
 
 def _hole(stream: str, version: int) -> DamagedError:

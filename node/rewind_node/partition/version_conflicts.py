@@ -2,8 +2,8 @@
 
 A leader that finds another version than expected may have judged on a tail that will vanish, or may lead no more
 without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
-round begun after the request has succeeded. Then, where the events after `expected` already carry the very IDs of the
-request, the first answer is given instead.
+round begun after the request has succeeded. Then, where the events after `expected` already have the IDs, types and
+data of the request's, the first answer is given instead. The same ID with other content is refused, and named.
 
 A request of which an earlier copy is unanswered could be refused here and taken there. Such a refusal is first logged
 under the request's number, so that no copy of it can ever take effect. Meanwhile copies of the request join it.
@@ -19,7 +19,7 @@ from rewind_cluster.records import Refusal
 from rewind_node.clients.clients import Answer
 from rewind_node.partition.overlay import Waiter
 from rewind_node.partition.sessions import wrong_version
-from rewind_node.partition.stream_reader import Part, StoredRuns, StreamReader
+from rewind_node.partition.stream_reader import DuplicateIdError, Part, StoredRuns, StreamReader
 
 
 class Mismatch(NamedTuple):
@@ -29,6 +29,7 @@ class Mismatch(NamedTuple):
     expected: int
     actual: int
     of_mark: bool = False
+    duplicate_id: str = ""  # in hex: an event of the request is stored with other content
 
 
 def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
@@ -70,7 +71,10 @@ class Conflict:
     def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
         """Return the first answer, where the events stand already and `marks` are as far, or the refusal."""
         may_stand = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
-        earlier = reader.earlier_answer(self.context, self.parts, runs) if may_stand else None
+        try:
+            earlier = reader.earlier_answer(self.context, self.parts, runs) if may_stand else None
+        except DuplicateIdError as error:
+            earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
         return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
 
 

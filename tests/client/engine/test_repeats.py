@@ -290,3 +290,17 @@ def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, mon
     now_s += 61
     assert ids(events[3]) != first
     assert not lab.calls.repeats.any
+
+
+def test_an_event_whose_buffer_was_refilled_is_no_repetition(cluster: Cluster, store: rewind.Store) -> None:
+    buffer = bytearray(b"first")
+    event = NewEvent("Measured", buffer)
+    cluster.stop()
+    with pytest.raises(OutcomeUnknown):
+        store.append("s", event, timeout=SOON)
+    cluster.go_on()
+
+    buffer[:] = b"second"
+    result = store.append("s", event)
+
+    assert [each.data for each in store.read("s", after=result.version - 1)] == [b"second"]

@@ -2,6 +2,7 @@
 
     RewindError
     ├── InvalidArgument        outside the rules: nothing was sent, or a node refused it for good
+    │   └── DuplicateEventId   an idempotent append has an ID that the stream holds with other content
     ├── TooLarge               over a named limit
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
     ├── WrongExpectedVersion   the stream has another version; nothing was written, nor ever will be
@@ -22,6 +23,7 @@ may make the same append again, and until when.
 
 from collections.abc import Sequence
 from typing import ClassVar
+from uuid import UUID
 
 from rewind.new_events import NewEvent, named_events
 from rewind_cluster.columns import Events
@@ -37,6 +39,25 @@ class InvalidArgument(RewindError):  # noqa: N818 - the contract's names, here a
     """An argument is outside its rules. Nothing was written."""
 
 
+class DuplicateEventId(InvalidArgument):
+    """An idempotent append is no repetition, but `stream` holds its event ID `id` at `version`. Nothing was written.
+
+    The stored event has another type or other data, or the append's other events do not stand beside it.
+    """
+
+    def __init__(self, stream: str, event_id: UUID, version: int, difference: str) -> None:
+        super().__init__(stream, event_id, version, difference)
+        self.stream = stream
+        self.id = event_id
+        self.version = version
+
+    def __str__(self) -> str:
+        return (
+            f"append to stream {self.stream!r}: event ID {self.id} exists at version {self.version} {self.args[3]}; "
+            "nothing was written: repeat an append unchanged, and give a new event a new ID"
+        )
+
+
 class TooLarge(RewindError):  # noqa: N818
     """Something is over a named limit. Nothing was written."""
 
@@ -46,19 +67,24 @@ class CrossPartition(RewindError):  # noqa: N818
 
 
 class WrongExpectedVersion(RewindError):  # noqa: N818
-    """The stream has version `actual`, not `expected`. Nothing was written, and it never will be."""
+    """The stream has version `actual`, not `expected`. Nothing was written, and it never will be.
 
-    def __init__(self, stream: str, expected: int, actual: int) -> None:
+    `duplicate_id`: the ID of an event that stands where the append expects it, with another type or other data; else
+    None.
+    """
+
+    def __init__(self, stream: str, expected: int, actual: int, duplicate_id: UUID | None = None) -> None:
         super().__init__(stream, expected, actual)
         self.stream = stream
         self.expected = expected
         self.actual = actual
+        self.duplicate_id = duplicate_id
 
     def __str__(self) -> str:
-        return (
-            f"append to stream {self.stream!r} expected version {self.expected} but it is at {self.actual}: "
-            "nothing was written; read what was added since and decide again"
-        )
+        found = f"append to stream {self.stream!r} expected version {self.expected} but it is at {self.actual}"
+        if self.duplicate_id is not None:
+            found += f", and event ID {self.duplicate_id} exists with other content"
+        return f"{found}: nothing was written; read what was added since and decide again"
 
 
 class StaleMark(RewindError):  # noqa: N818

@@ -15,9 +15,11 @@ from rewind_cluster.fast import twinned
 class NewEvent:
     """An event to be appended.
 
-    `type`: 1 to 255 bytes of UTF-8. `data`: at most 1 MiB, opaque to the cluster. `id`: drawn at random for each append
-    where it is None, so that one object may be appended often; give it where a retry must be recognised beyond this
-    store's life. `metadata`: text to JSON values, at most 64 KiB packed.
+    `type`: 1 to 255 bytes of UTF-8. `data`: at most 1 MiB, opaque to the cluster. `metadata`: text to JSON values, at
+    most 64 KiB packed. `id`: drawn at random for each append where it is None, so one object may be appended often.
+
+    With IDs of your own, a repeated append is recognised from any process: if it has the same `expected` version, or
+    `idempotent=True`. Type and data must be equal too, or it is refused. Other appends do not check IDs.
 
     >>> from uuid import NAMESPACE_URL, uuid5
     >>> event = NewEvent("OrderPlaced", b"{}", id=uuid5(NAMESPACE_URL, "order-1/placed"), metadata={"user": "7"})

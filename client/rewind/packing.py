@@ -105,6 +105,15 @@ def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[E
     return columns, size
 
 
+def check_own_ids(given: NewEvent | tuple[NewEvent, ...]) -> None:
+    """Raise `InvalidArgument` unless each event has an ID from the caller, and no two have the same."""
+    ids = [given.id] if isinstance(given, NewEvent) else [event.id for event in given]
+    if None in ids:
+        raise InvalidArgument("idempotent=True needs an ID on each event: NewEvent(..., id=UUID); nothing was sent")
+    if len(set(ids)) < len(ids):
+        raise InvalidArgument("idempotent=True needs another ID for each event of the append; nothing was sent")
+
+
 def with_metadata(events: Events, more: Mapping[str, str]) -> Events:
     """Return events that carry more metadata, where they do not carry any of it or are full already."""
     metadatas = events.metadatas or (None,) * events.event_count

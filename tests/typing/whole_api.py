@@ -87,6 +87,7 @@ def appending() -> None:
         result = store.append("order-1", make_events(), NO_STREAM, timeout=1.5)
         assert_type(result, AppendResult)
         assert_type(store.append("order-1", NewEvent("OrderPaid", b""), expected=result.version), AppendResult)
+        assert_type(store.append("order-1", NewEvent("OrderPaid", b"", uuid4()), idempotent=True), AppendResult)
         assert_type(store.submit("order-1", NewEvent("OrderPaid", b""), ANY), Future[AppendResult])
         parts = [("{a}1", make_events(), 0), ("{a}2", make_events(), ANY)]
         assert_type(store.append_many(parts, timeout=1), list[AppendResult])
@@ -175,6 +176,7 @@ async def appending_async() -> None:
     async with connect_async(URL) as store:
         assert_type(store, AsyncStore)
         assert_type(await store.append("order-1", make_events(), NO_STREAM, timeout=1.5), AppendResult)
+        assert_type(await store.append("order-1", NewEvent("OrderPaid", b"", uuid4()), idempotent=True), AppendResult)
         future = await store.submit("order-1", NewEvent("OrderPaid", b""), ANY)
         assert_type(future, asyncio.Future[AppendResult])
         assert_type(await future, AppendResult)
@@ -258,6 +260,9 @@ def failing(store: Store) -> str:
         assert_type(error.stream, str)
         assert_type(error.expected, int)
         assert_type(error.actual, int)
+        assert_type(error.duplicate_id, UUID | None)
+    except rewind.DuplicateEventId as error:
+        assert_type((error.stream, error.id, error.version), tuple[str, UUID, int])
     except (rewind.Unavailable, rewind.Overloaded, rewind.StorageFull, rewind.DeadlineExceeded) as error:
         assert_type(error.retriable, bool)
     except (rewind.OutcomeUnknown, rewind.CrossPartition, rewind.InvalidArgument, rewind.TooLarge) as error:

@@ -99,12 +99,22 @@ class Store:
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def append(
-        self, stream: str, events: EventsArgument, expected: int = ANY, *, timeout: float | None = None
+        self,
+        stream: str,
+        events: EventsArgument,
+        expected: int = ANY,
+        *,
+        timeout: float | None = None,
+        idempotent: bool = False,
     ) -> AppendResult:
         """Append an event, or several atomically, to a stream, and return where the last one stands.
 
         `expected`: the version that the stream must have: a number, `NO_STREAM`, or `ANY`. When this returns, a
         majority of the partition's replicas has the events on disk.
+
+        `idempotent`: write the events only if the stream does not hold their IDs, and else return the first result,
+        whoever wrote them and whenever. Each event needs an `id`. The same ID with another type or other data raises
+        `DuplicateEventId`. It reads the stream first: all of it once, later what was added.
 
         Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded`, `StorageFull` where surely nothing was written;
         `OutcomeUnknown` where that could not be learnt in time; `InvalidArgument`, `TooLarge`, `Closed`. After
@@ -117,9 +127,13 @@ class Store:
         >>> store.append("order-1", NewEvent("OrderLost", b""), expected=1)
         Traceback (most recent call last):
         rewind.errors.WrongExpectedVersion: append to stream 'order-1' expected version 1 but it is at 3: ...
+        >>> from uuid import uuid4
+        >>> refund = NewEvent("OrderRefunded", b"{}", id=uuid4())
+        >>> [store.append("order-1", refund, idempotent=True).version for _ in range(2)]
+        [4, 4]
         """
         self._engine.check_open()
-        append = self._calls.append(stream, events, expected, timeout)
+        append = self._calls.append(stream, events, expected, timeout, idempotent)
         try:
             return self._engine.ask(append)  # type: ignore[no-any-return]
         except RewindError as error:

@@ -63,6 +63,7 @@ class Append(Call):
         "_parts",
         "asker",
         "given",
+        "idempotent",
         "many",
         "marks",
         "open",
@@ -98,6 +99,7 @@ class Append(Call):
         self.single = single
         self._parts = parts
         self.many = many
+        self.idempotent = False  # see `rewind.core.idempotency`
         self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given

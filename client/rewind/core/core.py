@@ -14,6 +14,7 @@ from rewind.core.append import Append
 from rewind.core.connection import SILENCE_US, Connection, Phase, Traffic
 from rewind.core.connections import Connections, Work
 from rewind.core.group_member import Groups
+from rewind.core.idempotency import IdempotentAppends
 from rewind.core.keychain import Keychain
 from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
 from rewind.core.requests import Request
@@ -78,6 +79,7 @@ class Core:
         self._writers = Writers(
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
         )
+        self._idempotent = IdempotentAppends(self.append, self.request)
         self._under_way = 0
         self._look_us = 0
         self._deadline_us: int | None = None  # no deadline of what is under way is earlier
@@ -94,11 +96,14 @@ class Core:
 
     def append(self, append: Append, now_us: int) -> None:
         """Take an append."""
-        self._under_way += 1
         deadline_us = append.deadline_us = append.deadline_us or now_us + append.timeout_us
         if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
             self._stirred = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
+        if append.idempotent and not self._idempotent.is_step(append):
+            self._idempotent.add(append, now_us)
+            return
+        self._under_way += 1
         writers = self._writers
         writer = writers.by_place.get((append.origin.context, append.partition)) or writers.begin(append)
         writer.waiting.append(append)
@@ -115,7 +120,7 @@ class Core:
     @property
     def writing(self) -> bool:
         """Whether an append, or anything else that writes, is under way."""
-        return self._writers.busy or self._requests.writing
+        return bool(self._idempotent.queues) or self._writers.busy or self._requests.writing
 
     def missing(self) -> dict[tuple[int, int], int]:
         """Return how many appends to which context and partition make `take` due before `wake_us`; else one does."""
@@ -124,6 +129,7 @@ class Core:
     def abandon(self) -> None:
         """End every call now, telling what is known of it: the store closes."""
         self._stirred = True
+        self._end_queued(self._idempotent.abandon())
         self._writers.abandon(self._work.completed, "the store was closed")
         for request in self._requests.take_all():
             request.abandon()
@@ -195,10 +201,14 @@ class Core:
         """Judge the time, and return what is to be done. Messages that have arrived must have been told before."""
         if now_us >= self.wake_us:
             self._judge_time(now_us)
-        writers = self._writers
+        writers, idempotent = self._writers, self._idempotent
+        if idempotent.queues:
+            self._continue_idempotent(now_us)
         writers.send(self._under_way, self._work.completed, now_us)
         if (self._stirred or writers.stirred) and (shut_out := self._connections.shut_out()):
             self._fail_all(*shut_out)
+        if idempotent.queues and self._work.completed:  # steps that have failed just now
+            self._continue_idempotent(now_us)
         work, self._work = self._work, Work()
         self._under_way -= len(work.completed)
         # Who appends one at a time waits for all that is done here: so only for what can have changed.
@@ -206,6 +216,13 @@ class Core:
             self._see_to_others(work, now_us)
         self._connections.take_work(work)
         return work
+
+    def _continue_idempotent(self, now_us: int) -> None:
+        """Replace the steps of idempotent appends that have ended by the appends that end with them."""
+        completed = self._work.completed
+        before = len(completed)
+        completed[:] = self._idempotent.advance(completed, now_us)
+        self._under_way += len(completed) - before  # only their steps were counted
 
     def _see_to_others(self, work: Work, now_us: int) -> None:
         """Look after all but appends, and find out when to look again."""
@@ -272,6 +289,7 @@ class Core:
     def _fail_all(self, error: type[RewindError], why: str) -> None:
         """End every call: no node lets this client in. What was sent and not answered stays unknown."""
         self._stirred = True
+        self._end_queued(self._idempotent.deny(error, why))
         for writer in self._writers:
             writer.deny(self._work.completed, error, why)
         for request in self._requests.take_all():
@@ -279,6 +297,11 @@ class Core:
             self._request_done(request)
         for consumers in (self.feeds, self.groups):
             consumers.end_all(lambda what: error(f"{what}: {why}"))
+
+    def _end_queued(self, appends: list[Append]) -> None:
+        """Complete idempotent appends that have ended before their first step."""
+        self._work.completed += appends
+        self._under_way += len(appends)
 
     def _learn_map(self, connection: Connection, message: MapIs) -> None:
         if message.cluster_id != self.cluster_id:
@@ -356,7 +379,8 @@ class Core:
     def _expire(self, now_us: int) -> None:
         why = self._connections.troubles()
         deadlines = self._writers.expire(now_us, self._work.completed, why)
-        deadlines.append(self._requests.expire(now_us, why))
+        self._end_queued(self._idempotent.expire(now_us, why))
+        deadlines += self._requests.expire(now_us, why), self._idempotent.next_deadline_us()
         left = [deadline_us for deadline_us in deadlines if deadline_us is not None]
         self._deadline_us = max(min(left), now_us + DEADLINE_GRAIN_US) if left else None
 

@@ -33,7 +33,9 @@ def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> Outc
         repeats, caller = append.asker
         repeats.told(append, caller)
     again = "append the same event objects again within a minute, or this error's parts"
-    if append.marks:
+    if append.idempotent:
+        advice = "append it again with idempotent=True, at any time and from anywhere, and it takes effect once"
+    elif append.marks:
         advice = "append it again with the same marks, and it takes effect once: StaleMark says that they are set"
     elif append.is_conditional:
         advice = f"{again} at any time and from anywhere, and it takes effect once"

@@ -1,6 +1,8 @@
 """What it means that a node refuses an append: what ends it for good, what only its burst, and what callers hear."""
 
 from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
 
 from rewind.core.append import Append
 from rewind.errors import (
@@ -25,7 +27,7 @@ FINAL: dict[int, type[RewindError]] = {
     Code.ACCESS_DENIED: AccessDenied,
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
 }
-CONFLICTS: dict[int, type[RewindError]] = {Code.WRONG_VERSION: WrongExpectedVersion, Code.STALE_MARK: StaleMark}
+CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK)
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 KNOWN_CODES = frozenset(map(int, Code))
 
@@ -46,6 +48,14 @@ class Rejection:
     def leads(self) -> bool:
         """Whether the node that refused may still be the right one to ask."""
         return self.code in _LEADER_REFUSES
+
+
+def conflict(answer: list[Any]) -> RewindError:
+    """Return the error of an answer with one of the `CONFLICTS`. Raises `ValueError` if it is malformed."""
+    _, code, name, expected, actual, _, *more = answer
+    if code == Code.STALE_MARK:
+        return StaleMark(name, expected, actual)
+    return WrongExpectedVersion(name, expected, actual, UUID(more[0]) if more and type(more[0]) is str else None)
 
 
 def not_taken(append: Append, refusal: tuple[int | None, str], why: str) -> RewindError:

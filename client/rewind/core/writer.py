@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from rewind.core.append import ANSWER_US, Append, results_of, runs_of
 from rewind.core.connection import Connection
 from rewind.core.doubts import Doubts, Question, outcome_unknown
-from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, not_taken
+from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, conflict, not_taken
 from rewind.core.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
 from rewind.tokens import Origin
@@ -266,11 +266,11 @@ class Writer:
     def _refused(self, append: Append, epoch: int, code: int, answer: list[Any]) -> Rejection | None:
         """Settle one refused copy; return a rejection where the append is to be sent again."""
         if code in CONFLICTS:
-            _, _, stream, expected, actual, logged = answer[:6]
+            logged = answer[5]
             self._close_copy(append, epoch)
             # Refused under its number, no other copy can be taken. Else that is known only of this one.
             if logged or not append.open:
-                append.error = CONFLICTS[code](stream, expected, actual)
+                append.error = conflict(answer)
             return None
         if code in FINAL:
             self._close_copy(append, epoch)

@@ -25,7 +25,16 @@ from rewind.core.starts import Seek, seek_position, seek_time
 from rewind.engine.repeats import Repeats, this_caller
 from rewind.errors import ContextNotFound, CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
 from rewind.events import Context, NewEvent
-from rewind.packing import EVENT_BYTES, RandomIds, check_known_type, given_events, new_events, only_event, with_metadata
+from rewind.packing import (
+    EVENT_BYTES,
+    RandomIds,
+    check_known_type,
+    check_own_ids,
+    given_events,
+    new_events,
+    only_event,
+    with_metadata,
+)
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
@@ -74,7 +83,9 @@ class Calls:
         assert slots is not None
         return slots.partitions[bisect_right(slots.firsts, slot(stream)) - 1]
 
-    def append(self, stream: str, events: EventsArgument, expected: int, timeout: float | None) -> Append:
+    def append(
+        self, stream: str, events: EventsArgument, expected: int, timeout: float | None, idempotent: bool = False
+    ) -> Append:
         """Return an append to one stream."""
         name = arguments.check_stream(stream)
         version = arguments.check_expected(expected)
@@ -90,6 +101,9 @@ class Calls:
             size, event_id, kind, data, metadata, event = only
             single = (name, version, event_id, kind, data, metadata)
             append = Append((), size + len(name), partition, self.origin, timeout_us, False, single, event)
+        if idempotent is not False:
+            append.idempotent = arguments.check_flag("idempotent", idempotent)
+            check_own_ids(given if only is None else event)
         if self._tracing is not None:
             self._trace(append, self._tracing)
         if self.repeats.any:

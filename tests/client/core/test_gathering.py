@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from rewind.core.rounds import APPENDS_MIN, PATIENCE_US, PATIENCE_US_MAX
 from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, GATHER_US, SMALL_BYTES
+from rewind.core.writers import APPENDS_MIN, PATIENCE_US, PATIENCE_US_MAX
 from rewind.packing import EVENT_BYTES
 
 

@@ -185,7 +185,7 @@ PLANTS = (
             Change(
                 StreamReader._place_of,
                 """
-                - if held != ids[(version - expected) * ID_BYTES : (version - expected + taken) * ID_BYTES]:
+                - if not _are_same(held, wanted[start : start + len(held)]):
                 + if False:
                 """,
             ),

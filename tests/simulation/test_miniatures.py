@@ -19,7 +19,7 @@ from rewind_cluster.planning.layout import Layout
 def growing(*faults: Fault) -> Plan:
     """Return a plan in which a fourth node comes, with no other faults than these."""
     plan = draw_plan(FIRST_SEED)
-    shape = replace(plan.shape, late_nodes=1, partitions=3, old_level=False, network=CALM)
+    shape = replace(plan.shape, late_nodes=1, partitions=3, old_level=0, zones=0, network=CALM)
     return replace(plan, shape=shape, faults=faults)
 
 

@@ -1,16 +1,44 @@
 """Whole clusters among faults, a seed each: every promise is kept, and the cluster comes back."""
 
+from collections import Counter
+
 import pytest
+from simulator import short_runs
 from simulator.campaign import run_seed
+from simulator.faults.outages import OUTAGES
+from simulator.flavours import draw_plan
 
-SEEDS = 200
-SEEDS_PER_TEST = 2
-FIRSTS = range(1, SEEDS + 1, SEEDS_PER_TEST)
+from rewind_cluster import levels
+
+SEEDS = range(1, 201)
+SHORT_SEEDS = range(short_runs.FIRST_SEED, short_runs.FIRST_SEED + 100)
+SEEDS_PER_TEST, SHORT_SEEDS_PER_TEST = 2, 5
 
 
-@pytest.mark.parametrize("first", FIRSTS)
-def test_every_promise_is_kept_and_the_cluster_comes_back(first: int) -> None:
-    results = [run_seed(seed) for seed in range(first, first + SEEDS_PER_TEST)]
+def assert_clean(first: int, count: int) -> None:
+    results = [run_seed(seed) for seed in range(first, first + count)]
 
     failed = [f"seed {result.seed} ({result.flavour}): {result.violations}" for result in results if result.violations]
     assert not failed, "\n".join([*failed, "tell its story with: python tests/support/simulate.py --seed N"])
+
+
+@pytest.mark.parametrize("first", SEEDS[::SEEDS_PER_TEST])
+def test_every_promise_is_kept_and_the_cluster_comes_back(first: int) -> None:
+    assert_clean(first, SEEDS_PER_TEST)
+
+
+@pytest.mark.parametrize("first", SHORT_SEEDS[::SHORT_SEEDS_PER_TEST])
+def test_every_promise_is_kept_in_short_runs(first: int) -> None:
+    assert_clean(first, SHORT_SEEDS_PER_TEST)
+
+
+@pytest.mark.parametrize("seeds", [SEEDS, SHORT_SEEDS], ids=["full", "short"])
+def test_most_seeds_run_the_current_product_with_all_its_features(seeds: range) -> None:
+    plans = [draw_plan(seed) for seed in seeds]
+
+    first_levels = Counter(plan.shape.old_level if plan.shape.elastic else levels.FIRST for plan in plans)
+    assert first_levels[0] > len(plans) * 0.55
+    assert first_levels[levels.MARKS]
+    assert {plan.shape.zones for plan in plans} == {0, 2, 3}
+    assert {fault.kind for plan in plans for fault in plan.faults} >= {*OUTAGES, "upgrade"}
+    assert {operation.kind for plan in plans for operation in plan.operations} >= {"track", "mark", "delete"}

@@ -109,7 +109,7 @@ def test_elastic_seeds_have_the_shipped_controller_and_half_of_them_old_nodes() 
     kinds = {fault.kind for plan in plans for fault in plan.faults}
     assert kinds >= {*ELASTIC_KINDS, "upgrade"}
     assert not kinds & {"wipe", "membership", "duel", "move"}
-    assert 10 <= sum(plan.shape.old_level for plan in plans) <= 30
+    assert 10 <= sum(bool(plan.shape.old_level) for plan in plans) <= 30
     assert {plan.shape.late_nodes for plan in plans} == {0, 1, 2, 3, 4}
 
 

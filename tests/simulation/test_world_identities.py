@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from simulator.campaign import run_seed
 from simulator.faults.identities import FIRST_SEED, IDENTITY_KINDS
-from simulator.faults.kinds import FAULT_KINDS, apply, heal_all
+from simulator.faults.kinds import apply, heal_all
 from simulator.flavours import draw_plan
 from simulator.plan import Fault
 
@@ -80,11 +80,11 @@ def test_healing_takes_copies_away_for_good(founded: Any) -> None:
     assert founded.twins[0].starts == starts
 
 
-def test_seeds_from_before_there_were_such_faults_are_what_they_were() -> None:
+def test_only_later_seeds_have_faults_of_identity() -> None:
     before = {fault.kind for seed in range(FIRST_SEED - 40, FIRST_SEED) for fault in draw_plan(seed).faults}
     beyond = {fault.kind for seed in range(FIRST_SEED, FIRST_SEED + 40) for fault in draw_plan(seed).faults}
 
-    assert before <= set(FAULT_KINDS)
+    assert not before & set(IDENTITY_KINDS)
     assert beyond >= set(IDENTITY_KINDS)
 
 

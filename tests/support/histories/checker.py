@@ -12,6 +12,8 @@ What is checked, of each partition:
 * each subscription and each `read_all` gave the events between its checkpoints that match its filter, all, in order and
   once, whatever the cluster went through meanwhile (`scanning`);
 * consumer groups: nothing is skipped, settled without a reason or by others than the owner (`grouping`);
+* tracking marks rise, once for each value, together with their events (`marking`); deleted contexts stay deleted
+  (`contexts`);
 * all of them, save reads of any replica, took effect between their beginning and their end, in the log's order, as if
   one after the other (`timeline`). That order is one for all streams of a partition, and none spans two partitions.
 
@@ -28,9 +30,11 @@ from histories.answers import (
     check_pipelines,
 )
 from histories.authors import Appends, Authors
+from histories.contexts import check_contexts
 from histories.grouping import Groups
 from histories.history import AppendDone, History, Outcome, ReadDone, ScanDone
 from histories.logs import StoredEntry, StoredLog
+from histories.marking import check_marks
 from histories.reading import Readings
 from histories.replicas import check_replicas, copies_of, final_log
 from histories.scanning import Scans
@@ -55,7 +59,7 @@ def check(
     own: defaultdict[int, History] = defaultdict(History)
     for operation in history:
         own[operation.partition].add(operation)
-    violations: list[Violation] = []
+    violations = list(check_contexts(history.contexts))
     for partition in sorted({log.partition for log in logs} | own.keys()):
         replicas = [log for log in logs if log.partition == partition]
         final = final_log(replicas, voters)
@@ -63,6 +67,7 @@ def check(
         partition_check = _Partition(partition, final, own[partition])
         violations += partition_check.violations
         violations += partition_check.group_violations(replicas, final, own[partition], steady=steady)
+        violations += check_marks(final, replicas, own[partition].marks)
         if copies is not None:
             violations += partition_check.missing_copies(replicas, final, copies)
     return violations

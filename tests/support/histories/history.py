@@ -169,7 +169,51 @@ class ScanDone:
     whole: bool = False
 
 
-Operation = AppendDone | ReadDone | ScanDone | MemberDone | GroupSaid
+@dataclass(frozen=True, slots=True)
+class MarkDone:
+    """An append that was to raise the tracking mark `name` to `value`, or with `value` 0 a read of that mark.
+
+    `actual`: the value that a read or a `StaleMark` reported. `event`: the ID of the append's first event, "" if it
+    has none. An append with events is in the history as an `AppendDone` too.
+    """
+
+    client: int
+    number: int
+    context: int
+    partition: int
+    begun_us: int
+    ended_us: int | None
+    name: str
+    value: int
+    outcome: Outcome
+    actual: int | None = None
+    event: str = ""
+
+
+class ContextEvent(StrEnum):
+    """What a client did with a context, or learnt about it."""
+
+    OPENED = "opened"  # created, or found by its name
+    MAYBE_DELETED = "maybe deleted"  # a deletion was sent
+    DELETED = "deleted"  # a deletion was acknowledged
+    MISSING = "missing"  # a call got `ContextNotFound`
+
+
+@dataclass(frozen=True, slots=True)
+class ContextDone:
+    """An operation on the context with the number `context`. Its `partition` is 0."""
+
+    client: int
+    number: int
+    context: int
+    partition: int
+    begun_us: int
+    ended_us: int
+    name: str
+    event: ContextEvent
+
+
+Operation = AppendDone | ReadDone | ScanDone | MemberDone | GroupSaid | MarkDone | ContextDone
 
 
 @dataclass(slots=True)
@@ -181,6 +225,8 @@ class History:
     scans: list[ScanDone] = field(default_factory=list)
     members: list[MemberDone] = field(default_factory=list)
     said: list[GroupSaid] = field(default_factory=list)
+    marks: list[MarkDone] = field(default_factory=list)
+    contexts: list[ContextDone] = field(default_factory=list)
 
     def add(self, operation: Operation) -> None:
         """Take in one operation that has ended."""
@@ -192,11 +238,15 @@ class History:
             self.scans.append(operation)
         elif isinstance(operation, MemberDone):
             self.members.append(operation)
+        elif isinstance(operation, MarkDone):
+            self.marks.append(operation)
+        elif isinstance(operation, ContextDone):
+            self.contexts.append(operation)
         else:
             self.said.append(operation)
 
     def __iter__(self) -> Iterator[Operation]:
-        return chain(self.appends, self.reads, self.scans, self.members, self.said)
+        return chain(self.appends, self.reads, self.scans, self.members, self.said, self.marks, self.contexts)
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -208,6 +258,8 @@ class History:
         yield from (_line("scan", operation) for operation in self.scans)
         yield from (_line("member", operation) for operation in self.members)
         yield from (_line("said", operation) for operation in self.said)
+        yield from (_line("mark", operation) for operation in self.marks)
+        yield from (_line("context", operation) for operation in self.contexts)
 
     @classmethod
     def of_lines(cls, lines: Iterable[str]) -> "History":
@@ -275,4 +327,6 @@ _OF_FIELDS: dict[str, Callable[[dict[str, Any]], Operation]] = {
     "scan": _scan,
     "member": _member,
     "said": _said,
+    "mark": lambda fields: MarkDone(**fields | {"outcome": Outcome(fields["outcome"])}),
+    "context": lambda fields: ContextDone(**fields | {"event": ContextEvent(fields["event"])}),
 }

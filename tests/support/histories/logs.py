@@ -18,7 +18,7 @@ from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.group_records import Operation, unpack_operation
 from rewind_cluster.names import CONTROL
-from rewind_cluster.records import RecordKind, Run, iterate_body, unpack_run
+from rewind_cluster.records import RecordKind, Run, iterate_body, unpack_marking, unpack_run
 from rewind_node.partition.group_table import GroupTable
 from rewind_node.storage.store import Store
 
@@ -45,7 +45,7 @@ class StoredAppend(NamedTuple):
 class StoredEntry:
     """One entry. `digest` is its header's, in hexadecimal digits; it seals all entries before.
 
-    `groups`: what happens to consumer groups; a dump does not tell.
+    `groups`: what happens to consumer groups; `marks`: the tracking marks that it sets. A dump has neither.
     """
 
     index: int
@@ -54,6 +54,7 @@ class StoredEntry:
     context: int = 0
     appends: tuple[StoredAppend, ...] = ()
     groups: tuple[Operation, ...] = ()
+    marks: tuple[tuple[str, int], ...] = ()
 
 
 class GroupView(NamedTuple):
@@ -79,7 +80,7 @@ class StoredLog:
     """One replica. `node` is for people. `committed`: up to which index it is known to be committed.
 
     `damage`: what of it could not be read, a line each. `groups`: the states of consumer groups as of `committed`, None
-    where they are not known.
+    where they are not known. `marks`: likewise the tracking marks, by context and name.
     """
 
     node: str
@@ -88,6 +89,7 @@ class StoredLog:
     entries: list[StoredEntry] = field(default_factory=list)
     damage: list[str] = field(default_factory=list)
     groups: GroupViews | None = None
+    marks: dict[tuple[int, str], int] | None = None
 
 
 def log_of_store(store: Store, partition: int, node: str, committed: int | None = None) -> StoredLog:
@@ -110,13 +112,17 @@ def log_of_store(store: Store, partition: int, node: str, committed: int | None 
 def _stored_entry(entry: Entry) -> StoredEntry:
     appends: list[StoredAppend] = []
     groups: list[Operation] = []
+    marks: list[tuple[str, int]] = []
     if entry.kind is EntryKind.RECORDS:
         for record in iterate_body(entry.body):
             if record.kind == RecordKind.RUN:
                 appends += _stored_appends(entry, unpack_run(record.payload), unpack_events(record.events))
             elif record.kind == RecordKind.GROUP:
                 groups.append(unpack_operation(record.payload))
-    return StoredEntry(entry.index, entry.term, entry.digest.hex(), entry.context, tuple(appends), tuple(groups))
+            elif record.kind == RecordKind.MARK:
+                marks += unpack_marking(record.payload).marks.items()
+    header = entry.index, entry.term, entry.digest.hex(), entry.context
+    return StoredEntry(*header, tuple(appends), tuple(groups), tuple(marks))
 
 
 def views_of(table: GroupTable) -> GroupViews:

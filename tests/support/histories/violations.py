@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from histories.group_history import GroupSaid, MemberDone
-from histories.history import ANY, AppendDone, Operation, Part, ReadDone, ScanDone
+from histories.history import ANY, AppendDone, ContextDone, MarkDone, Operation, Part, ReadDone, ScanDone
 
 
 class Kind(StrEnum):
@@ -37,6 +37,8 @@ class Kind(StrEnum):
     UNEARNED = "unearned settlement"  # settled, and no application had dealt with it
     LOST_SETTLEMENT = "lost settlement"  # told to the application as counting, and released without it
     ATTEMPTS = "attempts"  # a delivery counts otherwise than what has failed before
+    MARK = "wrong mark"  # a tracking mark does not rise in the log, or a replica has another value than its log
+    CONTEXT = "wrong context"  # a deleted context is still there, or one that was not deleted is gone
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,11 @@ def describe(operation: Operation) -> str:
         told = f"member {operation.member} of group {operation.group}: {len(operation.handed)} deliveries"
     elif isinstance(operation, GroupSaid):
         told = f"{operation.said}: {_answer(operation)}"
+    elif isinstance(operation, MarkDone):
+        asked = f"raise mark {operation.name!r} to {operation.value}" if operation.value else f"mark {operation.name!r}"
+        told = f"{asked}: {operation.outcome}" + ("" if operation.actual is None else f", it is at {operation.actual}")
+    elif isinstance(operation, ContextDone):
+        told = f"context {operation.name!r}: {operation.event}"
     else:
         told = _read(operation) if isinstance(operation, ReadDone) else _scan(operation)
     return f"{who}, partition {operation.partition}, context {operation.context}: {told}"

@@ -1,7 +1,19 @@
 """All planted bugs by name, in the order of the modules that hold them."""
 
-from planted import appends, clients, consensus, consumers, durability, groups, identities, indexes, places, reads
+from planted import (
+    appends,
+    clients,
+    consensus,
+    consumers,
+    durability,
+    groups,
+    identities,
+    indexes,
+    marks,
+    places,
+    reads,
+)
 from planted.plant import Plant
 
-MODULES = (durability, consensus, reads, appends, indexes, clients, consumers, groups, identities, places)
+MODULES = (durability, consensus, reads, appends, indexes, clients, consumers, groups, identities, places, marks)
 PLANTS: dict[str, Plant] = {plant.name: plant for module in MODULES for plant in module.PLANTS}

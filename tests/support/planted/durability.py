@@ -28,7 +28,7 @@ PLANTS = (
         "vote not persisted",
         "the vote is left out of the stored state",
         "a voter that restarts votes twice in a term, and two leaders of it commit different entries",
-        9,
+        1,
         ("elections",),
         (
             Change(
@@ -44,7 +44,7 @@ PLANTS = (
         "vote sent before it is durable",
         "a new term or vote does not call for a commit",
         "as if it were not persisted, for as long as no other commit comes",
-        9,
+        1,
         ("elections",),
         (
             Change(
@@ -60,7 +60,7 @@ PLANTS = (
         "term not persisted",
         "after a restart the term is that of the log's last entry",
         "a replica follows a leader that it had promised to follow no more, and votes again in a term it has voted in",
-        9,
+        1,
         ("elections",),
         (
             Change(

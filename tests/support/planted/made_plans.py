@@ -27,9 +27,9 @@ PLANS = {
     "crossfire": plan_of(fault(1, "crossfire", for_s=3, choice=1)),
     "outrun": plan_of(fault(2.5, "outrun")),
     "silent controller": plan_of(fault(2, "impatience"), fault(2.5, "cut-off", for_s=9), duration_us=11_000_000),
-    "half upgraded": plan_of(fault(1, "upgrade"), old_level=True),
+    "half upgraded": plan_of(fault(1, "upgrade"), old_level=1),
     "two at once": plan_of(
-        *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=True
+        *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=1
     ),
 }
 SHOWN_BY = {

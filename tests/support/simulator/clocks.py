@@ -9,6 +9,7 @@ MILLION = 1_000_000
 DRIFT_PPM_MAX = 100_000  # a tenth too fast or too slow: far worse than any quartz
 WALL_DRIFT_PPM_MAX = 500
 WALL_SKEW_US_MAX = 2 * MILLION
+NTP_GAIN = 40  # leaves a skew of 50 ms at most
 UPTIME_US_MAX = 100 * 86_400 * MILLION
 EPOCH_US = 1_750_000_000 * MILLION
 
@@ -23,6 +24,10 @@ class MachineClock:
         self._wall_us = EPOCH_US + random.randint(-WALL_SKEW_US_MAX, WALL_SKEW_US_MAX)
         self.jump_us = 0  # what the wall clock is off by, beyond its drift
         self.reboot(0)
+
+    def synchronize(self) -> None:
+        """Bring the wall clock close to the true time, as NTP does."""
+        self._wall_us = EPOCH_US + (self._wall_us - EPOCH_US) // NTP_GAIN
 
     def reboot(self, true_us: int) -> None:
         """Let the monotonic clock begin anew, as it does when a machine starts."""

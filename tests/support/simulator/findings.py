@@ -33,6 +33,9 @@ NEEDLESS_MOVE = "move without need"
 REMOVED_HEARD = "removed node heard"
 LEVEL_TOO_HIGH = "level too high"
 UNSETTLED = "cluster does not settle"
+FALSELY_WELL = "all is well without reason"
+FALSELY_READY = "ready without data"
+NEVER_WELL = "cluster does not report health"
 ELASTIC = (
     REPLICA_ID_TWICE,
     WITHDRAWN_TOO_SOON,
@@ -45,6 +48,9 @@ ELASTIC = (
     REMOVED_HEARD,
     LEVEL_TOO_HIGH,
     UNSETTLED,
+    FALSELY_WELL,
+    FALSELY_READY,
+    NEVER_WELL,
 )
 
 _OWNERS = {  # whose code it was that broke down

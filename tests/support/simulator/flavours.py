@@ -8,20 +8,26 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from simulator import miniatures
+from rewind_cluster import levels
+from simulator import miniatures, short_runs
 from simulator.clients.group_operations import draw_group_operations
-from simulator.clients.operations import draw_operations
-from simulator.faults import crossfires, elastic
+from simulator.clients.operations import draw_mark_operations, draw_operations
+from simulator.clients.tenants import draw_tenant_operations
+from simulator.faults import crossfires, elastic, outages
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
-from simulator.plan import Plan, Shape
+from simulator.plan import Fault, Operation, Plan, Shape
 from simulator.randomness import source
 
 PREFERRED_SHARE = 0.75
 DURATION_US = (18_000_000, 32_000_000)
 EARLY_US = 2_500_000  # founding takes a second or so
 KEPT_CUT_CHANCE = 0.2
+OLD_LEVELS = {0: 8, levels.MARKS: 1, levels.FIRST: 1}  # weights, for seeds below the elastic ones; 0 is the current
+ZONES = (0, 0, 2, 3, 3)
+NTP_CHANCE = 0.85  # with skewed wall clocks no node says that all is well
+OUTAGES = (0, 1, 1, 2)  # of a run of full length
 DELAYS_US = ((100, 1_500), (200, 5_000), (500, 20_000))  # one machine room, one town, two towns
 
 
@@ -73,11 +79,7 @@ def flavour_of(seed: int) -> Flavour:
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
     flavour = flavour_of(seed)
-    shape = _draw_shape(source(seed, "shape"), flavour)
-    if seed >= elastic.FIRST_SEED:
-        shape = elastic.elastic_shape(source(seed, "elastic shape"), shape)
-    if seed >= miniatures.FIRST_SEED:
-        shape = miniatures.miniature_shape(source(seed, "miniature shape"), shape)
+    shape = _shape_of(seed, flavour)
     random = source(seed, "faults")
     faults = draw_faults(random, shape, _weights(flavour))
     if flavour.early:
@@ -85,24 +87,52 @@ def draw_plan(seed: int) -> Plan:
         hurried = random.sample(range(len(faults)), int(len(faults) * flavour.early))
         faults = [replace(fault, at_us=early[i]) if i in hurried else fault for i, fault in enumerate(faults)]
         faults.sort(key=lambda fault: fault.at_us)
-    if shape.elastic:
-        faults = [fault for fault in faults if fault.kind != "wipe"]
-        if shape.miniature:
-            faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, faults)
-            if seed >= crossfires.FIRST_SEED:
-                faults += miniatures.draw_crossfires(source(seed, "crossfires"), shape)
-        else:
-            faults += elastic.draw_elastic_faults(source(seed, "elastic"), shape)
-        faults.sort(key=lambda fault: fault.at_us)
-    elif seed >= FIRST_SEED:
-        faults += draw_identity_faults(source(seed, "identities"), shape)
-        faults.sort(key=lambda fault: fault.at_us)
+    faults = sorted(_all_faults(seed, shape, faults), key=lambda fault: fault.at_us)
     operations = draw_operations(source(seed, "operations"), shape)
     operations += draw_group_operations(source(seed, "groups"), shape, len(operations))
+    if shape.elastic and shape.old_level != levels.FIRST:
+        drawn = draw_mark_operations(source(seed, "marks"), shape)
+        drawn += draw_tenant_operations(source(seed, "tenants"), shape)
+        operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]
     operations.sort(key=lambda operation: operation.at_us)
     sender, receiver = random.sample(range(shape.nodes), 2)
-    cut = (sender, receiver) if random.random() < KEPT_CUT_CHANCE and not shape.elastic else None
+    cut = (sender, receiver) if random.random() < KEPT_CUT_CHANCE and seed < elastic.FIRST_SEED else None
     return Plan(seed, shape, tuple(faults), tuple(operations), cut)
+
+
+def _shape_of(seed: int, flavour: Flavour) -> Shape:
+    """Return a seed's shape. Only runs whose memberships the simulator changes itself stay at feature level 1."""
+    shape = _draw_shape(source(seed, "shape"), flavour)
+    random = source(seed, "deployment")
+    if seed >= elastic.FIRST_SEED:
+        shape = elastic.elastic_shape(source(seed, "elastic shape"), shape)
+    elif not shape.memberships:
+        (old_level,) = random.choices(list(OLD_LEVELS), list(OLD_LEVELS.values()))
+        shape = replace(shape, elastic=True, old_level=old_level)
+    if seed >= miniatures.FIRST_SEED:
+        shape = miniatures.miniature_shape(source(seed, "miniature shape"), shape)
+    if seed >= short_runs.FIRST_SEED:
+        shape = short_runs.short_shape(source(seed, "short shape"), shape)
+    return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
+
+
+def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
+    """Return the ordinary faults, or some of them, with those of the seed's range."""
+    if seed < elastic.FIRST_SEED:
+        faults = ordinary + (draw_identity_faults(source(seed, "identities"), shape) if seed >= FIRST_SEED else [])
+        if shape.elastic:
+            random = source(seed, "outages")
+            faults += elastic.draw_upgrades(random, shape) + outages.draw_outages(random, shape, random.choice(OUTAGES))
+        return faults
+    ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
+    if shape.short:
+        return short_runs.draw_short_faults(source(seed, "short"), shape, ordinary)
+    if not shape.miniature:
+        return ordinary + elastic.draw_elastic_faults(source(seed, "elastic"), shape)
+    faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, ordinary)
+    if seed >= crossfires.FIRST_SEED:
+        faults += miniatures.draw_crossfires(source(seed, "crossfires"), shape)
+    return faults
 
 
 def _draw_shape(random: Random, flavour: Flavour) -> Shape:

@@ -74,7 +74,11 @@ class Host(Machine):
         self._down_until_us = 0
         self.node_name = name
         shape = world.shape
-        self.level = levels.PROGRAM if shape.elastic and not shape.old_level else levels.FIRST  # that its program tells
+        self.level = (shape.old_level or levels.PROGRAM) if shape.elastic else levels.FIRST  # that its program reports
+        self.labels: dict[str, str] = {}
+        if shape.zones:
+            self.labels["zone"] = f"zone-{source(world.seed, f'zone-{name}').randrange(shape.zones)}"
+        self.predecessors: list[str] = []  # IDs of the nodes that had this one's name and lost their disks here
         self._stopping = Stopping()
         self._stopped_for_us = 0
         self._retired = False
@@ -143,7 +147,13 @@ class Host(Machine):
         self.node_id = stored.decode()
         return Node(
             NodeInfo(
-                self.node_id, self.node_name, self.address, self.peer_address, f"{self.place}:7072", level=self.level
+                self.node_id,
+                self.node_name,
+                self.address,
+                self.peer_address,
+                f"{self.place}:7072",
+                self.labels,
+                self.level,
             ),
             Plan(self.seeds or world.seeds, world.shape.partitions, world.shape.replication_factor),
             store,
@@ -222,6 +232,7 @@ class Host(Machine):
         """Lose everything, the node's ID included; the next node here may get a name of its own."""
         self.crash(notice=False)
         self.wiped += 1
+        self.predecessors = [] if rename else [*self.predecessors, *filter(None, [self.node_id])]
         self.node_id = ""
         if rename:
             self.node_name = f"{self.name}-{self.wiped}"
@@ -246,7 +257,7 @@ class Host(Machine):
     def become_twin(self, original: "Host", place: str) -> None:
         """Have a copy of another host's disk and its configuration."""
         self._settle(place or self.place)
-        self.node_name, self.seeds = original.node_name, original.seeds
+        self.node_name, self.seeds, self.labels = original.node_name, original.seeds, original.labels
         self.engine = original.engine.copy(source(self.world.seed, f"disk-{self.name}"), self.watch, self.world.now_us)
         self.reserve = SimulatedReserve(self.engine)
 

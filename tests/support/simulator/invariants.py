@@ -3,23 +3,22 @@
 `Invariants` is told of each turn of a host. It knows the truth about all disks and logs, which no controller does.
 """
 
+from collections import Counter
 from collections.abc import Collection
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Layout, Situation
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
+from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.replica import Replica
-from rewind_node.placement import readiness
 from rewind_node.placement.readiness import ready_replicas
-from rewind_node.placement.situation import current_situation
 from rewind_node.state import State
 from rewind_node.storage import dropping
 from simulator.findings import (
@@ -45,6 +44,7 @@ if TYPE_CHECKING:
     from simulator.disk import FaultyEngine
 
 LAG_MAX = 100  # entries: what a learner may lack of those before the one that gives it a vote
+COPIES_IN_MAX, COPIES_OUT_MAX = 1, 2  # at a time to a node and from a node, as the manual says
 
 
 class Group(NamedTuple):
@@ -55,14 +55,26 @@ class Group(NamedTuple):
     voters: "dict[ReplicaId, Progress | None]"
 
 
+class Placed(NamedTuple):
+    """A replica that the map wants on a node."""
+
+    partition: int
+    node: str
+    replica: ReplicaId
+
+
 class Decision(NamedTuple):
     """What a controller has logged and not yet applied: up to which index, and how things stood before."""
 
     term: int
     index: int
     led_us: int  # for so long it had been the controller
-    layout: Layout
-    intended: set[tuple[int, str, ReplicaId]]
+    replace_after_us: int
+    intended: set[Placed]
+    coming: set[Placed]  # of those, the ones that their groups have not settled on yet
+    copies: list[Placed]  # of those, the ones that are being copied and make progress
+    active: set[str]
+    silent: set[str]
 
 
 class Invariants:
@@ -79,9 +91,8 @@ class Invariants:
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
         self._decisions: dict[Host, Decision] = {}
-        self._controls_us: dict[
-            int, int
-        ] = {}  # by term: since when partition 0 has had its leader, on that one's clock
+        self._copied: set[tuple[int, ReplicaId]] = set()
+        self._controls_us: dict[int, int] = {}  # by term: when partition 0 got its leader, on that one's clock
         self._last: dict[tuple[FaultyEngine, int], ReplicaId] = {}  # in service, by disk and partition
         self._repairing: dict[Host, tuple[int, set[int]]] = {}  # partitions under repair after the last turn, by start
         self._level = 0
@@ -100,13 +111,15 @@ class Invariants:
 
     def look(self, host: Host) -> None:
         """See whether all holds after a turn of a host."""
-        if host.node is None or host.node.state.map is None:
+        if host.node is None or host.node.state.map is None or host in self._world.twins:
             return
         self._see_repairs(host)
         self._see_replicas(host)
         for partition, replica in host.node.state.replicas.items():
             if replica.raft.role is Role.LEADER:
                 self._see_steps(host, partition, replica)
+                if partition in host.node.state.map.moving:
+                    self._see_copied(partition, replica.raft)
         self._see_map(host)
         self._see_plans(host)
         self._see_copies(host)
@@ -212,7 +225,9 @@ class Invariants:
         if state.map.level > self._level:
             self._level = state.map.level
             for other in self._world.hosts:
-                if other.node_id in state.map.nodes and other.level < self._level:
+                # Removing a dead node of level 1 needs level 2, so both are logged in one entry.
+                is_removed = self._level == levels.PLACES and state.map.state(other.node_id) is NodeState.LEAVING
+                if other.node_id in state.map.nodes and other.level < self._level and not is_removed:
                     text = f"the cluster has level {self._level}, and {other.name} knows {other.level}"
                     self._note(LEVEL_TOO_HIGH, CONTROL, text)
 
@@ -229,7 +244,14 @@ class Invariants:
             for node in set(nodes).difference(voted):
                 self._note(HALF_COPIED, partition, f"clients are sent to {node}, whose replica has never had a vote")
 
-    # Copies. Limits hold when one is decided on: another that was stuck then, or seemed over, may go on beside it.
+    # Copies. Limits hold when one is decided on: another that was stuck then may go on beside it.
+
+    def _see_copied(self, partition: int, raft: Raft) -> None:
+        """Remember the replicas that have had nearly all of the log: a copy is over then, even if it lags again."""
+        for member in raft.membership.members:
+            progress = raft.progress(member)
+            if progress is None or progress.voter or progress.match >= raft.commit - self._lag_max:
+                self._copied.add((partition, member))
 
     def _see_copies(self, host: Host) -> None:
         assert host.node is not None
@@ -245,67 +267,75 @@ class Invariants:
             if decision.term == control.raft.term:
                 self._judge(decision, control.map)
         if control.applied < last and host not in self._decisions:
-            layout = Layout(_situation(state))
-            led_us = state.now_us - self._controls_us[control.raft.term]
-            self._decisions[host] = Decision(control.raft.term, last, led_us, layout, _intended(control.map))
+            self._decisions[host] = self._decision(state, control)
+
+    def _decision(self, state: State, control: ControlPartition) -> Decision:
+        """Return how things stand as a controller logs an entry. No code of the planner has a part in this."""
+        cluster_map, raft = control.map, control.raft
+        silent = set(state.silences.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
+        stuck = silent | state.peers.full | ({state.me.id} if state.storage_full else set())
+        intended = _intended(cluster_map)
+        coming = {
+            each for each in intended if each.replica not in cluster_map.settled(each.partition).replicas.values()
+        }
+        over = self._copied | self._gone
+        return Decision(
+            raft.term,
+            raft.log.last_index,
+            state.now_us - self._controls_us[raft.term],
+            cluster_map.settings.replace_after_us or 0,
+            intended,
+            coming,
+            [each for each in coming if each.node not in stuck and (each.partition, each.replica) not in over],
+            {node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE},
+            silent,
+        )
 
     def _judge(self, decision: Decision, cluster_map: ClusterMap) -> None:
-        layout = decision.layout
-        for partition, target, replica in sorted(_intended(cluster_map) - decision.intended):
-            if cluster_map.is_placed_by_hand(partition):
+        def source(partition: int) -> str:
+            nodes = cluster_map.settled(partition).nodes
+            return next((node for node in nodes if node not in decision.silent), nodes[0])
+
+        copies = list(decision.copies)
+        for new in sorted(_intended(cluster_map) - decision.intended):
+            if cluster_map.is_placed_by_hand(new.partition):
                 continue  # what an operator asks for does not wait
-            if replica == cluster_map.settled(partition).replicas.get(target):
+            if new.replica == cluster_map.settled(new.partition).replicas.get(new.node):
                 continue  # a move that is taken back copies nothing
-            if why := _why_needless(decision, cluster_map, partition, target):
-                self._note(NEEDLESS_MOVE, partition, why)
-            for node, copies, limit in (
-                (target, layout.copies_in, COPIES_IN_MAX),
-                (layout.source(partition), layout.copies_out, COPIES_OUT_MAX),
-            ):
-                copies[node] += 1
-                if copies[node] > limit:
-                    self._note(TOO_MANY_COPIES, CONTROL, f"{copies[node]} copies at once at {node}; {limit} may be")
-
-
-def _situation(state: State) -> Situation:
-    """Return a controller's situation after its turn, in which a copy that was over may have come to lag again."""
-    situation = current_situation(state)
-    led = [replica for replica in state.replicas.values() if replica.leading]
-    over = {
-        (each.partition, member)
-        for each in led
-        for member in each.raft.membership.members
-        if _has_copy(each.raft, member)
-    }
-    return replace(situation, complete=over.union(situation.complete))
-
-
-def _has_copy(raft: Raft, member: ReplicaId) -> bool:
-    """Return whether a member votes, or has been sent all that is committed and has nearly all of it."""
-    progress = raft.progress(member)
-    if progress is None or progress.voter:
-        return True
-    return progress.next > raft.commit and progress.match >= max(1, raft.commit - readiness.HEIR_LAG_MAX)
+            if why := _why_needless(decision, cluster_map, new.partition, new.node):
+                self._note(NEEDLESS_MOVE, new.partition, why)
+            copies.append(new)
+            if (count := sum(each.node == new.node for each in copies)) > COPIES_IN_MAX:
+                self._note(TOO_MANY_COPIES, CONTROL, f"{count} copies at once to {new.node}")
+            if (count := sum(source(each.partition) == source(new.partition) for each in copies)) > COPIES_OUT_MAX:
+                self._note(TOO_MANY_COPIES, CONTROL, f"{count} copies at once from {source(new.partition)}")
 
 
 def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:
-    """Return why a replica should have stayed on a node that is to stay, "" where not. Hosts have no labels."""
-    layout = decision.layout
-    for source in set(layout.places[partition]).difference(cluster_map.placement(partition).nodes):
-        if layout.states[source] is not NodeState.ACTIVE or source in layout.comers.get(partition, ()):
-            continue
-        has, gets = len(layout.held[source]), len(layout.held[target])
-        if layout.answers(source) and has < gets + 2:
-            return f"it goes from a node that is to have {has} replicas to one that is to have {gets}"
-        if not layout.answers(source) and decision.led_us < (layout.settings.replace_after_us or 0):
-            return f"a controller of {decision.led_us / 1e6:.1f} s gives {source} up"
+    """Return why a replica should have stayed on a node that is to stay, "" where not."""
+    held = Counter(each.node for each in decision.intended)
+    nodes = {each.node for each in decision.intended if each.partition == partition}
+    coming = {each.node for each in decision.coming if each.partition == partition}
+    for source in sorted((nodes & decision.active) - coming - set(cluster_map.placement(partition).nodes)):
+        if source in decision.silent:
+            if decision.led_us < decision.replace_after_us:
+                return f"a controller of {decision.led_us / 1e6:.1f} s gives {source} up"
+        elif held[source] < held[target] + 2 and not _spreads(cluster_map, nodes, source, target):
+            return f"it goes from a node that is to have {held[source]} replicas to one that is to have {held[target]}"
     return ""
 
 
-def _intended(cluster_map: ClusterMap) -> set[tuple[int, str, ReplicaId]]:
-    """Return all replicas that there should be, with partition and node."""
+def _spreads(cluster_map: ClusterMap, nodes: Collection[str], source: str, target: str) -> bool:
+    """Return whether a move takes a replica to a zone that has fewer of its partition."""
+    zones = {node: info.labels.get("zone") for node, info in cluster_map.nodes.items()}
+    others = [zones.get(node) for node in nodes if node != source]
+    return others.count(zones.get(target)) < others.count(zones.get(source))
+
+
+def _intended(cluster_map: ClusterMap) -> set[Placed]:
+    """Return all replicas that there should be."""
     return {
-        (partition, *placed)
+        Placed(partition, *placed)
         for partition in cluster_map.partitions
         for placed in cluster_map.placement(partition).replicas.items()
     }

@@ -25,6 +25,8 @@ class Machine:
         self.number = number
         self.name = name
         self.clock = MachineClock(source(world.seed, f"clock-{name}"))
+        if world.shape.ntp:
+            self.clock.synchronize()
         self.up = False
         self.paused = False
         self.busy_us = 0  # until when the turn that has run takes

@@ -34,7 +34,7 @@ def miniature_shape(random: Random, shape: Shape) -> Shape:
         partitions=random.choice((2, 2, 3)),
         replication_factor=3,
         clients=2,
-        duration_us=DURATION_US + RISE_US * shape.old_level,
+        duration_us=DURATION_US + RISE_US * bool(shape.old_level),
         miniature=True,
     )
 

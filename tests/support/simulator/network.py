@@ -8,6 +8,7 @@ Nobody but the end itself knows that it has closed until a notice arrives, and a
 dialled finds out by its heartbeats, the other never.
 """
 
+from collections import Counter
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -54,6 +55,7 @@ class Network:
         self._random = random
         self._ports: dict[str, tuple[Host, str]] = {}
         self._cuts: dict[tuple[int, int], int] = {}
+        self._blocks: Counter[tuple[int, int]] = Counter()  # by dialler and listener
         self._numbers = 0
 
     def listen(self, host: "Host", address: str, port: str) -> None:
@@ -111,8 +113,29 @@ class Network:
     def mend_all(self) -> None:
         """Take all cuts away."""
         self._cuts.clear()
+        self._blocks.clear()
         for connection in list(self.connections.values()):
             self._recheck_connection(connection)
+
+    def block(self, dialler: "Machine", listener: "Machine") -> None:
+        """Close and refuse the connections that one machine dials to another. The other can still dial it."""
+        self._blocks[dialler.number, listener.number] += 1
+        for connection in self.between(dialler, listener):
+            if connection.dial.machine is dialler:
+                self.close(connection, DIALLER)
+
+    def unblock(self, dialler: "Machine", listener: "Machine") -> None:
+        """Take one block away."""
+        self._blocks -= Counter([(dialler.number, listener.number)])
+
+    def reaches(self, dialler: "Machine", listener: "Machine") -> bool:
+        """Return whether one machine can have a connection to another."""
+        pair = dialler.number, listener.number
+        return pair not in self._blocks and pair not in self._cuts and pair[::-1] not in self._cuts
+
+    def connects(self, one: "Machine", other: "Machine") -> bool:
+        """Return whether each of two machines can have a connection to the other."""
+        return self.reaches(one, other) and self.reaches(other, one)
 
     def between(self, one: "Machine", other: "Machine") -> list[Connection]:
         """Return the connections between two machines, whoever dialled."""
@@ -216,7 +239,7 @@ class Network:
         if found is None or not found[0].up:
             return self._reconnect_us(dial)
         host = found[0]
-        if self.is_cut(dial.machine.number, host.number) or self.is_cut(host.number, dial.machine.number):
+        if not self.reaches(dial.machine, host):
             return self._random.randint(*RECONNECT_CUT_US)
         if host.paused or dial.machine.paused:
             return self._reconnect_us(dial)

@@ -20,8 +20,9 @@ class Shape:
     `flavour` names the kind of trouble that prevails (`simulator.flavours`). `clients` counts client machines.
     `late_nodes` are not among the seeds and start later. `duration_us` is the time from the start to the last fault.
     `memberships`: replicas of data partitions are added and removed meanwhile, as a controller would. `elastic`: the
-    shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: its nodes begin with level 1.
-    `miniature`: see `simulator.miniatures`.
+    shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: the feature level that its nodes
+    begin with, 0 for the current one. `miniature`: see `simulator.miniatures`; `short`: `simulator.short_runs`.
+    `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     """
 
     flavour: str
@@ -34,8 +35,11 @@ class Shape:
     memberships: bool
     network: NetworkProfile
     elastic: bool = False
-    old_level: bool = False
+    old_level: int = 0
     miniature: bool = False
+    short: bool = False
+    zones: int = 0
+    ntp: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
 from simulator.faults.kinds import apply
 from simulator.findings import Finding, of_exception, of_violation
+from simulator.health import Health
 from simulator.hurry import hurried
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
@@ -43,18 +44,21 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     world = World(plan.seed, plan.shape, keep_story=keep_story)
     leaderships = Leaderships(world)
     workload = Workload(world, plan, leaderships)
-    invariants = Invariants(world)
+    invariants, health = Invariants(world), Health(world)
+    if plan.shape.elastic:
+        world.turned += [invariants.look, health.look]
+        world.at(0, health.watch)
     try:
         with hurried(miniature=plan.shape.miniature) if plan.shape.elastic else nullcontext():
-            findings = _course(world, plan, workload, leaderships, invariants)
+            findings = _course(world, plan, workload, leaderships)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
-        findings = [*invariants.findings, of_exception(error)]
+        findings = [of_exception(error)]
     finally:
         logger.setLevel(level)
     return Outcome(
         plan,
         workload.history,
-        tuple(findings),
+        (*invariants.findings, *health.findings, *findings),
         world.trace_hash(),
         _counts(world, plan, workload, leaderships),
         workload.records,
@@ -64,11 +68,7 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     )
 
 
-def _course(
-    world: World, plan: Plan, workload: Workload, leaderships: Leaderships, invariants: Invariants
-) -> list[Finding]:
-    if plan.shape.elastic:
-        world.turned.append(invariants.look)
+def _course(world: World, plan: Plan, workload: Workload, leaderships: Leaderships) -> list[Finding]:
     world.start()
     leaderships.watch()
     workload.begin()
@@ -80,7 +80,7 @@ def _course(
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
     violations = check(workload.history, verdict.logs(), steady=steady)
-    return [*invariants.findings, *verdict.findings, *map(of_violation, violations)]
+    return [*verdict.findings, *map(of_violation, violations)]
 
 
 def _counts(world: World, plan: Plan, workload: Workload, leaderships: Leaderships) -> dict[str, dict[str, int]]:
@@ -91,6 +91,7 @@ def _counts(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
             "leader changes": leaderships.changes,
             "node starts": sum(host.starts for host in world.hosts),
             "simulated seconds": world.now_us // 1_000_000,
+            **dict(sorted(world.tally.items())),
             **{f"struck by {kind}": count for kind, count in sorted(world.ambushes.items())},
         },
     }

@@ -24,6 +24,7 @@ def unsettled(world: World) -> Iterator[str]:
     yield from _nodes_left(world, cluster_map)
     yield from _members_left(world, cluster_map)
     yield from _uneven_leads(world, cluster_map)
+    yield from _unspread(world, cluster_map)
 
 
 def _nodes_left(world: World, cluster_map: ClusterMap) -> Iterator[str]:
@@ -34,6 +35,9 @@ def _nodes_left(world: World, cluster_map: ClusterMap) -> Iterator[str]:
         elif node not in up:
             yield f"{info.name} ({node[:6]}) is in the map and gone"
     for node, host in up.items():
+        assert host.node is not None
+        if CONTROL in host.node.state.repairs:
+            yield f"{host.name} has a damaged replica of partition 0"
         if node in cluster_map.removed:
             yield f"{host.name} was removed and still runs"
         elif node not in cluster_map.nodes and cluster_map.node_named(host.node_name) is None:
@@ -69,6 +73,21 @@ def _stores_left(world: World, partition: int, nodes: tuple[str, ...]) -> Iterat
 
 def _has_data(host: Host, partition: int) -> bool:
     return bool(host.engine.rows(log_table(partition)) or host.engine.rows(RAFT, *partition_range(partition)))
+
+
+def _unspread(world: World, cluster_map: ClusterMap) -> Iterator[str]:
+    """Yield the partitions, 0 included, that have two more voters in one zone than in another with a node to spare."""
+    zones = {host.node_id: host.labels.get("zone") for host in world.hosts if host.node_id in cluster_map.nodes}
+    for partition in (CONTROL, *cluster_map.partitions) if world.shape.zones else ():
+        leader = world.leader(partition)
+        replica = world.replica(leader, partition) if leader is not None else None
+        if replica is None or (partition != CONTROL and cluster_map.is_placed_by_hand(partition)):
+            continue
+        membership = replica.raft.membership
+        voters = {membership.members[voter].node for voter in membership.voters}
+        counts = Counter(zones.get(node) for node in voters)
+        if any(counts[zones[node]] + 2 <= max(counts.values()) for node in zones.keys() - voters):
+            yield f"partition {partition} is not spread over the zones: its voters are in {dict(counts)}"
 
 
 def _uneven_leads(world: World, cluster_map: ClusterMap) -> Iterator[str]:

@@ -10,18 +10,21 @@ from collections.abc import Iterator
 
 from histories.history import Outcome
 from histories.logs import StoredLog, log_of_store, views_of
+from histories.violations import Kind
 
+from rewind.errors import ContextNotFound
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.storage.layout import LOG_PREFIX, RAFT
 from simulator.clients.workload import Workload
-from simulator.faults.elastic import settle_down
+from simulator.faults.elastic import newest_map, settle_down
 from simulator.faults.kinds import heal_all
 from simulator.faults.promises import may_lose, partition_of
 from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
     GROUP_BEHIND,
+    NEVER_WELL,
     NO_CATCH_UP,
     NO_SERVICE,
     SURPRISE,
@@ -29,6 +32,7 @@ from simulator.findings import (
     UNSETTLED,
     Finding,
 )
+from simulator.health import attention, is_ready
 from simulator.machines import Host
 from simulator.plan import Plan
 from simulator.settling import unsettled
@@ -50,10 +54,13 @@ MEMBERS_LEAVE_US = 10_000_000
 # Until the last election that the healing calls for: five of the longest waits of a follower without a leader.
 TERMS_SETTLE_US = 10_000_000
 TERMS_WATCHED_US = 6_000_000  # three of them
+SHORT_TERMS_WATCHED_US = 2_000_000  # one, in short runs
 TERMS_LOOK_US = 500_000
 # Upgrades one after the other, some moves of each partition one after the other, hand-overs a second apart after 3 s.
 SETTLES_US = 90_000_000
 SETTLES_LOOK_US = 1_000_000
+WELL_US = 10_000_000  # a few reports, and the time for which a problem that is over may still be shown
+WELL_LOOK_US = 250_000
 
 
 class Verdict:
@@ -64,6 +71,7 @@ class Verdict:
         self._world = world
         self._plan = plan
         self._workload = workload
+        self._terms_watched_us = SHORT_TERMS_WATCHED_US if plan.shape.short else TERMS_WATCHED_US
         self._cut_pair: set[int] = set()  # the hosts at the ends of the cut that is kept
 
     def reach(self) -> None:
@@ -77,7 +85,7 @@ class Verdict:
             left = ", ".join(self._workload.left())
             self._found(CALL_NEVER_ENDS, f"{CALLS_END_US // 1_000_000} s after everything was healed: {left}")
         self._see_service()
-        if plan.shape.elastic:
+        if plan.shape.elastic and not self._cut_pair:
             self._see_settling()
         self._see_catching_up()
         self._see_consumers()
@@ -85,6 +93,9 @@ class Verdict:
         world.run_while(lambda: self._workload.busy, world.now_us + CALLS_END_US)
         self._see_catching_up()  # again: replicas that the audit found damaged are being repaired
         self._see_terms()
+        if plan.shape.elastic:
+            self._see_health()
+            self._see_deleted_contexts()
         for surprise in self._workload.records.surprises:
             self._found(SURPRISE, surprise)
 
@@ -130,9 +141,45 @@ class Verdict:
         world, limit_us = self._world, self._world.now_us + SETTLES_US
         while next(unsettled(world), None) and world.now_us < limit_us:
             settle_down(world)
-            world.run_until(world.now_us + SETTLES_LOOK_US)
+            world.run_while(lambda: next(unsettled(world), None), world.now_us + SETTLES_LOOK_US, WELL_LOOK_US)
         for text in unsettled(world):
             self._found(UNSETTLED, f"{text}, {SETTLES_US // 1_000_000} s after the cluster served again")
+
+    # Its nodes say so.
+
+    def _see_health(self) -> None:
+        world = self._world
+        if self._cut_pair:
+            world.network.mend_all()
+            self._cut_pair = set()
+            self._see_settling()
+            self._see_catching_up()
+        elif next(unsettled(world), None) and not self.findings:
+            self._see_settling()  # the audit has found damage
+        if not world.run_while(lambda: next(self._unwell(), None), world.now_us + WELL_US, WELL_LOOK_US):
+            for text in self._unwell():
+                self._found(NEVER_WELL, f"{text}, {WELL_US // 1_000_000} s after the cluster had settled")
+
+    def _unwell(self) -> Iterator[str]:
+        """Yield the members that are not ready or report a problem."""
+        cluster_map = newest_map(self._world)
+        for host in self._world.hosts:
+            if host.node is None or cluster_map is None or host.node_id not in cluster_map.nodes:
+                continue
+            if lines := attention(host):
+                yield f"{host.name} reports {lines}"
+            elif not is_ready(host):
+                yield f"{host.name} is not ready"
+
+    def _see_deleted_contexts(self) -> None:
+        """Append to each context whose deletion was acknowledged: by now every node has heard of it."""
+        world, deadline_us = self._world, self._world.now_us + CALLS_END_US
+        appends = self._workload.append_to_deleted_contexts()
+        world.run_while(lambda: any(each.result is None and each.error is None for each in appends), deadline_us)
+        for append in appends:
+            if not isinstance(append.error, ContextNotFound):
+                answer = append.error or append.result
+                self._found(Kind.CONTEXT, f"an append to the deleted context {append.origin.context} got {answer!r}")
 
     # Its replicas catch up.
 
@@ -209,12 +256,12 @@ class Verdict:
         while (risen := self._watch_terms()) and self._world.now_us <= limit_us:
             pass
         for partition, (before, term) in risen.items():
-            text = f"from {before} to {term} in {TERMS_WATCHED_US // 1_000_000} quiet seconds"
+            text = f"from {before} to {term} in {self._terms_watched_us // 1_000_000} quiet seconds"
             self._found(TERMS_RISE, f"partition {partition}: {text}")
 
     def _watch_terms(self) -> dict[int, tuple[int, int]]:
         """Let time pass as long as no term rises, and return those that have: from what to what."""
-        before, until_us = self._terms(), self._world.now_us + TERMS_WATCHED_US
+        before, until_us = self._terms(), self._world.now_us + self._terms_watched_us
         risen: dict[int, tuple[int, int]] = {}
         while not risen and self._world.now_us < until_us:
             self._world.run_until(self._world.now_us + TERMS_LOOK_US)
@@ -245,6 +292,11 @@ class Verdict:
                     log = log_of_store(replica.store, partition, host.name, replica.applied)
                     if isinstance(replica, DataPartition):
                         log.groups = views_of(replica.index.groups)
+                        log.marks = {
+                            (context, name): value
+                            for context in {entry.context for entry in log.entries}
+                            for name, value in replica.index.marks.of(context).items()
+                        }
                     logs.append(log)
         return logs
 

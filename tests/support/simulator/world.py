@@ -51,6 +51,7 @@ class World:
         self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.ambushes: Counter[str] = Counter()  # that have struck, by kind
+        self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
         hosts = shape.nodes + shape.late_nodes + SPARES * shape.elastic
@@ -97,12 +98,12 @@ class World:
             callback(*arguments)
         self.now_us = max(self.now_us, us)
 
-    def run_while(self, condition: Callable[[], Any], limit_us: int) -> bool:
+    def run_while(self, condition: Callable[[], Any], limit_us: int, look_us: int = LOOK_US) -> bool:
         """Let time pass as long as `condition` holds, to the time `limit_us` at most; return whether it has ended."""
         while condition():
             if self.now_us >= limit_us:
                 return False
-            self.run_until(min(limit_us, self.now_us + LOOK_US))
+            self.run_until(min(limit_us, self.now_us + look_us))
         return True
 
     # The trace.

@@ -5,6 +5,7 @@ the shipped core as any application would. What it believes of a stream's versio
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from rewind.core import request_types
@@ -13,18 +14,19 @@ from rewind.core.reads import StreamRead
 from rewind.core.request_types import Chunk
 from rewind.core.requests import Call, Request
 from rewind.engine.calls import Calls
-from rewind.errors import OutcomeUnknown, WrongExpectedVersion
+from rewind.errors import OutcomeUnknown, StaleMark, WrongExpectedVersion
 from rewind.events import ANY, Context
 from rewind.tokens import make_token
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.context_readers import ContextReader
 from simulator.clients.members import Worker
-from simulator.clients.operations import ORDERED_CONTEXT
+from simulator.clients.operations import ORDERED_CONTEXT, TENANT
 from simulator.clients.operators import operate
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Tag, new_events
 from simulator.clients.subscribers import Subscriber
+from simulator.clients.tenants import Tenant
 from simulator.plan import Operation
 from simulator.world import World
 
@@ -55,6 +57,8 @@ class Application:
         self.seed = seed
         self._own = Progress()
         self._versions: dict[tuple[int, str], int] = {}
+        self._marks: dict[tuple[str, str], int] = {}  # by context and name
+        self._tenant = Tenant(self)
         self._waiting: list[Operation] = []
         self._paused = False
         self._life = 0  # counts restarts: what an earlier life has asked for is not listened to
@@ -104,19 +108,24 @@ class Application:
         self._ask(request_types.find_context("default", OPENING_TIMEOUT_US), self._found)
 
     def _found(self, context: Context) -> None:
-        self._use("default", context)
+        self.use("default", context)
         self._ask(request_types.create_context(ORDERED_CONTEXT, OPENING_TIMEOUT_US, ordered=True), self._created)
 
     def _created(self, context: Context) -> None:
-        self._use("ordered", context)
+        self.use("ordered", context)
         for consumer in self.consumers:
             consumer.begin()
         self._do_waiting()
 
-    def _use(self, name: str, context: Context) -> None:
+    def use(self, name: str, context: Context) -> None:
+        """Send operations that name this context to it from now on."""
+        self.calls[name] = self.calls_for(context)
+
+    def calls_for(self, context: Context) -> Calls:
+        """Return the calls of a store for a context."""
         calls = Calls(self.machine.core.routing, OPENING_TIMEOUT_US)
         calls.open_context(context, self.machine.core.cluster_id)
-        self.calls[name] = calls
+        return calls
 
     def start(self, call: Call, ended: Callable[[Any], None]) -> None:
         """Hand a call to the core and listen for its end, as long as this life lasts."""
@@ -139,6 +148,8 @@ class Application:
             self._waiting.append(operation)
         elif operation.kind == "pause":
             self._pause(operation.arguments["for_ms"] * 1000)
+        elif operation.arguments["context"] == TENANT and TENANT not in self.calls:
+            self._tenant.open(partial(self.do, operation))
         else:
             _DO[operation.kind](self, operation)
 
@@ -188,6 +199,11 @@ class Application:
     def _append(self, operation: Operation) -> None:
         self._write(operation, 0, self._expectations(operation))
 
+    def _track(self, operation: Operation) -> None:
+        arguments = operation.arguments
+        value = self._marks.get((arguments["context"], arguments["mark"]), 0) + arguments["step"]
+        self._write(operation, 0, self._expectations(operation), marks={arguments["mark"]: value})
+
     def _submit(self, operation: Operation) -> None:
         """Let many appends to one stream be under way at once, each expecting what the one before leaves."""
         (first,) = self._expectations(operation)
@@ -195,7 +211,13 @@ class Application:
             self._write(operation, place, [first if first == ANY else first + place])
 
     def _write(
-        self, operation: Operation, place: int, expectations: list[int], attempt: int = 0, first: Tag | None = None
+        self,
+        operation: Operation,
+        place: int,
+        expectations: list[int],
+        attempt: int = 0,
+        first: Tag | None = None,
+        marks: dict[str, int] | None = None,
     ) -> None:
         """Make an append, the operation's one at `place`; where its outcome stays unknown, make it again.
 
@@ -208,23 +230,29 @@ class Application:
         ]
         calls = self.calls[arguments["context"]]
         timeout = arguments["timeout_ms"] / 1000
-        append = calls.append(*parts[0], timeout) if len(parts) == 1 else calls.append_many(parts, timeout)
+        is_single = len(parts) == 1 and marks is None
+        append = calls.append(*parts[0], timeout) if is_single else calls.append_many(parts, timeout, marks)
         tag = first or self.recorder.begin_append(operation, append, parts)
 
         def ended(call: Append) -> None:
             again = isinstance(call.error, OutcomeUnknown) and attempt < arguments["again"]
             if again and ANY in expectations:
-                self._write(operation, place, expectations, attempt + 1, self.recorder.repeat_append(tag))
+                self._write(operation, place, expectations, attempt + 1, self.recorder.repeat_append(tag), marks)
                 return
             self.recorder.end_append(tag, call)
             self._learn(call)
+            for name, value in marks.items() if marks and call.error is None else ():
+                self._learn_mark(operation, name, value)
+            if isinstance(call.error, StaleMark):
+                self._learn_mark(operation, call.error.name, call.error.actual)
             if again:
-                self._write(operation, place, expectations, attempt + 1)
+                self._write(operation, place, expectations, attempt + 1, marks=marks)
 
         self.start(append, ended)
 
     def _learn(self, append: Append) -> None:
         context = append.origin.context
+        self._tenant.note_error(context, append.error)
         if isinstance(append.error, WrongExpectedVersion):
             self._versions[context, append.error.stream] = append.error.actual
         if append.error is not None:
@@ -233,6 +261,10 @@ class Application:
         for (stream, _, _), result in zip(append.parts, results, strict=True):
             self._versions[context, stream] = max(result.version, self._versions.get((context, stream), 0))
             self.saw(context, result.partition, result.position)
+
+    def _learn_mark(self, operation: Operation, name: str, value: int) -> None:
+        key = operation.arguments["context"], name
+        self._marks[key] = max(value, self._marks.get(key, 0))
 
     def saw(self, context: int, partition: int, position: int) -> None:
         """Take in that a position was acknowledged or read."""
@@ -264,6 +296,19 @@ class Application:
 
         self.start(request, ended)
 
+    def _mark(self, operation: Operation) -> None:
+        calls, name = self.calls[operation.arguments["context"]], operation.arguments["mark"]
+        tag = self.recorder.begin_read(operation, calls.origin.context, calls.partition_of(name))
+
+        def ended(call: Request) -> None:
+            if call.error is None:
+                self._learn_mark(operation, name, call.result.get(name, 0))
+                self.recorder.end_mark(tag, call.result.get(name, 0))
+            else:
+                self.recorder.fail_read(tag, call.error)
+
+        self.start(calls.mark(name, operation.arguments["timeout_ms"] / 1000), ended)
+
     def _read(self, operation: Operation) -> None:
         arguments = operation.arguments
         calls = self.calls[arguments["context"]]
@@ -291,6 +336,7 @@ class Application:
             if call.error is None:
                 self._take(tag, read, call.result, calls.origin.context, partition, stream)
             else:
+                self._tenant.note_error(calls.origin.context, call.error)
                 self.recorder.fail_read(tag, call.error)
 
         self.start(request, ended)
@@ -325,12 +371,18 @@ class Application:
     def _operate(self, operation: Operation) -> None:
         operate(self, operation)
 
+    def _delete(self, operation: Operation) -> None:
+        self._tenant.delete(operation)
+
 
 _DO: dict[str, Callable[[Application, Operation], None]] = {
     "append": Application._append,
     "batch": Application._append,
     "multi": Application._append,
     "submit": Application._submit,
+    "track": Application._track,
+    "mark": Application._mark,
+    "delete": Application._delete,
     "read": Application._read,
     "version": Application._version,
     "pinned": Application._pin,

@@ -72,7 +72,7 @@ def _draw_group(random: Random, shape: Shape, name: str) -> list[Drawn]:
             operate = group | {"what": what, "share": random.choice((0, 50, 100))}
             drawn.append((at_us, random.randrange(shape.clients), "operate", operate))
     if random.random() < PAUSE_CHANCE:
-        at_us = random.randint(JOINED_BY_US, shape.duration_us * 2 // 3)
+        at_us = random.randint(min(JOINED_BY_US, shape.duration_us * 2 // 3), shape.duration_us * 2 // 3)
         drawn.append((at_us, first, "pause", {"for_ms": random.choice(LONG_PAUSES_MS)}))
     return drawn
 

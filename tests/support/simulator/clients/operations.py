@@ -18,9 +18,12 @@ Kinds and their arguments:
   been left, and takes `gulp` events; it keeps its checkpoint at each `keep_every`th visit. `lives`: for how many ms the
   subscription is open before it is closed, and again from the checkpoint that was kept `rest_ms` later; None: to the
   end. `window_bytes` narrows the windows of its feeds, 0 does not. `from_leaders`: leaders are to serve it.
+- `track`: an append, perhaps without events, that raises the tracking mark `mark` by `step` from the value that the
+  client believes in. Clients share marks, so many are stale. `mark`: a read of one.
+- `delete` of the tenant's context (`simulator.clients.tenants`).
 - `pause` and `restart` of the client's machine.
 
-All but the last two name the context, which is "default" or "ordered", and carry `timeout_ms`.
+All but the last two name the context, which is "default", "ordered" or "tenant", and carry `timeout_ms`.
 """
 
 from random import Random
@@ -31,6 +34,7 @@ from simulator.plan import Operation, Shape
 Drawn = tuple[int, int, str, dict[str, Any]]  # when, by whom, what kind, and its arguments
 
 ORDERED_CONTEXT = "in-order"
+TENANT = "tenant"
 EXPECTATIONS = ("any", "known", "none", "behind", "ahead")
 TOKENS = ("none", "own", "everybody")
 BEGINNINGS = ("start", "now", "kept")
@@ -64,6 +68,9 @@ TAGGED_STREAMS = {  # of each row any may be appended to together
     "default": (("{cart-1}items", "{cart-1}log"), ("{cart-2}items", "{cart-2}log", "{cart-2}owner")),
     "ordered": (("ledger-1", "ledger-2", "audit"), ("ledger-1", "audit")),
 }
+MARKS = {"default": ("{cart-1}seen", "{cart-2}seen"), "ordered": ("seen", "copied")}  # beside each row of those streams
+MARK_OPERATIONS = (30, 60)
+MARK_RACE_US = 5_000  # within this time another client tries the same step
 RARE_STREAMS = 12
 RARE_CHANCE = 0.12
 ORDERED_CHANCE = 0.25
@@ -85,7 +92,7 @@ TIMEOUT_WEIGHTS = (1, 2, 4, 5, 3)
 def draw_operations(random: Random, shape: Shape) -> list[Operation]:
     """Return a run's operations in the order of their times."""
     count = random.randint(OPERATIONS_MIN, OPERATIONS_MAX) // (MINIATURE_DIVISOR if shape.miniature else 1)
-    end_us = shape.duration_us + TAIL_US
+    end_us = shape.duration_us + (0 if shape.short else TAIL_US)
     bursts_us = [random.randint(FIRST_US, end_us) for _ in range(BURSTS)]
     drawn: list[Drawn] = []
     for _ in range(count):
@@ -98,11 +105,29 @@ def draw_operations(random: Random, shape: Shape) -> list[Operation]:
     for number in range(SUBSCRIBERS_MIN):
         everything = {"context": "default" if number else "ordered", "types": None, "prefix": "", "lives": [None]}
         arguments = _subscribe(random) | everything
-        at_us = random.randint(FIRST_US, SUBSCRIBED_BY_US)
+        at_us = random.randint(FIRST_US, min(SUBSCRIBED_BY_US, end_us))
         drawn.append((at_us, random.randrange(shape.clients), "subscribe", arguments))
     drawn += [_follow(random, shape, *item) for item in drawn if _is_ahead(item[3]) and random.random() < 0.8]
     drawn.sort(key=lambda item: item[0])
     return [Operation(number, *item) for number, item in enumerate(drawn, 1)]
+
+
+def draw_mark_operations(random: Random, shape: Shape) -> list[Drawn]:
+    """Return what a run does with tracking marks."""
+    drawn: list[Drawn] = []
+    for _ in range(random.randint(*MARK_OPERATIONS) // (3 if shape.miniature else 1)):
+        context, row = _context(random), random.choice((0, 0, 0, 1))
+        arguments = _write(random, context) | {"mark": MARKS[context][row], "step": random.choice((1, 1, 1, 5))}
+        at_us, client = random.randint(FIRST_US, shape.duration_us), random.randrange(shape.clients)
+        if random.random() < 0.3:
+            drawn.append((at_us, client, "mark", arguments))
+            continue
+        streams = random.sample(TAGGED_STREAMS[context][row], random.choice((0, 1, 1, 2)))
+        arguments["parts"] = [[stream, 1, random.choice(("any", "any", "known"))] for stream in streams]
+        drawn.append((at_us, client, "track", arguments))
+        if random.random() < 0.3:
+            drawn.append((at_us + random.randint(0, MARK_RACE_US), (client + 1) % shape.clients, "track", arguments))
+    return drawn
 
 
 def _is_ahead(arguments: dict[str, Any]) -> bool:
@@ -114,7 +139,7 @@ def _follow(random: Random, shape: Shape, at_us: int, client: int, _: str, ahead
     part = [ahead["parts"][0][0], 1, "any"]
     other = (client + random.randrange(1, shape.clients)) % shape.clients
     at_us += random.randint(*FOLLOWS_US)
-    return at_us, other, "append", ahead | {"parts": [part], "appends": 1, "timeout_ms": _timeout_ms(random)}
+    return at_us, other, "append", ahead | {"parts": [part], "appends": 1, "timeout_ms": draw_timeout_ms(random)}
 
 
 def streams_of(operation: Operation) -> list[str]:
@@ -174,7 +199,7 @@ def _version(random: Random) -> dict[str, Any]:
         "stream": _stream(random, context),
         "consistency": consistency,
         "token": random.choice(TOKENS if consistency == "any" else ("none", "none", "own")),
-        "timeout_ms": _timeout_ms(random),
+        "timeout_ms": draw_timeout_ms(random),
     }
 
 
@@ -187,7 +212,7 @@ def _pinned(random: Random) -> dict[str, Any]:
         "what": random.choice(("read", "version")),
         "choice": random.getrandbits(32),
         "wait_ms": random.choice((0, 0, ELECTION_WAIT_MS)),
-        "timeout_ms": _timeout_ms(random),
+        "timeout_ms": draw_timeout_ms(random),
     }
 
 
@@ -222,7 +247,7 @@ def _subscribe(random: Random) -> dict[str, Any]:
         "lives": [random.choice((300, 1_500, 4_000)) for _ in range(random.randint(1, 3))],
         "rest_ms": random.choice((10, 500, 2_000)),
         "window_bytes": random.choice(WINDOWS_BYTES),
-        "timeout_ms": _timeout_ms(random),
+        "timeout_ms": draw_timeout_ms(random),
     }
 
 
@@ -255,7 +280,7 @@ def _write(random: Random, context: str) -> dict[str, Any]:
         "context": context,
         "again": again,
         "padding_bytes": random.choice(PADDING_BYTES),
-        "timeout_ms": _timeout_ms(random),
+        "timeout_ms": draw_timeout_ms(random),
     }
 
 
@@ -270,5 +295,6 @@ def _stream(random: Random, context: str) -> str:
     return random.choice((*HOT_STREAMS[context], *tagged[0]))
 
 
-def _timeout_ms(random: Random) -> int:
+def draw_timeout_ms(random: Random) -> int:
+    """Return the timeout of a call."""
     return random.choices(TIMEOUTS_MS, TIMEOUT_WEIGHTS)[0]

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+from rewind.events import Context
+
 
 @dataclass(slots=True)
 class Progress:
@@ -9,6 +11,7 @@ class Progress:
 
     positions: dict[tuple[int, int], int] = field(default_factory=dict)
     checkpoints: dict[int, list[str]] = field(default_factory=dict)
+    tenants: dict[int, Context] = field(default_factory=dict)  # contexts that may be deleted, by number
 
     def saw(self, context: int, partition: int, position: int) -> None:
         """Take in a position."""

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from uuid import UUID
 
 from histories.group_history import GroupSaid, MemberDone
-from histories.history import AppendDone, Part, ReadDone, ScanDone, SeenEvent
+from histories.history import AppendDone, ContextDone, MarkDone, Outcome, Part, ReadDone, ScanDone, SeenEvent
 from histories.recording import append_done, part_of, seen_event
 
 from rewind.core.append import Append
@@ -22,9 +22,11 @@ from rewind.errors import (
     InvalidArgument,
     ProtocolError,
     RewindError,
+    StaleMark,
     TooLarge,
 )
 from rewind.events import AppendResult, Event, NewEvent
+from simulator.clients.operations import TENANT
 from simulator.plan import Operation
 from simulator.world import World
 
@@ -47,6 +49,7 @@ class OpenAppend:
     begun_us: int
     parts: tuple[Part, ...]
     again_after: int = 0
+    mark: tuple[str, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,8 @@ class Records:
     scans: list[ScanDone] = field(default_factory=list)
     members: list[MemberDone] = field(default_factory=list)
     said: list[GroupSaid] = field(default_factory=list)
+    marks: list[MarkDone] = field(default_factory=list)
+    contexts: list[ContextDone] = field(default_factory=list)
     operations: dict[Tag, Operation] = field(default_factory=dict)
     surprises: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)  # by kind and outcome
@@ -119,8 +124,10 @@ class Recorder:
         return opened
 
     def _look_for_surprise(self, tag: Tag, error: RewindError | None) -> None:
+        operation = self._records.operations[tag]
+        if isinstance(error, ContextNotFound) and operation.arguments["context"] == TENANT:
+            return  # `histories.contexts` checks whether it was deleted
         if isinstance(error, NEVER_DUE):
-            operation = self._records.operations[tag]
             self._records.surprises.append(f"operation {operation.number}: {type(error).__name__}: {error}")
 
     # Appends.
@@ -130,8 +137,8 @@ class Recorder:
     ) -> Tag:
         """Record that an append is handed to the core."""
         recorded = tuple(part_of(stream, expected, events) for stream, events, expected in parts)
-        now_us = self._world.now_us
-        return self._begin(OpenAppend(operation, append.origin.context, append.partition, now_us, recorded))
+        now_us, mark = self._world.now_us, next(iter((append.marks or {}).items()), None)
+        return self._begin(OpenAppend(operation, append.origin.context, append.partition, now_us, recorded, mark=mark))
 
     def repeat_append(self, tag: Tag) -> Tag:
         """Record that an append is made again, and return its tag from here on: it is still one, and may stand once.
@@ -158,8 +165,14 @@ class Recorder:
         opened = self.open[tag]
         assert isinstance(opened, OpenAppend)
         done = append_done(*tag, opened.context, opened.partition, opened.begun_us, ended_us, opened.parts, answer)
-        self._records.appends.append(replace(done, again_after=opened.again_after))
-        self._end(tag, done.outcome)
+        if opened.parts:
+            self._records.appends.append(replace(done, again_after=opened.again_after))
+        actual = answer.actual if isinstance(answer, StaleMark) else None
+        if opened.mark is not None:
+            who = *tag, opened.context, opened.partition, opened.begun_us, ended_us
+            event = opened.parts[0].events[0].id if opened.parts else ""
+            self._records.marks.append(MarkDone(*who, *opened.mark, done.outcome, actual, event))
+        self._end(tag, done.outcome if actual is None else "stale")
 
     # Reads.
 
@@ -182,6 +195,13 @@ class Recorder:
     def end_version(self, tag: Tag, version: int) -> None:
         """Record the answer to a question for a version."""
         self._read(tag, (), version, self._opened_read(tag).limit, 0)
+
+    def end_mark(self, tag: Tag, value: int) -> None:
+        """Record the answer to a read of a tracking mark."""
+        opened = self._opened_read(tag)
+        who = *tag, opened.context, opened.partition, opened.begun_us, self._world.now_us
+        self._records.marks.append(MarkDone(*who, opened.operation.arguments["mark"], 0, Outcome.OK, value))
+        self._end(tag, "ok")
 
     def end_read(self, tag: Tag, events: Sequence[Event], seen: int, *, more: bool) -> None:
         """Record what was read; with `more` the reader was content with less than there was."""
@@ -254,6 +274,12 @@ class Recorder:
             counts[f"deliveries {handed.verdict or 'left'}{'' if handed.counts else ' in vain'}"] += 1
         who = {"client": done.client, "number": done.number, "partition": done.partition, "member": done.member}
         self._world.note("was-member", **who, group=done.group, handed=len(done.handed))
+
+    def used_context(self, done: ContextDone) -> None:
+        """Record what became of a context that may be deleted."""
+        self._records.contexts.append(done)
+        self._records.counts[f"context {done.event}"] += 1
+        self._world.note("context", client=done.client, context=done.context, event=str(done.event))
 
     def surprise(self, tag: Tag, error: RewindError) -> None:
         """Record that a subscription or a membership ended by itself."""

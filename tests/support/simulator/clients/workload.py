@@ -2,14 +2,17 @@
 
 from collections.abc import Iterator
 from itertools import count
+from uuid import UUID
 
-from histories.history import History
+from histories.history import ContextEvent, History
 
+from rewind.core.append import Append
+from rewind.events import ANY, NewEvent
 from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.applications import Application
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.group_operations import has_groups
-from simulator.clients.operations import streams_of
+from simulator.clients.operations import TENANT, streams_of
 from simulator.clients.overhearing import Eavesdropper
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
@@ -32,7 +35,7 @@ class Workload:
         self._world = world
         self._partitions = plan.shape.partitions
         self._operations = plan.operations
-        everybody = Progress()
+        self._everybody = everybody = Progress()
         self._audits = 0
         self._applications = []
         for number, machine in enumerate(world.clients):
@@ -152,7 +155,8 @@ class Workload:
     def audit(self) -> None:
         """Ask every replica in service for every stream."""
         application = self._applications[0]
-        streams = sorted({(each.arguments["context"], name) for each in self._operations for name in streams_of(each)})
+        named = {(each.arguments["context"], name) for each in self._operations for name in streams_of(each)}
+        streams = sorted((context, name) for context, name in named if context != TENANT)
         if not application.ready:
             return
         for host in self._world.hosts:
@@ -164,8 +168,27 @@ class Workload:
                     number = AUDITS_FROM + self._audits
                     application.do(Operation(number, self._world.now_us, 0, "pinned", arguments))
 
+    def append_to_deleted_contexts(self) -> list[Append]:
+        """Begin an append to each context whose deletion was acknowledged. The history leaves them out."""
+        application = self._applications[0]
+        deleted = {each.context for each in self.records.contexts if each.event is ContextEvent.DELETED}
+        appends = []
+        for number in sorted(deleted) if application.ready else ():
+            calls = application.calls_for(self._everybody.tenants[number])
+            appends.append(calls.append("probe", NewEvent("Probed", b"", UUID(int=number)), ANY, None))
+            application.machine.start(appends[-1])
+        return appends
+
     @property
     def history(self) -> History:
         """Everything that was recorded."""
         records = self.records
-        return History(records.appends, records.reads, records.scans, records.members, records.said)
+        return History(
+            records.appends,
+            records.reads,
+            records.scans,
+            records.members,
+            records.said,
+            records.marks,
+            records.contexts,
+        )

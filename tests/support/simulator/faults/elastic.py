@@ -49,16 +49,20 @@ OUTRUN_LOOK_US = 50_000
 def elastic_shape(random: Random, shape: "Shape") -> "Shape":
     """Return the shape of a run as it is with the shipped controller."""
     late, old = random.randint(0, LATE_NODES_MAX), random.random() < 0.5
-    return replace(shape, late_nodes=late, memberships=False, elastic=True, old_level=old)
+    return replace(shape, late_nodes=late, memberships=False, elastic=True, old_level=levels.FIRST if old else 0)
 
 
 def draw_elastic_faults(random: Random, shape: "Shape") -> list["Fault"]:
     """Return what happens to a run's cluster because it is elastic."""
     kinds = random.choices(list(ELASTIC_KINDS), list(ELASTIC_KINDS.values()), k=random.randint(FAULTS_MIN, FAULTS_MAX))
     faults = [_draw(random, shape, kind) for kind in kinds]
-    if shape.old_level:
-        faults += [replace(_draw(random, shape, "upgrade"), nodes=(number,)) for number in range(shape.nodes)]
-    return faults
+    return faults + draw_upgrades(random, shape)
+
+
+def draw_upgrades(random: Random, shape: "Shape") -> list["Fault"]:
+    """Return an upgrade for each seed node, if the run begins at an older feature level."""
+    numbers = range(shape.nodes if shape.old_level else 0)
+    return [replace(_draw(random, shape, "upgrade"), nodes=(number,)) for number in numbers]
 
 
 def _draw(random: Random, shape: "Shape", kind: str) -> "Fault":
@@ -147,7 +151,7 @@ def impatience(it: Misfortune) -> None:
 # What befalls nodes.
 
 
-def replace_disk(it: Misfortune) -> None:
+def replace_disk(it: Misfortune, down_us: int | None = None) -> None:
     """Take a host's disk away; its node begins anew under the same name. The old disk is kept."""
     host = it.host
     if host.founding is None or it.world.founding is None:
@@ -161,7 +165,7 @@ def replace_disk(it: Misfortune) -> None:
         it.world.lost_us[host.node_id] = it.world.now_us
         it.world.old_disks.append((host.node_name, host.engine, host.level))
         host.wipe(rename=it.world.level < levels.PLACES)  # only from then on may it come under the old name
-        host.stay_down(it.fault.for_us)
+        host.stay_down(it.fault.for_us if down_us is None else down_us)
 
 
 def old_disk(it: Misfortune) -> None:
@@ -270,6 +274,7 @@ def settle_down(world: World) -> None:
     cluster_map = newest_map(world)
     if cluster_map is None:
         return
+    _replace_damaged_disk(world)
     there = {host.node_id: host.node_name for host in world.hosts if host.up}
     if cluster_map.level < levels.PLACES:
         if gone := [node for node in cluster_map.nodes if node not in there]:
@@ -281,6 +286,16 @@ def settle_down(world: World) -> None:
             order(world, "node undrain", {"node": node})
         elif node not in there and info.name not in staying:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
+
+
+def _replace_damaged_disk(world: World) -> None:
+    """Give an empty disk to a node whose replica of partition 0 cannot be repaired, as the runbook says."""
+    for host in world.hosts:
+        repair = host.node.state.repairs.get(CONTROL) if host.node is not None else None
+        if repair is not None and repair.hopeless and may_lose(world, host):
+            host.wipe(rename=world.level < levels.PLACES)
+            host.stay_down(UPGRADE_US)
+            return
 
 
 def newest_map(world: World) -> ClusterMap | None:

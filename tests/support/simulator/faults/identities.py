@@ -6,8 +6,7 @@ whatever was recorded of a seed stays true.
 A copy starts while its original is connected to all others that are up. One that comes first while the original is away
 cannot be told from a host that has moved: then it would be right to lose data. Once the original has been met, it may
 do whatever it likes, for the copy must not come back in its place. One seed stays where it is, else clients that start
-anew would know nobody. And in a run in which a host has lost its data none moves, nor the other way round: a node
-that has forgotten partition 0 knows only where the others were when the cluster was founded.
+anew would know nobody.
 """
 
 from itertools import count
@@ -88,8 +87,6 @@ def move(it: Misfortune) -> None:
             it.left_out("it is down, or no cluster has been founded on it")
         elif [other for other in it.world.hosts if other.is_seed and not other.moves] == [host]:
             it.left_out("clients would find nobody")
-        elif any(other.wiped for other in it.world.hosts):
-            it.left_out("a host that lost its data goes by the founding's addresses, and would lead clients there")
         else:
             _move(it, host)
 
@@ -118,7 +115,7 @@ def _is_known(world: World, host: Host) -> bool:
     node = host.node
     if node is None or host.paused or node.peer_protocol.copies.member_us < MEMBER_US:
         return False
-    others = [other for other in world.hosts if other is not host]
+    others = [other for other in world.hosts[: world.shape.nodes + world.shape.late_nodes] if other is not host]
     return all(
         other.node is not None
         and not other.paused

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulator.faults import ambushes, crossfires, elastic, identities, misfortunes, sequels, stragglers
+from simulator.faults import ambushes, crossfires, elastic, identities, misfortunes, outages, sequels, stragglers
 from simulator.faults.misfortunes import Misfortune
 from simulator.world import World
 
@@ -102,6 +102,11 @@ def apply(world: World, fault: "Fault") -> None:
     _DOINGS[fault.kind](Misfortune(world, fault))
 
 
+def _wipe(it: Misfortune) -> None:
+    is_placing = it.world.shape.elastic and it.world.founding is not None
+    (elastic.replace_disk if is_placing else misfortunes.wipe)(it)
+
+
 def heal_all(world: World) -> None:
     """End all faults: what is down starts, what is cut off is reached, disks and clocks do as they should."""
     world.note("heal")
@@ -120,6 +125,8 @@ def heal_all(world: World) -> None:
     for machine in (*world.hosts, *world.clients):
         machine.resume()
         machine.clock.jump_us = 0
+        if world.shape.elastic:
+            machine.clock.synchronize()
         machine.clock.set_speed(1, world.now_us)
         machine.rearm()
 
@@ -152,7 +159,7 @@ _DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
     "flip-header": misfortunes.flip_header,
     "flip-row": misfortunes.flip_row,
     "flip-state": misfortunes.flip_state,
-    "wipe": misfortunes.wipe,
+    "wipe": _wipe,
     "clock-fast": misfortunes.clock_fast,
     "clock-jump": misfortunes.clock_jump,
     "transfer": misfortunes.transfer,
@@ -177,4 +184,5 @@ _DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
     **dict.fromkeys(ambushes.AMBUSHES, ambushes.lie_in_wait),
     crossfires.KIND: crossfires.lie_in_wait,
     **dict.fromkeys(sequels.SEQUELS, sequels.play),
+    **{kind: action for kind, (_, action) in outages.OUTAGES.items()},
 }

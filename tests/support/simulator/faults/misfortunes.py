@@ -115,9 +115,6 @@ def wipe(it: Misfortune) -> None:
     if not may_lose(it.world, it.host):
         it.left_out("too much would be lost")
         return
-    if any(host.moves for host in it.world.hosts):
-        it.left_out("hosts have moved, see `simulator.faults.identities`")
-        return
     it.host.wipe(rename=it.random.random() < 0.3)
     it.host.stay_down(it.fault.for_us)
 

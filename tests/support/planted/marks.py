@@ -1,0 +1,85 @@
+"""Bugs of tracking marks and of deleted contexts."""
+
+from planted.places import ALL
+from planted.plant import Change, Plant
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_node.partition.appender import Appender
+from rewind_node.partition.judging import Judge
+from rewind_node.partition.marks import MarkTable
+
+PLANTS = (
+    Plant(
+        "stale mark written all the same",
+        "an append whose mark does not rise writes its events without the mark",
+        "two processors of one input both write their results",
+        3,
+        ALL,
+        (
+            Change(
+                Judge.marked,
+                """
+                - return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+                + if stale and single.streams:
+                +     single.marks.clear()
+                +     return judged
+                + return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "marks left out of checkpoints",
+        "a checkpoint does not store the marks that have changed",
+        "after a restart a mark is lower than it was, and its input is processed again",
+        3,
+        ALL,
+        (
+            Change(
+                MarkTable.take_rows,
+                """
+                - changed, self._changed = self._changed, set()
+                + changed = self._changed = set()
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "deleted context takes appends",
+        "a leader does not check whether the context of an append was deleted",
+        "appends are acknowledged that nobody can ever read",
+        1,
+        ALL,
+        (
+            Change(
+                Appender.take,
+                """
+                  context = self._map.contexts.get(batch.context)
+                + if self._map.is_deleted(batch.context):
+                +     from copy import copy
+                +     context = copy(self._map.contexts[self._map.context_numbers["default"]])
+                +     object.__setattr__(context, "number", batch.context)
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+    Plant(
+        "deletion acknowledged and not applied",
+        "the cluster map keeps a context whose deletion is committed",
+        "its name leads to the old events again",
+        1,
+        ALL,
+        (
+            Change(
+                ClusterMap._apply_change,
+                """
+                - del self.context_numbers[self.contexts.pop(change.number).name]
+                + pass
+                """,
+            ),
+        ),
+        elastic=True,
+    ),
+)

@@ -13,7 +13,7 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.connection import Traffic
 from rewind.core.core import Core
-from rewind.core.feed import Batch, Tail
+from rewind.core.feed import Batch, Beginning, Tail
 from rewind.core.inbox import Inbox
 from rewind.core.requests import Call, Request
 from rewind.engine.calls import Calls
@@ -243,6 +243,13 @@ class Lab:
     ) -> "Watcher":
         """Begin a subscription, whose consumer takes what comes at once if it is `eager`."""
         beginning = self.calls.subscribe(after, types, prefix, None, from_leaders=from_leaders)
+        return self._watch(beginning, eager)
+
+    def subscribe_stream(self, stream: str, after: Any = 0, *, eager: bool = True) -> "Watcher":
+        """Begin a subscription to one stream."""
+        return self._watch(self.calls.subscribe_stream(stream, after, None), eager)
+
+    def _watch(self, beginning: Beginning, eager: bool) -> "Watcher":
         for partition, request in beginning.wanted():
             beginning.accept(partition, self.ask(request).result)
         return Watcher(self, beginning.tail(), eager)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rewind.errors import InvalidArgument
-from rewind.tokens import Origin, make_token, read_checkpoint, read_token
+from rewind.tokens import Origin, has_reached, make_token, read_checkpoint, read_token
 
 ORIGIN = Origin("3f6c", 2)
 
@@ -62,3 +62,34 @@ def test_a_checkpoint_names_each_partition_of_the_context(partitions: tuple[int,
 def test_what_is_no_checkpoint_of_this_context_is_refused(checkpoint: str) -> None:
     with pytest.raises(InvalidArgument, match="checkpoint"):
         read_checkpoint(checkpoint, ORIGIN, (1,))
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "token", "reached"),
+    [
+        ({1: 10, 2: 0}, {1: 9}, True),  # which a comparison of texts would get wrong
+        ({1: 10, 2: 0}, {1: 10}, True),
+        ({1: 10, 2: 0}, {1: 11}, False),
+        ({1: 10, 2: 0}, {2: 0}, True),  # a read of an empty partition
+        ({1: 10, 2: 0}, {1: 3, 2: 1}, False),
+        ({1: 10}, {2: 1}, False),  # a subscription to a stream of another partition
+        (None, {1: 1}, False),
+        (None, {1: 0}, True),
+        ({1: 0}, None, True),
+        (None, None, True),
+    ],
+)
+def test_a_checkpoint_has_reached_a_token_if_it_has_in_every_partition(
+    checkpoint: dict[int, int] | None, token: dict[int, int] | None, reached: bool
+) -> None:
+    texts = [None if each is None else make_token(ORIGIN, each) for each in (checkpoint, token)]
+
+    assert has_reached(*texts) is reached
+
+
+@pytest.mark.parametrize("other", ["3f6d/2/1:1", "3f6c/3/1:1", "", "x" * 10_000, b"3f6c/2/1:1", 7], ids=range(6))
+def test_a_checkpoint_is_compared_only_with_a_token_of_its_context(other: str) -> None:
+    for arguments in (("3f6c/2/1:1", other), (other, "3f6c/2/1:1")):
+        with pytest.raises(InvalidArgument) as refusal:
+            has_reached(*arguments)
+        assert len(str(refusal.value)) < 200

@@ -9,10 +9,10 @@ from types import TracebackType
 from typing import Any, Self
 
 from rewind.core.feed import Batch, Beginning, Tail
-from rewind.core.inbox import Inbox
+from rewind.core.inbox import Inbox, check_poll
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import now_us
-from rewind.errors import InvalidArgument, RewindError
+from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 
 EVENTS_IN_A_ROW = 256  # that a consumer gets without waiting: then other tasks have their turn
@@ -23,11 +23,13 @@ class AsyncSubscription(AsyncIterator[Event]):
 
     Use it as an async context manager, or `close` it. It begins when it is entered, awaited, or first asked for an
     event; that is what `NOW` means. Events of one partition come in order, those of several as they arrive. It goes on
-    through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, and the end of its store (`Closed`); what
-    it cannot get for long it complains of in the log.
+    through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, a limit of subscriptions (`Overloaded`),
+    and the end of its store (`Closed`); what it cannot get for long it complains of in the log.
+    `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: LoopEngine, beginning: Beginning) -> None:
+    def __init__(self, engine: LoopEngine, beginning: Beginning, timeout_us: int) -> None:
+        self._timeout_us = timeout_us
         self._engine = engine
         self._beginning = beginning
         self._begun = asyncio.Lock()
@@ -102,6 +104,35 @@ class AsyncSubscription(AsyncIterator[Event]):
             raise StopAsyncIteration
         return event
 
+    async def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Event]:  # noqa: ASYNC109 - it is no error
+        """Return the events that have arrived, `max_events` at most; wait for the first, never for more.
+
+        `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
+        time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
+        and what the filter has left out: so it may move though the list is empty. A cancelled poll loses no event.
+
+        Raises what the iteration raises, and `Closed` once the subscription is closed.
+
+        >>> result = await store.append("order-1", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
+        >>> async with store.subscribe_stream("order-1") as subscription:
+        ...     [event.type for event in await subscription.poll(max_events=100, timeout=5)]
+        ...     await subscription.poll(timeout=0)
+        ['OrderPlaced', 'OrderPaid']
+        []
+        """
+        wait_us = check_poll(max_events, timeout, self._timeout_us)
+        self._engine.check_here()
+        if self._closed:
+            raise Closed("the subscription is closed; subscribe again")
+        deadline_us = now_us() + wait_us
+        if self._waiting is None:
+            await self._begin()
+        else:
+            await asyncio.sleep(0)  # a loop of polls that never wait must not starve the engine
+        if self._waiting is None:
+            return []
+        return await self._waiting.poll(max_events, deadline_us)
+
     async def close(self) -> None:
         """End the iteration, in whichever task it waits. More than once does no harm."""
         if not self._engine.is_ours:
@@ -123,11 +154,39 @@ class _Waiting:
 
     def put(self, batch: Batch) -> None:
         self.inbox.put(batch)
-        self._changed.set()
+        if batch.rows.count or self.inbox.is_holding:
+            self._changed.set()
 
     def end(self, error: RewindError | None) -> None:
         self.inbox.end(error)
         self._changed.set()
+
+    async def poll(self, max_events: int, deadline_us: int) -> list[Event]:
+        """Return the events at hand, after waiting for the first until the deadline at most."""
+        left_us = deadline_us - now_us()
+        while not self.inbox.ended:
+            if events := self.inbox.poll(max_events):
+                return events
+            held_us = self.inbox.wait_us(now_us())
+            if left_us <= 0:
+                break
+            wait_us = left_us if held_us is None else min(left_us, held_us)
+            if not await self._wait(wait_us):
+                left_us -= wait_us  # also where a test has frozen the clock
+            left_us = min(left_us, deadline_us - now_us())
+        if self.inbox.error is not None:
+            raise self.inbox.error
+        return []
+
+    async def _wait(self, wait_us: int | None) -> bool:
+        """Wait until the inbox changes, and return False if the time is over first."""
+        self._changed.clear()
+        if wait_us is None:
+            return await self._changed.wait()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_us / 1e6):
+                return await self._changed.wait()
+        return False
 
     async def take(self) -> Event | None:
         """Wait for the next event and return it, or None at the end."""
@@ -135,11 +194,7 @@ class _Waiting:
             event = self.inbox.pop()
             if event is not None:
                 return event
-            self._changed.clear()
-            wait_us = self.inbox.wait_us(now_us())
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None if wait_us is None else wait_us / 1e6):
-                    await self._changed.wait()
+            await self._wait(self.inbox.wait_us(now_us()))
         if self.inbox.error is not None:
             raise self.inbox.error
         return None

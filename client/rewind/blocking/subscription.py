@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Self
 
 from rewind.core.feed import Batch, Tail
-from rewind.core.inbox import Inbox
+from rewind.core.inbox import Inbox, check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -18,12 +18,14 @@ class Subscription(Iterator[Event]):
     """Every event of the context after a checkpoint, from `Store.subscribe`: first the past, then live, without end.
 
     Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive.
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, and the end of its store
-    (`Closed`); what it cannot get for long it complains of in the log.
+    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, a limit of subscriptions
+    (`Overloaded`), and the end of its store (`Closed`); what it cannot get for long it complains of in the log.
+    `Store.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: Engine, tail: Tail) -> None:
+    def __init__(self, engine: Engine, tail: Tail, timeout_us: int) -> None:
         self._engine = engine
+        self._timeout_us = timeout_us
         feeds = engine.core.feeds
         inbox = Inbox(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
         self._waiting = _Waiting(inbox)
@@ -61,6 +63,27 @@ class Subscription(Iterator[Event]):
             raise StopIteration
         return event
 
+    def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Event]:
+        """Return the events that have arrived, `max_events` at most; wait for the first, never for more.
+
+        `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
+        time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
+        and what the filter has left out: so it may move though the list is empty.
+
+        Raises what the iteration raises, and `Closed` once the subscription is closed.
+
+        >>> result = store.append("order-1", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
+        >>> with store.subscribe_stream("order-1") as subscription:
+        ...     [event.type for event in subscription.poll(max_events=100, timeout=5)]
+        ...     subscription.poll(timeout=0)
+        ['OrderPlaced', 'OrderPaid']
+        []
+        """
+        wait_us = check_poll(max_events, timeout, self._timeout_us)
+        self._engine.check_process()
+        self._engine.check_thread()
+        return self._waiting.poll(max_events, wait_us)
+
     def __enter__(self) -> Self:
         return self
 
@@ -96,12 +119,32 @@ class _Waiting:
     def put(self, batch: Batch) -> None:
         with self._changed:
             self._inbox.put(batch)
-            self._changed.notify_all()
+            if batch.rows.count or self._inbox.is_holding:
+                self._changed.notify_all()
 
     def end(self, error: RewindError | None) -> None:
         with self._changed:
             self._inbox.end(error)
             self._changed.notify_all()
+
+    def poll(self, max_events: int, left_us: int) -> list[Event]:
+        """Return the events at hand, after waiting for the first for `left_us` at most."""
+        inbox, deadline_us = self._inbox, now_us() + left_us
+        with self._changed:
+            inbox.check_open()
+            while not inbox.ended:
+                if events := inbox.poll(max_events):
+                    return events
+                held_us = inbox.wait_us(now_us())
+                if left_us <= 0:
+                    break
+                wait_us = left_us if held_us is None else min(left_us, held_us)
+                if not self._changed.wait(wait_us / 1e6):
+                    left_us -= wait_us  # also where a test has frozen the clock
+                left_us = min(left_us, deadline_us - now_us())
+        if inbox.error is not None:
+            raise inbox.error
+        return []
 
     def take(self) -> Event | None:
         """Wait for the next event and return it, or None at the end."""

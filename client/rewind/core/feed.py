@@ -19,10 +19,10 @@ from enum import Enum
 from typing import Final, Protocol
 
 from rewind.core.connection import Connection
-from rewind.core.request_types import View, get_position
+from rewind.core.request_types import View, get_position, get_version
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
-from rewind.core.rows import Filter, Rows, accept_rows
+from rewind.core.rows import EventList, Filter, Rows, accept_rows
 from rewind.core.starts import Seek, Start
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
@@ -37,18 +37,36 @@ MESSAGE_BYTES = 512  # what a message counts beside its rows, as nodes count it
 STEADY_US = 5_000_000  # a feed that a node served this long is in order: longer than nodes keep up appearances
 
 
+class Producer(Protocol):
+    """The origin of a batch: a feed, or a follower of a shared feed (see `rewind.core.fanout`)."""
+
+    tail: "Tail"
+    partition: int
+
+    def consumed(self, batch: "Batch") -> None:
+        """Free the window of a batch."""
+
+
+class Progress(Protocol):
+    """The position up to which a shared feed has delivered everything."""
+
+    published: int
+
+
 @dataclass(slots=True, eq=False)
 class Batch:
     """A range that a feed hands on.
 
     `head`: the context's newest position at the replica, where this is the first that it sent; else None.
+    `progress`: until the next batch, the range extends to the position that this publishes.
     """
 
-    feed: "Feed"
-    rows: Rows
+    feed: Producer
+    rows: Rows | EventList
     through: int
     size: int  # as its window counts it
     head: int | None
+    progress: Progress | None = None
 
     @property
     def consumer(self) -> "Consumer":
@@ -90,12 +108,15 @@ class Tail:
         self.consumer: Consumer | None = None
         self.positions = dict(positions)
         self.ahead: dict[int, int] = {}  # the newest position of partitions that had not got to where it begins
-        self._sharing = sharing or len(positions)
+        self.newest: dict[int, int] = {}  # the newest position of the partitions that were asked when it began
+        self.may_share = False  # a shared feed may serve it: its consumer is an `Inbox`
+        self.stream = ""  # the only stream that is wanted, if any …
+        self.version = 0  # … and after which version
+        self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
     def feeds(self, random: Callable[[], float]) -> list["Feed"]:
         """Return a feed for each partition."""
-        share = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // self._sharing))
-        return [Feed(self, partition, after, share, random) for partition, after in self.positions.items()]
+        return [Feed(self, partition, after, self.window, random) for partition, after in self.positions.items()]
 
 
 class Feed:
@@ -120,6 +141,8 @@ class Feed:
         self.asked_us = 0  # when the leader was last asked for the newest position
         self.inquiry: Request | None = None  # under way, for the partition's newest position
         self.expected: tuple[int, int] | None = None  # a position that it must reach, and since when that is known
+        self.was_served = False
+        self.refused_us: dict[str, int] = {}  # since when nodes have refused it for their limits, by node ID
         self._window = window
         self._held = 0  # bytes that arrived and were not consumed
         self._unreported = 0  # bytes that were consumed and the node was not told
@@ -210,6 +233,8 @@ class Feed:
             raise ProtocolError(f"it sent {message.after} to {message.through} after {self.through}, which {kind}")
         rows = accept_rows(self.partition, frames, message.after, message.through, self.tail.wanted)
         self.heard_us = now_us
+        self.was_served = True
+        self.refused_us.clear()
         if message.through > self.through:
             self.moved_us = now_us
         elif not self._first:
@@ -251,6 +276,7 @@ class Beginning:
         self._origin = origin
         self._seek = seek
         self._ahead: dict[int, int] = {}
+        self._newest: dict[int, int] = {}
         self._positions = dict(positions)
         self._filter = filtered
         self._timeout_us = timeout_us
@@ -268,6 +294,7 @@ class Beginning:
     def accept(self, partition: int, newest: int | Start) -> None:
         """Take in a partition's newest position, or its start. Raises `InvalidArgument` for a checkpoint beyond."""
         position = self._positions[partition]
+        self._newest[partition] = newest.newest if isinstance(newest, Start) else newest
         if isinstance(newest, Start):
             self._positions[partition] = newest.after
             if newest.after > newest.newest:
@@ -283,9 +310,41 @@ class Beginning:
     def tail(self) -> Tail:
         """Return the subscription."""
         tail = Tail(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
-        tail.ahead = self._ahead
+        tail.ahead, tail.newest, tail.may_share = self._ahead, self._newest, True
         return tail
 
     def positions(self) -> dict[int, int]:
         """Return after which position to begin, by partition."""
         return {partition: position or 0 for partition, position in self._positions.items()}
+
+
+class StreamBeginning(Beginning):
+    """The beginning of a subscription to one stream, after `version`; None is its version now."""
+
+    def __init__(
+        self, origin: Origin, partition: int, stream: str, version: int | None, timeout_us: int, *, from_leaders: bool
+    ) -> None:
+        super().__init__(origin, {partition: 0}, Filter(None, stream), timeout_us, from_leaders=from_leaders)
+        self._partition = partition
+        self._stream = stream
+        self._version = version
+
+    def wanted(self) -> list[tuple[int, Request]]:
+        """Return the request for the stream's version, if that is needed."""
+        if self._version is not None:
+            return []
+        view = View(fresh=True, at_least=0)
+        return [(self._partition, get_version(self._origin, self._partition, self._stream, view, self._timeout_us))]
+
+    def accept(self, partition: int, newest: int | Start) -> None:
+        """Record the stream's version."""
+        assert partition == self._partition
+        assert isinstance(newest, int)
+        self._version = newest
+
+    def tail(self) -> Tail:
+        """Return the subscription."""
+        assert self._version is not None
+        tail = super().tail()
+        tail.stream, tail.version = self._stream, self._version
+        return tail

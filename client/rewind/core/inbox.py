@@ -14,13 +14,25 @@ moved on for a while, nobody waits for it: one partition in trouble does not hol
 from collections import deque
 from collections.abc import Callable, Mapping
 
-from rewind.core.feed import Batch
+from rewind.arguments import TIMEOUT_MAX_S
+from rewind.core.feed import Batch, Progress
 from rewind.core.rows import Cursor
-from rewind.errors import RewindError
+from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
 
 HOLD_US = 1_000_000  # ten times as long as a busy node keeps to itself how far a filter has seen
+
+
+def check_poll(max_events: object, timeout: object, default_us: int) -> int:
+    """Check the arguments of a `poll`, and return how many microseconds it may wait."""
+    if type(max_events) is not int or max_events < 1:
+        raise InvalidArgument("max_events is not a number of events: give an int from 1 on")
+    if timeout is None:
+        return default_us
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 <= timeout <= TIMEOUT_MAX_S:
+        raise InvalidArgument(f"timeout is not a number of seconds from 0 to {TIMEOUT_MAX_S:.0f}")
+    return int(timeout * 1_000_000)
 
 
 class Inbox:
@@ -35,6 +47,7 @@ class Inbox:
         self._queue: deque[Batch] = deque()
         self._current: Batch | None = None
         self._newest: dict[int, Batch] = {}  # by partition, of those that were not popped to their ends
+        self._progress: dict[int, Progress] = {}  # by partition, where a shared feed serves it
         self._catching_up = True  # until `caught_up` is true for the first time; after that nothing is held
         self._missing = set(positions)  # partitions of which not all of the past has arrived, while catching up
         self._held: Batch | None = None  # the current one, if its last event was held: it is spent already
@@ -44,6 +57,7 @@ class Inbox:
     @property
     def checkpoint(self) -> str:
         """What was popped so far, and what was filtered out around it."""
+        self._follow_progress()
         return self._cursor.checkpoint
 
     @property
@@ -51,6 +65,18 @@ class Inbox:
         """Whether every partition was seen up to where it stood when its events were (last) asked for."""
         positions = self._cursor.positions
         return all(head is not None and positions[partition] >= head for partition, head in self._heads.items())
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether an event is held back. Only then does a range without events concern a waiting consumer."""
+        return self._held is not None
+
+    def _follow_progress(self) -> None:
+        """Move past what shared feeds have left out, in the partitions of which no event waits here."""
+        positions = self._cursor.positions
+        for partition, progress in self._progress.items():
+            if partition not in self._newest:
+                positions[partition] = max(positions[partition], progress.published)
 
     def put(self, batch: Batch) -> None:
         """Take in a range; it joins the partition's one before."""
@@ -61,6 +87,10 @@ class Inbox:
             self._catch_up(batch)
         if batch.head is not None:
             self._heads[partition] = batch.head
+        if batch.progress is not None:
+            self._progress[partition] = batch.progress
+        elif self._progress:
+            self._progress.pop(partition, None)
         newest = self._newest.get(partition)
         if batch.rows.count:
             self._queue.append(batch)
@@ -101,6 +131,18 @@ class Inbox:
             self._finish(self._current)
         return event
 
+    def poll(self, max_events: int) -> list[Event]:
+        """Return the events that `pop` would return now, `max_events` at most."""
+        events: list[Event] = []
+        while len(events) < max_events and (event := self.pop()) is not None:
+            events.append(event)
+        return events
+
+    def check_open(self) -> None:
+        """Raise the error that has ended the subscription, or `Closed` if its consumer has."""
+        if self.ended:
+            raise self.error or Closed("the subscription is closed; subscribe again")
+
     def wait_us(self, now_us: int) -> int | None:
         """Return after what time to `pop` again, if it has just returned None and nothing comes; None for never."""
         if self._held is None:
@@ -126,6 +168,8 @@ class Inbox:
     def end(self, error: RewindError | None) -> None:
         """Take in that nothing comes any more: for the reason given, or because the consumer wants no more."""
         if not self.ended:
+            self._follow_progress()
+            self._progress.clear()
             self.ended = True
             self.error = error
             self._queue.clear()

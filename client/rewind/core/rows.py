@@ -62,6 +62,19 @@ class Rows:
         return chain.from_iterable(map(reversed, pieces) if self.reverse else pieces)
 
 
+@dataclass(slots=True)
+class EventList:
+    """The events of one range where they have been made already; several consumers may share the list."""
+
+    partition: int
+    items: Sequence[Event]
+    count: int
+
+    def events(self) -> Iterator[Event]:
+        """Return the events in order."""
+        return iter(self.items)
+
+
 @shortcut(Event, ID_BYTES)
 def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
     # Zipped and mapped by the interpreter itself, for readers want events by the hundred thousand a second.
@@ -138,7 +151,7 @@ class Cursor:
         """Whether all events of the range but one were handed out."""
         return self._left == 1
 
-    def enter(self, rows: Rows, through: int | None, count_max: int | None = None) -> None:
+    def enter(self, rows: Rows | EventList, through: int | None, count_max: int | None = None) -> None:
         """Go on with a range's events, the first `count_max`. With `through` None the checkpoint stays where it is."""
         assert self.at_end
         self._settle()

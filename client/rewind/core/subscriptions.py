@@ -4,23 +4,28 @@ A feed goes to any replica of its partition that is connected, at random, so tha
 leader, where it is wanted from there, and to another only until the leader can be had. It begins
 anew after what it has handed on, elsewhere if it can: when a connection drops, a node gives up, a replica falls silent,
 what came does not join. It goes on trying for as long as the subscription lives, and complains in the log; only an
-answer that no other node would change ends a subscription.
+answer that no other node would change ends a subscription, or that all replicas are at their limit of feeds.
+
+The first subscriptions of a store have feeds of their own, which the nodes filter. Further ones share a feed for each
+partition, see `rewind.core.fanout`.
 
 A replica may also be alive, talk, and be behind for good. So a feed that was told of nothing new for a while asks the
 partition's leader for the newest position, and turns away from a replica that does not get there.
 """
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from rewind.core.connection import SILENCE_US, Connection
 from rewind.core.connections import Connections, Work
+from rewind.core.fanout import Fanout, SharedFeed
 from rewind.core.feed import STEADY_US, Batch, Feed, Tail
 from rewind.core.request_types import View, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
-from rewind.errors import RewindError
+from rewind.errors import Overloaded, RewindError
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
@@ -32,6 +37,11 @@ BEHIND_US = 1_000_000  # a replica may learn a moment later what another has han
 DOUBT_US = 10_000_000  # a feed that was told of nothing new for so long asks whether there is
 INQUIRY_TIMEOUT_US = 5_000_000
 ARRIVAL_US = 2_000_000  # what the leader knows of must have come by then
+DEDICATED_FEEDS_MAX = (
+    128  # half of what a node of 0.2.0 serves on a connection: the rest is for shared feeds and groups
+)
+PARTITIONS_MAX = 65_536  # of a store's subscriptions together: 4,096 with 16 partitions, some 40 MB while idle
+REFUSED_US = 1_000_000  # a new feed that nodes refuse for their limits waits so long for other replicas to connect
 
 logger = logging.getLogger("rewind.client")
 
@@ -58,19 +68,61 @@ class Feeds:
         self._look_us = 0
         self._batches: list[Batch] = []
         self._ended: list[Tail] = []
+        self.dedicated_max = DEDICATED_FEEDS_MAX
+        self._fanout = Fanout(self, ask)
+        self._dedicated = 0  # feeds that are not shared
+        self._partitions = 0  # of all subscriptions together
+        self._subscriptions: Counter[int] = Counter()  # by context
+        self._quiet_until_us: dict[str, int] = {}  # by kind of log line: many feeds fail together, and one line will do
 
     # ── what is wanted ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def add(self, tail: Tail, now_us: int) -> None:
         """Begin a subscription."""
+        if not tail.may_share:
+            self._add_feeds(tail, now_us)
+            return
+        count = len(tail.positions)
+        if self._partitions + count > PARTITIONS_MAX:
+            text = (
+                f"a store's subscriptions may cover {PARTITIONS_MAX} partitions together; close some, or connect again"
+            )
+            self.fail(tail, Overloaded(f"too many subscriptions: {text}"))
+            return
+        has_room = self._dedicated + len(self._fanout.feeds) + count <= self.dedicated_max
+        is_dedicated = (
+            has_room or not self._subscriptions[tail.origin.context]
+        )  # the only one of a context saves nothing
+        self._partitions += count
+        self._subscriptions[tail.origin.context] += 1
+        if is_dedicated and not tail.stream:
+            self._add_feeds(tail, now_us)
+        else:
+            self.tails[tail] = []
+            self._fanout.add(tail, tail.stream if is_dedicated else "")
+
+    def _add_feeds(self, tail: Tail, now_us: int) -> None:
         feeds = self.tails[tail] = tail.feeds(self._random)
+        if not isinstance(tail.consumer, SharedFeed):
+            self._dedicated += len(feeds)
         for feed in feeds:
             self._fails(feed, "no replica of the partition is connected", now_us)
         self._idle.extend(feeds)
 
     def remove(self, tail: Tail, _: int) -> None:
         """End a subscription; its consumer wants no more."""
-        for feed in self.tails.pop(tail, ()):
+        feeds = self.tails.pop(tail, None)
+        if feeds is None:
+            return
+        if tail.may_share:
+            self._partitions -= len(tail.positions)
+            self._subscriptions[tail.origin.context] -= 1
+            if not self._subscriptions[tail.origin.context]:
+                del self._subscriptions[tail.origin.context]
+        if not isinstance(tail.consumer, SharedFeed):
+            self._dedicated -= len(feeds)
+        self._fanout.remove(tail)
+        for feed in feeds:
             self._leave(feed)
         self._idle = [feed for feed in self._idle if feed.tail is not tail]
 
@@ -81,12 +133,22 @@ class Feeds:
     def end_all(self, error: Callable[[str], RewindError]) -> None:
         """End all subscriptions with an error, made from what they are."""
         for tail in list(self.tails):
-            self._end(tail, error("subscription"))
+            if not isinstance(tail.consumer, SharedFeed):
+                self.fail(tail, error("subscription"))
 
-    def _end(self, tail: Tail, error: RewindError) -> None:
+    def fail(self, tail: Tail, error: RewindError) -> None:
+        """End a subscription with an error, or all that a shared feed serves."""
+        if isinstance(tail.consumer, SharedFeed):
+            for follower in list(tail.consumer.followers):
+                self.fail(follower.tail, type(error)(str(error)))
+            return
         self.remove(tail, 0)
         tail.error = error
         self._ended.append(tail)
+
+    def deliver(self, batch: Batch) -> None:
+        """Queue a batch for its consumer."""
+        self._batches.append(batch)
 
     def take_work(self, work: Work) -> None:
         """Move what is to be handed on into `work`."""
@@ -99,6 +161,8 @@ class Feeds:
     def dispatch(self, now_us: int) -> None:
         """Turn to replicas with the feeds that have none."""
         self.replicaless = False
+        if self._fanout.due:
+            self._fanout.dispatch(now_us)
         if not self._idle:
             return
         waiting, self._idle = self._idle, []
@@ -116,9 +180,16 @@ class Feeds:
 
     def _choose(self, feed: Feed, now_us: int) -> Connection | None:
         replicas = self._routing.replicas.get(feed.partition, ())
+        if feed.refused_us and (untried := self._untried(feed)):
+            return untried
         return self._wanted_leader(feed) or self._connections.any_ready(
             replicas, avoid=feed.avoid, unheard_us=now_us - SILENCE_US
         )
+
+    def _untried(self, feed: Feed) -> Connection | None:
+        """Return a connection to a replica that has not refused a feed for its limits."""
+        replicas = self._routing.replicas.get(feed.partition, ())
+        return self._connections.any_ready([node_id for node_id in replicas if node_id not in feed.refused_us])
 
     def _wanted_leader(self, feed: Feed) -> Connection | None:
         """Return the leader's connection if it is to serve a feed, and was not the one that failed it."""
@@ -148,11 +219,24 @@ class Feeds:
         failure = f"node {feed.connection.name}: {why}"
         if feed.failing_us and level == logging.INFO:
             level = logging.DEBUG  # once is news; what follows may come four times a second
+        if level > logging.DEBUG and not self._may_log(f"moved {level}", now_us, LOOK_US):
+            level = logging.DEBUG
         logger.log(level, "%s: %s; going on after position %d elsewhere", feed.what, failure, feed.through)
         self._fails(feed, failure, now_us)
         self._leave(feed)
         feed.not_before_us = now_us + feed.backoff.next_us()
         self._idle.append(feed)
+
+    def _may_log(self, kind: str, now_us: int, interval_us: int) -> bool:
+        if now_us < self._quiet_until_us.get(kind, 0):
+            return False
+        self._quiet_until_us[kind] = now_us + interval_us
+        return True
+
+    def warn(self, text: str, now_us: int) -> None:
+        """Log a warning, unless one was logged lately."""
+        if self._may_log("catching up", now_us, WARN_AGAIN_US):
+            logger.warning("%s", text)
 
     @staticmethod
     def _fails(feed: Feed, failure: str, now_us: int) -> None:
@@ -175,10 +259,24 @@ class Feeds:
             return
         final = FINAL_ERRORS.get(message.code)
         why = message.text or (Code(message.code).name.lower() if message.code in set(Code) else str(message.code))
-        if final is None:
-            self._begin_anew(feed, why, now_us)
+        if final is not None:
+            self.fail(feed.tail, final(f"{feed.what}: {why}"))
+        elif message.code == Code.OVERLOADED and self._is_refused_by_all(feed, connection, now_us):
+            advice = "close other subscriptions or groups, or add nodes"
+            self.fail(
+                feed.tail, Overloaded(f"{feed.what}: no replica has room; node {connection.name}: {why}; {advice}")
+            )
         else:
-            self._end(feed.tail, final(f"{feed.what}: {why}"))
+            self._begin_anew(feed, why, now_us)
+
+    def _is_refused_by_all(self, feed: Feed, connection: Connection, now_us: int) -> bool:
+        """Record a refusal for a node's limits, and return whether to give up.
+
+        A feed that was served before waits longer: a failed node may come back, or forget this store's old connection.
+        """
+        feed.refused_us.setdefault(connection.node_id, now_us)
+        waited_us = now_us - min(feed.refused_us.values())
+        return waited_us >= (PATIENCE_US if feed.was_served else REFUSED_US) and self._untried(feed) is None
 
     def _accept(self, feed: Feed, message: EventsAre, frames: Sequence[Frame], now_us: int) -> None:
         try:
@@ -187,6 +285,8 @@ class Feeds:
             self._begin_anew(feed, str(error), now_us, logging.WARNING)
             return
         if batch is not None:
+            if isinstance(feed.tail.consumer, SharedFeed):
+                feed.tail.consumer.accept(batch)
             self._batches.append(batch)
         if message.position >= feed.known:
             feed.behind_us = 0
@@ -204,9 +304,8 @@ class Feeds:
         self._look_us = now_us + LOOK_US
         for feed in list(self._served.values()):
             self._look_at(feed, now_us)
-        for feeds in self.tails.values():
-            for feed in feeds:
-                self._complain(feed, now_us)
+        self._complain([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
+        self._fanout.look(now_us)
 
     def _look_at(self, feed: Feed, now_us: int) -> None:
         feed.report()
@@ -225,21 +324,26 @@ class Feeds:
             self._leave(feed)
             self._idle.append(feed)
 
-    def _complain(self, feed: Feed, now_us: int) -> None:
-        if not feed.failing_us:
-            return
-        if feed.connection is not None and now_us - feed.began_us >= STEADY_US:
-            if now_us - feed.failing_us >= PATIENCE_US:
-                logger.info("%s: node %s serves it again", feed.what, feed.connection.name)
-            feed.failing_us = 0
-            feed.backoff.reset()
-        elif now_us >= feed.warn_us and feed.has_room:
-            feed.warn_us = now_us + WARN_AGAIN_US
-            failed_s = (now_us - feed.failing_us) / 1e6
-            troubles = self._connections.troubles()
+    def _complain(self, failing: list[Feed], now_us: int) -> None:
+        """Log one line for all feeds that have failed for too long, and one when they are served again."""
+        overdue = []
+        for feed in failing:
+            if feed.connection is not None and now_us - feed.began_us >= STEADY_US:
+                if now_us - feed.failing_us >= PATIENCE_US and self._may_log("served", now_us, STEADY_US):
+                    logger.info("%s: node %s serves it again", feed.what, feed.connection.name)
+                feed.failing_us = 0
+                feed.backoff.reset()
+            elif now_us >= feed.warn_us and feed.has_room:
+                overdue.append(feed)
+        if overdue and self._may_log("failing", now_us, PATIENCE_US):
+            for feed in overdue:
+                feed.warn_us = now_us + WARN_AGAIN_US
+            feed = overdue[0]
+            others = f" and {len(overdue) - 1} more" if len(overdue) > 1 else ""
             logger.warning(
-                "%s: no node has served it steadily for %.0f s, still trying after position %d; last: %s (%s)",
-                feed.what, failed_s, feed.through, feed.failure, troubles,
+                "%s%s: no node has served it steadily for %.0f s, still trying after position %d; last: %s (%s)",
+                feed.what, others, (now_us - feed.failing_us) / 1e6, feed.through, feed.failure,
+                self._connections.troubles(),
             )  # fmt: skip
 
     def _inquire(self, feed: Feed, now_us: int) -> None:
@@ -253,7 +357,7 @@ class Feeds:
         """Take in the end of a request, and return whether it was one of the feeds'."""
         feed = self._inquiries.pop(request, None)
         if feed is None:
-            return False
+            return self._fanout.answered(request)
         feed.inquiry = None
         if request.error is None and request.result > feed.through:
             feed.expected = (request.result, request.sent_us)

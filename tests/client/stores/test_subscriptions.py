@@ -30,6 +30,9 @@ class Blocking(BlockingShell):
     def subscribe(self, **options: Any) -> Any:
         return self.store.subscribe(**options)
 
+    def poll(self, subscription: Any, *arguments: Any, **options: Any) -> Any:
+        return subscription.poll(*arguments, **options)
+
 
 class Asyncio(AsyncioShell):
     def append(self, stream: str, *events: NewEvent) -> rewind.AppendResult:
@@ -49,6 +52,9 @@ class Asyncio(AsyncioShell):
             return await self.store.subscribe(**options)
 
         return self.runner.run(run())
+
+    def poll(self, subscription: Any, *arguments: Any, **options: Any) -> Any:
+        return self.runner.run(subscription.poll(*arguments, **options))
 
 
 @pytest.fixture(params=[Blocking, Asyncio], ids=["blocking", "asyncio"])
@@ -114,6 +120,74 @@ def test_a_subscription_gives_the_past_and_then_what_is_appended(store: Any) -> 
     (read,) = [each for each in store.read_all() if each.id == live.id]
     assert read == live
     store.end(subscription)
+
+
+def test_the_checkpoint_after_a_poll_covers_exactly_what_it_returned(store: Any) -> None:
+    appended = store.append("a", *[event()] * 5)
+    subscription = store.subscribe()
+
+    first = store.poll(subscription, max_events=3)
+    checkpoint = subscription.checkpoint
+    rest = store.poll(subscription) + store.poll(subscription, timeout=0)
+    while len(rest) < 2:  # the last event of the past waits until all partitions were heard
+        rest += store.poll(subscription)
+
+    assert [each.version for each in first] == [1, 2, 3]
+    assert store.read_all(after=checkpoint) == rest
+    assert not rewind.has_reached(checkpoint, appended.token)
+    assert rewind.has_reached(subscription.checkpoint, appended.token)
+    assert store.poll(subscription, timeout=0) == store.poll(subscription, timeout=0.01) == []
+    store.end(subscription)
+
+
+def test_polls_that_never_wait_get_events_and_move_past_those_left_out(store: Any) -> None:
+    subscription = store.subscribe(types=["A"])
+    found: list[Any] = []
+
+    token = store.append("a", event("A"), event("B")).token
+    until(store, lambda: found.extend(store.poll(subscription, timeout=0)) or bool(found))
+    later = store.append("b", event("B")).token
+    until(store, lambda: rewind.has_reached(subscription.checkpoint, later))
+
+    assert [each.type for each in found] == ["A"]
+    assert rewind.has_reached(subscription.checkpoint, token)
+    store.end(subscription)
+
+
+def test_a_poll_refuses_wrong_arguments_and_a_closed_subscription(store: Any) -> None:
+    subscription = store.subscribe()
+    wrong = [{"max_events": each} for each in (0, True, 1.5, None)]
+    wrong += [{"timeout": each} for each in (-1, 3601, 10**400, float("nan"), "1", True)]
+
+    for options in wrong:
+        with pytest.raises(rewind.InvalidArgument):
+            store.poll(subscription, **options)
+    store.end(subscription)
+
+    with pytest.raises(rewind.Closed):
+        store.poll(subscription)
+
+
+def test_a_stream_is_polled_through_a_change_of_its_leader(store: Any, server: Any) -> None:
+    partition = store.append("a", event(), event()).partition
+    subscription = store.call("subscribe_stream", "a", after=1, from_leaders=True)
+    past = store.poll(subscription)
+
+    cluster = server.cluster
+    server.do(lambda: cluster.elect(partition, cluster.other(cluster.leading(partition))))
+    give_up(server)
+    appended = store.append("a", event())
+    live = store.poll(subscription)
+
+    assert [each.version for each in past + live] == [2, 3]
+    assert rewind.has_reached(subscription.checkpoint, appended.token)
+    store.end(subscription)
+
+
+@pytest.mark.parametrize("arguments", [("",), (7,), ("a", -1), ("a", None), ("a", "1")])
+def test_a_subscription_to_a_stream_refuses_wrong_arguments(store: Any, arguments: tuple[Any, ...]) -> None:
+    with pytest.raises(rewind.InvalidArgument):
+        store.call("subscribe_stream", *arguments)
 
 
 def test_a_subscription_that_nobody_holds_any_more_ends(store: Any, server: Any) -> None:

@@ -1,0 +1,446 @@
+"""Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
+
+A `Follower` is one partition of such a subscription. While it keeps up it is attached to the partition's `SharedFeed`,
+whose index finds the followers that want an event; the others cost nothing. The shared feed never waits for a consumer.
+A follower whose window is full is detached. Once it has room it catches up from the feed's recent history or, from
+further back, by read requests with its own filter. A subscription to one stream reads by the stream's index then.
+
+A follower gets no batch for events that it does not want. Its inbox reads `SharedFeed.published` instead, which rises
+only after all batches up to there, those that detach a follower included, have been put into their inboxes.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from operator import attrgetter
+from typing import Any, Protocol
+
+from rewind.core.feed import MESSAGE_BYTES, Batch, Tail
+from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
+from rewind.core.request_types import Chunk, Range, View, get_position, read_chunk, read_range
+from rewind.core.requests import Request
+from rewind.core.retrying import PATIENCE_US
+from rewind.core.rows import EventList, Filter, Rows
+from rewind.errors import DeadlineExceeded, ProtocolError, RewindError
+from rewind.events import Event
+from rewind.tokens import Origin
+
+WINDOWS_BYTES = 32 * 1024 * 1024  # divided among a store's followers: 128 of them have the windows of dedicated feeds
+WINDOW_BYTES_MIN = 8 * 1024  # of one follower: a dozen small events that come one by one
+HISTORY_BYTES = 128 * 1024  # of a shared feed: as much as a node sends in one message
+EVENT_BYTES = 100  # what an event counts beside its data and metadata
+NEAR_EVENTS = 256  # a shared feed starts so far back at most, which saves its followers a read each
+READS_MAX = 2  # in flight for one shared feed; with 16 partitions and READ_BYTES_MAX half of a node's send backlog
+READ_BYTES_MAX = 128 * 1024
+READ_TIMEOUT_US = PATIENCE_US
+
+Key = str | tuple[str, str | None]  # of the index: a stream, or a prefix and a type (None for all)
+
+
+class Host(Protocol):
+    """The part of `Feeds` that shared feeds use."""
+
+    def add(self, tail: Tail, now_us: int, /) -> None:
+        """Start a feed."""
+
+    def remove(self, tail: Tail, now_us: int, /) -> None:
+        """Stop a feed."""
+
+    def fail(self, tail: Tail, error: RewindError) -> None:
+        """End a subscription with an error."""
+
+    def deliver(self, batch: Batch) -> None:
+        """Queue a batch for its consumer."""
+
+    def warn(self, text: str, now_us: int) -> None:
+        """Log a warning, unless one was logged lately."""
+
+
+def _size(events: Sequence[Event]) -> int:
+    return MESSAGE_BYTES + sum([EVENT_BYTES + len(event.data) + len(event.packed_metadata or b"") for event in events])
+
+
+class Follower:
+    """One partition of a subscription that a shared feed serves.
+
+    `through`: everything up to here was delivered; while it is attached, up to the shared feed's `through` as well.
+    `head`: the partition's newest position when the subscription began, None until that is known.
+    """
+
+    __slots__ = ("busy", "head", "held", "is_first", "partition", "shared", "tail", "through", "version")
+
+    def __init__(self, tail: Tail, partition: int, shared: "SharedFeed") -> None:
+        self.tail = tail
+        self.partition = partition
+        self.shared = shared
+        self.through = tail.positions[partition]
+        self.version = tail.version  # of the last event that was delivered, in a subscription to one stream
+        self.head = tail.newest.get(partition)
+        self.held = 0  # bytes that were delivered and not consumed
+        self.busy = False  # it is attached, or waits for something other than its consumer
+        self.is_first = True  # nothing was delivered yet
+
+    def keys(self) -> list[Key]:
+        """Return its keys in the index. No event matches two of them."""
+        if self.tail.stream:
+            return [self.tail.stream]
+        wanted = self.tail.wanted
+        return [(wanted.prefix, kind) for kind in wanted.types or (None,)]
+
+    def select(self, events: Sequence[Event]) -> list[Event]:
+        """Return the events that it wants and has not had."""
+        through, stream, prefix, types = self.through, self.tail.stream, self.tail.wanted.prefix, self.tail.wanted.types
+        if stream:
+            return [event for event in events if event.stream == stream and event.version > self.version]
+        return [
+            event
+            for event in events
+            if event.stream.startswith(prefix) and event.position > through and (types is None or event.type in types)
+        ]
+
+    def consumed(self, batch: Batch) -> None:
+        """Free the window of a batch, and resume if the follower waited for that."""
+        self.held -= batch.size
+        if not self.busy:
+            self.shared.schedule(self)
+
+
+class Index:
+    """The attached followers of a shared feed, by the events that they want."""
+
+    def __init__(self) -> None:
+        self._followers: dict[Key, dict[Follower, None]] = {}
+        self._prefix_lengths: Counter[int] = Counter()
+
+    def __contains__(self, follower: Follower) -> bool:
+        return follower in self._followers.get(follower.keys()[0], ())
+
+    def add(self, follower: Follower) -> None:
+        """Add a follower."""
+        for key in follower.keys():  # noqa: SIM118 - it is no mapping
+            self._followers.setdefault(key, {})[follower] = None
+        if not follower.tail.stream:
+            self._prefix_lengths[len(follower.tail.wanted.prefix)] += 1
+
+    def remove(self, follower: Follower) -> None:
+        """Remove a follower."""
+        for key in follower.keys():  # noqa: SIM118 - it is no mapping
+            del self._followers[key][follower]
+            if not self._followers[key]:
+                del self._followers[key]
+        if not follower.tail.stream:
+            self._prefix_lengths -= Counter([len(follower.tail.wanted.prefix)])
+
+    def match(self, events: Sequence[Event]) -> dict[Follower, tuple[list[Event], int]]:
+        """Return the followers that want some of the events, each with these in order and their size."""
+        by_key: dict[Key, list[Event]] = {}
+        for event in events:
+            keys: list[Key] = [event.stream]
+            for length in self._prefix_lengths:
+                if length <= len(event.stream):
+                    keys += (event.stream[:length], None), (event.stream[:length], event.type)
+            for key in keys:
+                if key in self._followers:
+                    by_key.setdefault(key, []).append(event)
+        matches: dict[Follower, tuple[list[Event], int]] = {}
+        for key, found in by_key.items():
+            match = found, _size(found)
+            for follower in self._followers[key]:
+                earlier = matches.setdefault(follower, match)
+                if earlier is not match:  # it wants several types
+                    merged = sorted(earlier[0] + found, key=attrgetter("position"))
+                    matches[follower] = merged, earlier[1] + match[1] - MESSAGE_BYTES
+        return matches
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """What a shared feed asks a node for. `prefix` is "" unless it serves the subscriptions of a single stream."""
+
+    origin: Origin
+    partition: int
+    from_leaders: bool
+    prefix: str
+
+
+class SharedFeed:
+    """One feed and its followers. It has received the events up to `_through`, and keeps those after `_oldest`."""
+
+    def __init__(self, source: Source, fanout: "Fanout", host: Host) -> None:
+        self.source = source
+        self.followers: dict[Follower, None] = {}
+        self.tail: Tail | None = None  # of the feed itself, which starts once the partition's newest position is known
+        self.published = 0  # any thread may read it
+        self._fanout = fanout
+        self._host = host
+        self._index = Index()
+        self._through = self._oldest = 0
+        self._history: deque[tuple[list[Event], int, int]] = deque()  # events, through, size
+        self._history_bytes = 0
+        self._history_bytes_max = HISTORY_BYTES
+        self._ready: list[Follower] = []  # can take their next step
+        self._new: list[Follower] = []  # wait for a request for the newest position
+        self._early: list[Follower] = []  # wait until the feed has reached their head
+        self._behind: deque[Follower] = deque()  # wait for their turn to read
+        self._is_asking = False  # for the newest position
+        self._reads = 0  # in flight
+
+    def schedule(self, follower: Follower) -> None:
+        """Have a follower take its next step in `dispatch`, if half of its window is free."""
+        follower.busy = follower.held <= self._fanout.window(follower) // 2
+        if follower.busy:
+            self._ready.append(follower)
+            self._fanout.due[self] = None
+
+    def remove(self, follower: Follower) -> None:
+        """Remove a follower."""
+        if follower in self._index:
+            self._detach(follower)
+        del self.followers[follower]
+        follower.busy = True  # so it is never scheduled again
+
+    # ── live events ─────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def accept(self, batch: Batch) -> None:
+        """Deliver a range of the feed to the attached followers, and keep it in the history."""
+        events = list(batch.rows.events())
+        for follower, (found, size) in self._index.match(events).items():
+            if follower.held >= self._fanout.window(follower):
+                self._detach(follower)
+            elif found[0].position > follower.through and found[0].version > follower.version:
+                self._deliver_events(follower, found, batch.through, size, attached=True)
+            elif rest := follower.select(found):  # it has started beyond where the feed was
+                self._deliver_events(follower, rest, batch.through, _size(rest), attached=True)
+        self._through = batch.through
+        if events:
+            self._remember(events, batch.size)
+        batch.feed.consumed(batch)
+        early, self._early = self._early, []
+        for follower in early:
+            self.schedule(follower)
+
+    def put(self, batch: Batch) -> None:
+        """Publish the end of a range; the shell calls this after it has put the followers' batches."""
+        self.published = batch.through
+
+    def end(self, error: RewindError | None) -> None:
+        """Do nothing: the followers' subscriptions have been ended with the feed."""
+
+    def _remember(self, events: list[Event], size: int) -> None:
+        self._history.append((events, self._through, size))
+        self._history_bytes += size
+        while self._history_bytes > self._history_bytes_max:
+            _, self._oldest, dropped = self._history.popleft()
+            self._history_bytes -= dropped
+
+    def _detach(self, follower: Follower) -> None:
+        self._index.remove(follower)
+        follower.busy = False
+        self._deliver_events(follower, [], self._through, 0)
+
+    def _deliver_events(
+        self, follower: Follower, events: list[Event], through: int, size: int, *, attached: bool = False
+    ) -> None:
+        if events and follower.tail.stream:
+            follower.version = events[-1].version
+        self._deliver(follower, EventList(follower.partition, events, len(events)), through, size, attached=attached)
+
+    def _deliver(self, follower: Follower, rows: Rows | EventList, through: int, size: int, *, attached: bool) -> None:
+        follower.through = max(follower.through, through)
+        size = size if rows.count else 0
+        follower.held += size
+        head = follower.head if follower.is_first else None
+        follower.is_first = False
+        self._host.deliver(Batch(follower, rows, follower.through, size, head, self if attached else None))
+
+    # ── catching up ─────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def dispatch(self, now_us: int) -> None:
+        """Let the scheduled followers take their next step, and send the requests that they need."""
+        ready, self._ready = self._ready, []
+        for follower in ready:
+            if follower in self.followers:
+                self._step(follower, now_us)
+        if self._new and not self._is_asking:
+            self._ask_for_head(now_us)
+        while self._behind and self._reads < READS_MAX:
+            follower = self._behind.popleft()
+            if follower in self.followers:
+                self._read(follower, now_us)
+
+    def _step(self, follower: Follower, now_us: int) -> None:
+        if follower.head is None:
+            self._new.append(follower)
+            return
+        if self.tail is None:
+            self._start(follower, follower.head, now_us)
+        if follower.through < self._oldest:
+            self._behind.append(follower)
+        elif max(follower.through, self._through) < follower.head:
+            self._early.append(follower)
+        else:
+            self._replay(follower)
+
+    def _start(self, first: Follower, head: int, now_us: int) -> None:
+        is_near = not first.tail.stream and head - NEAR_EVENTS <= first.through < head
+        self._through = self._oldest = self.published = first.through if is_near else head
+        self._history_bytes_max = min(HISTORY_BYTES, first.tail.window)
+        source = self.source
+        positions = {source.partition: self._through}
+        self.tail = Tail(source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders)
+        self.tail.window = first.tail.window
+        self.tail.consumer = self
+        self._host.add(self.tail, now_us)
+
+    def _replay(self, follower: Follower) -> None:
+        """Deliver from the history what the window takes, and attach the follower if that is all of it."""
+        room = self._fanout.window(follower) - follower.held
+        found: list[Event] = []
+        size = 0
+        for events, through, _ in self._history:
+            if through > follower.through and (selected := follower.select(events)):
+                found += selected
+                size += _size(selected)
+                if size >= room and through < self._through:
+                    self._deliver_events(follower, found, through, size)
+                    follower.busy = False
+                    return
+        self._index.add(follower)
+        self._deliver_events(follower, found, self._through, size, attached=True)
+
+    def _ask_for_head(self, now_us: int) -> None:
+        """Ask once for all new followers. Those that come meanwhile need a later answer."""
+        asking, self._new = self._new, []
+        self._is_asking = True
+        request = get_position(self.source.origin, self.source.partition, View(fresh=True, at_least=0), READ_TIMEOUT_US)
+        self._fanout.ask(request, partial(self._head_answered, asking), now_us)
+
+    def _head_answered(self, asking: list[Follower], request: Request) -> None:
+        self._is_asking = False
+        self._fanout.due[self] = None
+        for follower in asking:
+            follower.head = request.result
+            self._resume(follower, request.error)
+
+    def _read(self, follower: Follower, now_us: int) -> None:
+        tail, partition = follower.tail, follower.partition
+        view = View(fresh=False, at_least=self._oldest)
+        where = tail.origin, partition
+        size = min(READ_BYTES_MAX, self._fanout.window(follower) // 2)
+        accept: Callable[[Any], None]
+        if tail.stream:
+            after = follower.version
+            read = StreamRead(*where, tail.stream, view, READ_TIMEOUT_US, after=after, limit=None, reverse=False)
+            accept = partial(self._accept_chunk, follower, read)
+            ask = partial(read_chunk, *where, tail.stream, view, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX)
+        else:
+            after = follower.through
+            accept = partial(self._accept_range, follower)
+            ask = partial(read_range, *where, view, READ_TIMEOUT_US, tail.wanted, count_max=RANGE_EVENTS_MAX)
+        self._reads += 1
+        request = ask(after=after, bytes_max=size, reverse=False)
+        self._fanout.ask(request, partial(self._read_answered, follower, accept), now_us)
+
+    def _read_answered(self, follower: Follower, accept: Callable[[Any], None], request: Request) -> None:
+        self._reads -= 1
+        self._fanout.due[self] = None
+        error = request.error
+        if error is None and follower in self.followers:
+            try:
+                accept(request.result)
+            except ProtocolError as wrong:
+                error = wrong
+        self._resume(follower, error)
+
+    def _accept_range(self, follower: Follower, found: Range) -> None:
+        if not follower.through == found.after < found.through:
+            raise ProtocolError(f"a node sent positions {found.after} to {found.through} after {follower.through}")
+        size = MESSAGE_BYTES + sum(len(row.events) for row, _ in found.rows.rows)
+        self._deliver(follower, found.rows, found.through, size, attached=False)
+
+    def _accept_chunk(self, follower: Follower, read: StreamRead, chunk: Chunk) -> None:
+        events = read.accept(chunk)
+        self._deliver_events(follower, events, events[-1].position if chunk.more else chunk.position, _size(events))
+
+    def _resume(self, follower: Follower, error: RewindError | None) -> None:
+        if follower not in self.followers:
+            return
+        if error is None:
+            self.schedule(follower)
+        elif isinstance(error, DeadlineExceeded | ProtocolError):
+            self._fanout.retry(follower, error)
+        else:
+            self._host.fail(follower.tail, type(error)(f"subscription: {error}"))
+
+
+class Fanout:
+    """The shared feeds of a core. `ask` begins a request."""
+
+    def __init__(self, host: Host, ask: Callable[[Request, int], None]) -> None:
+        self.feeds: dict[Source, SharedFeed] = {}
+        self.due: dict[SharedFeed, None] = {}  # have something to do in `dispatch`
+        self._host = host
+        self._ask = ask
+        self._followers: dict[Tail, list[Follower]] = {}
+        self._count = 0  # of followers
+        self._requests: dict[Request, Callable[[Request], None]] = {}
+        self._failed: dict[Follower, RewindError] = {}
+
+    def add(self, tail: Tail, prefix: str) -> None:
+        """Serve a subscription from the shared feeds that have this prefix as their filter."""
+        followers = self._followers[tail] = []
+        for partition in tail.positions:
+            source = Source(tail.origin, partition, tail.from_leaders, prefix)
+            shared = self.feeds.get(source) or self.feeds.setdefault(source, SharedFeed(source, self, self._host))
+            follower = Follower(tail, partition, shared)
+            followers.append(follower)
+            self._count += 1
+            shared.followers[follower] = None
+            shared.schedule(follower)
+
+    def remove(self, tail: Tail) -> None:
+        """End a subscription if it is served here, and the shared feeds that only it has used."""
+        for follower in self._followers.pop(tail, ()):
+            shared = follower.shared
+            shared.remove(follower)
+            self._count -= 1
+            if not shared.followers:
+                del self.feeds[shared.source]
+                if shared.tail is not None:
+                    self._host.remove(shared.tail, 0)
+
+    def window(self, follower: Follower) -> int:
+        """Return how many bytes a follower may hold."""
+        return min(follower.tail.window, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (self._count or 1)))
+
+    def dispatch(self, now_us: int) -> None:
+        """Let the shared feeds do what is due."""
+        due, self.due = self.due, {}
+        for shared in due:
+            if shared.followers:
+                shared.dispatch(now_us)
+
+    def ask(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
+        """Begin a request, and have `done` called when it has ended."""
+        self._requests[request] = done
+        self._ask(request, now_us)
+
+    def answered(self, request: Request) -> bool:
+        """Handle the end of a request, and return whether it was one of the shared feeds'."""
+        done = self._requests.pop(request, None)
+        if done is not None:
+            done(request)
+        return done is not None
+
+    def retry(self, follower: Follower, error: RewindError) -> None:
+        """Have a follower repeat its request at the next `look`."""
+        self._failed[follower] = error
+
+    def look(self, now_us: int) -> None:
+        """Repeat the requests that have failed, and log that they have."""
+        failed, self._failed = self._failed, {}
+        if failed:
+            self._host.warn(f"a subscription cannot catch up, still trying: {next(iter(failed.values()))}", now_us)
+        for follower in failed:
+            follower.shared.schedule(follower)

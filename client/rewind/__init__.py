@@ -42,6 +42,7 @@ from rewind.errors import (
     WrongExpectedVersion,
 )
 from rewind.events import ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
+from rewind.tokens import has_reached
 
 __all__ = [
     "ANY",
@@ -81,4 +82,5 @@ __all__ = [
     "WrongExpectedVersion",
     "connect",
     "connect_async",
+    "has_reached",
 ]

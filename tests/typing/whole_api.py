@@ -37,6 +37,7 @@ from rewind import (
     Subscription,
     connect,
     connect_async,
+    has_reached,
 )
 from rewind.otel import Tracing
 
@@ -143,6 +144,12 @@ def subscribing(store: Store) -> None:
             assert_type(subscription.checkpoint, str)
             assert_type(subscription.caught_up, bool)
     subscription.close()
+    assert_type(subscription.poll(max_events=10, timeout=0.5), list[Event])
+    assert_type(has_reached(subscription.checkpoint, "token"), bool)
+    has_reached(None, None)
+    assert_type(store.subscribe_stream("order-1", after=3, from_leaders=True, timeout=1), Subscription)
+    store.subscribe_stream("order-1", NOW)
+    store.subscribe_stream("order-1", after="checkpoint")  # type: ignore[arg-type]
     store.subscribe(after="checkpoint")
     store.subscribe(after=None)
     store.subscribe(after=7.5)  # type: ignore[arg-type]
@@ -215,6 +222,8 @@ async def subscribing_async(store: AsyncStore) -> None:
             assert_type(subscription.caught_up, bool)
     await subscription.close()
     assert_type(await store.subscribe(after="checkpoint"), AsyncSubscription)
+    assert_type(await store.subscribe_stream("order-1", after=3), AsyncSubscription)
+    assert_type(await subscription.poll(max_events=10, timeout=0.5), list[Event])
 
 
 async def sharing_async(store: AsyncStore) -> None:

@@ -325,7 +325,28 @@ class AsyncStore:
         """
         self._engine.check_open()
         beginning = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
-        return AsyncSubscription(self._engine, beginning)
+        return AsyncSubscription(self._engine, beginning, self._calls.timeout_us)
+
+    def subscribe_stream(
+        self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
+    ) -> AsyncSubscription:
+        """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
+
+        The stream need not exist, and a version that is yet to come is waited for. `NOW` is the stream's version when
+        the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
+        partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
+
+        Raises `InvalidArgument`, `TooLarge`, and with `NOW` `DeadlineExceeded`.
+
+        >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
+        >>> async with store.subscribe_stream("order-4", after=1) as subscription:
+        ...     result = await store.append("order-4", NewEvent("OrderSent", b""))
+        ...     [(await anext(subscription)).type for _ in range(2)]
+        ['OrderPaid', 'OrderSent']
+        """
+        self._engine.check_open()
+        beginning = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
+        return AsyncSubscription(self._engine, beginning, self._calls.timeout_us)
 
     def group(
         self,

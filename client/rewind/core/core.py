@@ -227,11 +227,11 @@ class Core:
     def _see_to_others(self, work: Work, now_us: int) -> None:
         """Look after all but appends, and find out when to look again."""
         self.groups.look(now_us)
+        self.feeds.dispatch(now_us)  # which may add requests
         self._requests.dispatch(now_us)
         unsent, self._work.completed = self._work.completed, []  # that no node would have understood
         self._under_way -= len(unsent)
         work.completed.extend(unsent)
-        self.feeds.dispatch(now_us)
         self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.feeds.replicaless
         if self._map_wanted and now_us >= self._map_due_us:
             self._ask_for_map(now_us)

@@ -14,7 +14,7 @@ from socket import gethostname
 from rewind import arguments
 from rewind.core import request_types
 from rewind.core.append import Append, Given, Part
-from rewind.core.feed import NOW, Beginning, Now
+from rewind.core.feed import NOW, Beginning, Now, StreamBeginning
 from rewind.core.group_requests import Joining, Membership
 from rewind.core.reads import ContextRead, StreamList, StreamRead
 from rewind.core.request_types import View
@@ -270,6 +270,16 @@ class Calls:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
         return Beginning(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
+
+    def subscribe_stream(
+        self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
+    ) -> Beginning:
+        """Return the beginning of a subscription to one stream."""
+        name = arguments.check_stream(stream)
+        version = None if after is NOW else arguments.check_after(after)
+        leaders = arguments.check_flag("from_leaders", from_leaders)
+        timeout_us = self.timeout(timeout)
+        return StreamBeginning(self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=leaders)
 
     def group(
         self,

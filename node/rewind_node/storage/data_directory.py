@@ -82,7 +82,7 @@ class DataDirectory:
     def __init__(self, path: Path, lock: DataDirectoryLock, engine: LmdbEngine) -> None:
         self.path = path
         self.store = Store(engine)
-        self.reserve = DiskReserve(path)
+        self.reserve = DiskReserve(path, engine.reusable_bytes)
         self._lock = lock
         self._engine = engine
 

@@ -2,9 +2,13 @@
 
 Below it a node refuses appends before anything is sent, so that what it owes already still fits: terms, votes, the
 indexes of committed entries, the log of a turn in flight.
+
+The database file never shrinks, but LMDB reuses the pages that deletions have freed in it. They count as free space, so
+a node that has given replicas away takes appends again.
 """
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 DISK_RESERVE_SHARE = 20  # a twentieth of the file system; what is freed by hand in an emergency is of that order
@@ -12,18 +16,23 @@ DISK_RESERVE_BYTES_MIN = 8 << 20  # the largest append, or thousands of turns of
 DISK_RESERVE_BYTES_MAX = (
     256 << 20
 )  # what a busy node writes in seconds; on a large disk more would only be kept from use
+# Free pages do not count on a file system with less than this part of the reserve left, because LMDB may have to extend
+# its file a little even so: pages that the last commit has freed are not reusable yet.
+GROWTH_SHARE = 8
 
 
 class DiskReserve:
-    """Free space of the file system that holds a directory, against the reserve."""
+    """Free space of the file system that holds a directory, and inside its database file, against the reserve."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, reusable_bytes: Callable[[], int] = lambda: 0) -> None:
         self._path = path
+        self._reusable_bytes = reusable_bytes
 
     def free_bytes(self) -> int:
         """Return how much this process may still write."""
         status = os.statvfs(self._path)
-        return status.f_bavail * status.f_frsize
+        free = status.f_bavail * status.f_frsize
+        return free if free < self.reserve_bytes() // GROWTH_SHARE else free + self._reusable_bytes()
 
     def reserve_bytes(self) -> int:
         """Return the size of the reserve on this file system."""

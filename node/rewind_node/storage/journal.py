@@ -166,7 +166,9 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
     if not state.size_bytes and not path.exists():
         return []
     try:
-        data = path.read_bytes()
+        with path.open("rb") as file:
+            found_bytes = os.fstat(file.fileno()).st_size
+            data = file.read(state.size_bytes or JOURNAL_BYTES)
     except OSError as error:
         raise StorageFailedError(
             f"{path}, which has the latest commits, cannot be read: {error.strerror}; {RESTORE}"
@@ -175,8 +177,8 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
         if _goes_on(data, 0, state.generation + 1):
             raise StorageFailedError(f"{path} goes on from other data than there is beside it; {RESTORE}")
         return []
-    if len(data) != state.size_bytes:
-        raise StorageFailedError(f"{path} has {len(data)} bytes and not {state.size_bytes}; {RESTORE}")
+    if found_bytes != state.size_bytes:
+        raise StorageFailedError(f"{path} has {found_bytes} bytes and not {state.size_bytes}; {RESTORE}")
     payloads: list[bytes] = []
     place = 0
     while (payload := _payload_at(data, place, state.generation, len(payloads))) is not None:

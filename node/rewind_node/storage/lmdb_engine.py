@@ -29,7 +29,9 @@ import lmdb
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageError, StorageFailedError
 from rewind_node.storage.journal import JOURNAL_BYTES, NO_JOURNAL, PAYLOAD_BYTES_MAX, Journal, sync_directory
+from rewind_node.storage.lmdb_pages import PAGE_HEADER_BYTES
 from rewind_node.storage.lmdb_reader import (
+    DATA_FILE,
     JOURNAL_KEY,
     JOURNAL_TABLE,
     as_storage_error,
@@ -43,6 +45,7 @@ MAP_BYTES = 1 << 30  # costs address space only; a node with less data than half
 FREED_PAGES_MAX = 256  # by deletions, before LMDB commits: a page lists 509, and other changes free some as well
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # the changes that hold many or large ones
+OWN_PAGES = 3  # in no table of the store: LMDB's two meta pages, and the page of the journal's table
 FILE_MODE = 0o600  # events are nobody else's to read
 
 
@@ -53,6 +56,8 @@ class LmdbEngine(LmdbWriter):
         self._changes: list[Change] = []  # since the last commit: for the journal, and to repeat should the map be full
         self._map_bytes = environment.info()["map_size"]
         self._page_bytes = environment.stat()["psize"]
+        self.page_value_bytes: int = self._page_bytes - PAGE_HEADER_BYTES
+        self._reusable_bytes: int | None = None  # as of LMDB's last commit; None until somebody asks
         self._failed = False
         self._freed_pages = 0  # since LMDB has committed
         super().__init__(environment)
@@ -82,6 +87,16 @@ class LmdbEngine(LmdbWriter):
     def dirty(self) -> bool:
         """Whether anything was written since the last commit."""
         return bool(self._changes)
+
+    def reusable_bytes(self) -> int:
+        """Return the size of the file's free pages as of LMDB's last commit, or 0 if damage prevents counting them."""
+        if self._reusable_bytes is None:
+            try:
+                used_bytes = self._committed_pages() * self._page_bytes
+                self._reusable_bytes = max(0, (self._path / DATA_FILE).stat().st_size - used_bytes)
+            except lmdb.Error:
+                self._reusable_bytes = 0
+        return self._reusable_bytes
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, replacing those whose keys are there already."""
@@ -162,6 +177,16 @@ class LmdbEngine(LmdbWriter):
     def _page_count(self, table: str) -> int:
         stat = self._transaction.stat(self._tables[table])
         return int(stat["leaf_pages"] + stat["overflow_pages"])
+
+    def _committed_pages(self) -> int:
+        """Count the pages in use in a transaction of its own, because a damaged table spoils the one that opens it."""
+        with self._environment.begin() as transaction, transaction.cursor() as cursor:
+            names = {name.decode(errors="replace") for name in cursor.iternext(keys=True, values=False)}
+            stats = [transaction.stat(table) for name, table in self._tables.items() if name in names]
+        stats.append(self._environment.stat())
+        return OWN_PAGES + sum(
+            int(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) for stat in stats
+        )
 
     def _write_journal(self) -> bool:
         """Make the changes durable in the journal, or return False where LMDB is to commit them."""
@@ -277,5 +302,6 @@ class LmdbEngine(LmdbWriter):
         self._transaction.put(JOURNAL_KEY, pack_journal_state(self._journal.next_state), db=table)
         self._transaction.commit()
         self._freed_pages = 0
+        self._reusable_bytes = None
         self._journal.begin()
         return 1

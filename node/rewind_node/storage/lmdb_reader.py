@@ -28,6 +28,7 @@ TABLES_MAX = PARTITIONS_MAX + 17  # a log for each partition and for partition 0
 # record of a table.
 DAMAGE = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.CursorFullError, lmdb.InvalidError)
 DATA_FILE = "data.mdb"
+LMDB_MAJOR = 0  # the binding also carries LMDB 1.0, whose larger page header would make each piece take two pages
 JOURNAL_TABLE = "journal"  # the engine's own, with one row: which journal goes on from this data
 JOURNAL_KEY = b"state"
 JOURNAL_STATE = Struct(">QI")
@@ -222,6 +223,8 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
     file = path / DATA_FILE
     if file.exists() and not file.stat().st_size:
         raise StorageFailedError(f"{file} is empty; {RESTORE}")
+    if not file.exists():
+        options["lib_version"] = LMDB_MAJOR  # an existing file names its own
     try:
         environment = lmdb.open(str(path), max_dbs=TABLES_MAX, **options)  # type: ignore[arg-type] # each caller's are literal
     except lmdb.InvalidError as error:

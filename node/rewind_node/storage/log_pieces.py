@@ -5,6 +5,9 @@ along its list, which takes a hundred milliseconds and more for each value. So a
 `PIECE_BYTES` stand in the log's table, where a whole entry would, the rest under keys of their own in table `pieces`.
 The log's table thus has one row an entry in either form, and most entries are small enough to stay whole.
 
+The number of pieces follows from the entry's size alone. Where pages are larger than 4 KiB, as on some Arm kernels,
+the first pieces fill a page each and the last ones are empty: values of 4 KiB would leave half of such a page unused.
+
 The entry's own digest proves that its pieces are there, its own, and in order. Each ends with its key all the same: so
 a key that was damaged on its page is told from the sound ones that it hides.
 """
@@ -20,16 +23,17 @@ from rewind_node.storage.tables import Pair, Tables, TablesReader
 
 PIECE_BYTES = 4080  # what LMDB can put into one page of its own: 4,096 bytes and a head of 16
 KEY = Struct(">HQH")  # partition, index, number of the piece; the log's table has the one before 0
-REST_BYTES = PIECE_BYTES - KEY.size  # of an entry in each further piece
+REST_BYTES = PIECE_BYTES - KEY.size  # of an entry for each further piece
 _BODY_BYTES_FIELD = 8  # of an entry's header
 
 
-def further_pieces(partition: int, entry: Entry) -> Iterator[Pair]:
+def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Iterator[Pair]:
     """Yield what table `pieces` holds of an entry: nothing, if it is small."""
-    data = memoryview(entry.data)
-    for number, start in enumerate(range(PIECE_BYTES, len(data), REST_BYTES)):
+    rest = memoryview(entry.data)[PIECE_BYTES:]
+    size = max(PIECE_BYTES, page_value_bytes) - KEY.size
+    for number in range(-(-len(rest) // REST_BYTES)):
         key = KEY.pack(partition, entry.index, number)
-        yield key, b"".join((data[start : start + REST_BYTES], key))
+        yield key, b"".join((rest[number * size : (number + 1) * size], key))
 
 
 def size_of(stored: bytes) -> int:

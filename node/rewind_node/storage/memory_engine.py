@@ -37,6 +37,8 @@ class _Table:
 class MemoryEngine:
     """Ordered tables in memory. `crash()` drops what was not committed, as the loss of the process would."""
 
+    page_value_bytes = 4080  # as in LMDB with pages of 4 KiB
+
     def __init__(self) -> None:
         self._tables: dict[str, _Table] = {}
         self._undo: list[tuple[str, bytes, bytes | None]] = []  # table, key, the value before; b"" for the table itself

@@ -209,7 +209,7 @@ class Store:
         for entry in entries:
             data = entry.data
             if self._in_pieces and len(data) > PIECE_BYTES:
-                pieces += further_pieces(partition, entry)
+                pieces += further_pieces(partition, entry, self.engine.page_value_bytes)
                 data = data[:PIECE_BYTES]
             rows.append((U64.pack(entry.index), data))
         self.engine.append(layout.log_table(partition), rows)
@@ -241,7 +241,7 @@ class Store:
         data = entry.data
         if self._in_pieces:
             delete_pieces(self.engine, partition, entry.index)
-            self.engine.put(layout.PIECES, list(further_pieces(partition, entry)))
+            self.engine.put(layout.PIECES, list(further_pieces(partition, entry, self.engine.page_value_bytes)))
             data = data[:PIECE_BYTES]
         self.engine.put(layout.log_table(partition), [(U64.pack(entry.index), data)])
 

@@ -75,6 +75,8 @@ class TablesReader(Protocol):
 class Tables(TablesReader, Protocol):
     """Tables that can be written. Failures of the disk raise `StorageFailedError`: the process must end."""
 
+    page_value_bytes: int  # the largest value that fits one page
+
     @property
     def dirty(self) -> bool:
         """Whether anything was written since the last commit."""

@@ -69,6 +69,15 @@ def test_a_replica_never_begins_again_under_an_id_that_its_node_had(elastic):
     assert not begun
 
 
+def test_a_full_node_deletes_a_replica_that_has_moved_without_the_grace_period(elastic):
+    n1, n2, n3, n4 = elastic.hosts
+    n3.full = True
+    place(elastic, n1, n2, n4)
+    await_settled(elastic)
+
+    elastic.until(lambda: not n3.state.store.engine.count(log_table(1)), GRACE_US // 1000 // 4)
+
+
 def test_data_is_kept_until_the_map_says_that_the_group_has_settled_without_it(elastic, monkeypatch):
     monkeypatch.setattr(Controller, "_settled", lambda _: [])
     n1, n2, n3, n4 = elastic.hosts

@@ -1,9 +1,11 @@
 """Large entries are stored in pieces of a page; whoever reads, cuts or repairs a log finds them whole."""
 
 import re
+import struct
 from pathlib import Path
 from typing import Any
 
+import lmdb
 import pytest
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
@@ -216,3 +218,33 @@ def flip_key(file: Path, key: bytes, bit: int) -> None:
     for place in places:
         data[place - 1 - bit // 8] ^= 1 << bit % 8
     file.write_bytes(data)
+
+
+def make_empty_database(directory: Path, page_bytes: int) -> None:
+    """Write the two meta pages as LMDB does on a system with such pages."""
+    lmdb.open(str(directory), lib_version=0).close()
+    empty = (directory / "data.mdb").read_bytes()
+    metas = [bytearray(empty[start : start + 256].ljust(page_bytes, b"\0")) for start in (0, len(empty) // 2)]
+    for meta in metas:
+        struct.pack_into("=I", meta, 40, page_bytes)
+    (directory / "data.mdb").write_bytes(b"".join(metas))
+
+
+@pytest.mark.parametrize("page_bytes", [4096, 16384, 32768])
+def test_large_entries_take_about_their_size_whatever_the_page_size(
+    tmp_path: Path, log: Any, entries: list[Entry], page_bytes: int
+) -> None:
+    make_empty_database(tmp_path, page_bytes)
+    store = Store(LmdbEngine.open(tmp_path))
+    store.create_partition(1)
+    store.begin_pieces()
+    store.put_replica_state(1, STATE)
+    entries += [log.entry(body(200_000, number)) for number in range(30)]
+
+    store.append_entries(1, entries)
+    store.commit()
+
+    assert (tmp_path / "data.mdb").stat().st_size < 1.2 * sum(len(entry.data) for entry in entries)
+    store.replace_entry(1, entries[-2])
+    assert_whole(store, entries)
+    store.engine.close()

@@ -12,11 +12,18 @@ from importlib.util import find_spec
 from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
+LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system
 GC_ALLOCATIONS = 50_000  # between two collections: what imports make is no garbage
 
 
 def main() -> None:
     """Run the command and exit."""
+    if sys.platform != "linux" and sys.argv[1:2] and sys.argv[1] in LINUX_COMMANDS:
+        sys.stderr.write(
+            f"rewind-node: a node needs Linux, and this system is {sys.platform}; run it in a container or a virtual "
+            "machine (deploy/container/compose.yaml starts three). The client library and `rewind` work here\n"
+        )
+        sys.exit(UsageError.code)
     missing = [name for name in EXTRA_MODULES if find_spec(name) is None]
     if missing:
         sys.stderr.write(

@@ -11,6 +11,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+FILE_BYTES_MAX = 1 << 20  # a thousand times a file with all options and their comments
 LINE_SHOWN_CHARS = 60
 WIDE_ENCODINGS = (b"\xff\xfe", b"\xfe\xff")  # the marks of UTF-16, which Windows calls "Unicode", and of UTF-32
 TYPOGRAPHIC_QUOTES = "“”„‟‘’‚‛«»′″"  # noqa: RUF001 - what word processors and web pages make of quotes
@@ -23,7 +24,12 @@ COMMENT = re.compile(r"\s#(\s|\Z)")
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Return what a TOML file holds. Raises `ValueError`, and `OSError` where it cannot be read at all."""
-    data = path.read_bytes()
+    with path.open("rb") as file:
+        data = file.read(FILE_BYTES_MAX + 1)
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(
+            f"it is larger than {FILE_BYTES_MAX >> 20} MiB, so it is no configuration file; check the path"
+        )
     try:
         return _parsed(data)
     except ValueError as error:

@@ -5,10 +5,12 @@ neither blocks nor raises. A thread takes the lines and alone waits for the desc
 written, is dropped and counted, and the next line that can be written has a line before it that says how many are
 missing.
 
-All that Python writes to standard error goes through here, tracebacks and warnings included.
+All that Python writes to standard error goes through here, tracebacks and warnings included. In a JSON log,
+their lines are wrapped in objects like the logger's own.
 """
 
 import io
+import json
 import os
 import select
 import sys
@@ -16,6 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Any, TextIO, cast
 
 WAITING_BYTES_MAX = 1024 * 1024  # several lines for each of 1,024 partitions, whose leaders all change at once
@@ -33,6 +36,7 @@ class LogWriter(io.RawIOBase):
     def __init__(self, descriptor: int) -> None:
         super().__init__()
         self.notice: Callable[[int], str] = _plain_notice
+        self.json_fields: dict[str, Any] | None = None  # if set, plain lines become JSON objects with these fields
         self.lost = 0  # lines since the start
         self._descriptor = descriptor
         self._changed = threading.Condition()  # of a lock that its thread may take again: a finalizer may write, too
@@ -43,7 +47,8 @@ class LogWriter(io.RawIOBase):
 
     def write(self, text: Any, /) -> int:
         """Take a text; it is written soon, or counted as lost."""
-        data = bytes(text)
+        given = bytes(text)
+        data = given if self.json_fields is None else _as_json(given, self.json_fields)
         with self._changed:
             if not self._started:  # only now: a process that says nothing has no second thread, and may be forked
                 self._started = True
@@ -56,7 +61,7 @@ class LogWriter(io.RawIOBase):
                 self._waiting_bytes += len(data)
                 self._just_lost = 0
                 self._changed.notify_all()
-        return len(data)
+        return len(given)
 
     def finish(self, patience_s: float) -> bool:
         """Wait until all has been written, but not for longer; return whether it has been."""
@@ -110,6 +115,16 @@ class LogWriter(io.RawIOBase):
         return None
 
 
+def _as_json(data: bytes, fields: dict[str, Any]) -> bytes:
+    """Return the logger's output as it is, and other text as one JSON object a line."""
+    if data.startswith(b'{"'):
+        return data
+    timestamp = datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    lines = filter(str.strip, data.decode(errors="replace").split("\n"))
+    objects = ({**fields, "event": line, "level": "error", "timestamp": timestamp} for line in lines)
+    return "".join(json.dumps(each) + "\n" for each in objects).encode()
+
+
 def _lines(data: bytes) -> int:
     return max(1, data.count(b"\n"))
 
@@ -131,6 +146,12 @@ def standard_error_taken_over() -> Iterator[None]:
     _fill_standard_descriptors()
     with stream_to(sys.stderr, 2) as sys.stderr:
         yield
+
+
+def wrap_plain_lines(**fields: Any) -> None:
+    """Write as JSON from now on what reaches standard error past the logger: warnings, tracebacks, a last message."""
+    if isinstance(writer := getattr(sys.stderr, "buffer", None), LogWriter):
+        writer.json_fields = fields
 
 
 def lines_lost() -> int:

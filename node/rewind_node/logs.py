@@ -13,7 +13,7 @@ from typing import Any, TextIO, cast
 import structlog
 
 from rewind_cluster.terminal import shown_json, shown_lines, shown_text
-from rewind_node.log_writer import LogWriter
+from rewind_node.log_writer import LogWriter, wrap_plain_lines
 
 
 class _Quoted:
@@ -45,6 +45,7 @@ def configure(level: str, log_format: str, **bound: Any) -> None:
     ]
     # No traceback shows the values of variables: they may hold an application's data.
     if log_format == "json":
+        wrap_plain_lines(**bound)
         tracebacks = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
         processors += [
             structlog.processors.ExceptionRenderer(tracebacks),

@@ -23,7 +23,7 @@ from rewind_node.admin.channel import LENGTH
 from rewind_node.admin.connections import Server
 from rewind_node.admin.http_options import HttpOptions
 from rewind_node.admin.routes import Application, State
-from rewind_node.log_writer import standard_error_taken_over
+from rewind_node.log_writer import standard_error_taken_over, wrap_plain_lines
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means that the pipe lost its rhythm
 UNSENT_BYTES_MAX = 1024 * 1024  # to a node that reads nothing; what comes then is dropped
@@ -72,8 +72,11 @@ def main() -> None:
     logging.disable(logging.CRITICAL)
     with standard_error_taken_over():
         try:
+            options = HttpOptions(**json.loads(sys.argv[3]))
+            if options.json_log_node:
+                wrap_plain_lines(node=options.json_log_node)
             listening, channel = (socket.socket(fileno=int(number)) for number in sys.argv[1:3])
-            asyncio.run(serve(listening, channel, HttpOptions(**json.loads(sys.argv[3]))))
+            asyncio.run(serve(listening, channel, options))
         except Exception as error:  # noqa: BLE001 - one line; the parent starts the process again
             sys.stderr.write(f"rewind-node: the admin process failed: {type(error).__name__}: {error}\n")
     os._exit(1)

@@ -15,6 +15,7 @@ class HttpOptions:
     clients_beyond_loopback: bool = False
     metrics_open: bool = False
     tls: tuple[str, str] | None = None  # the files of the certificate and of its key
+    json_log_node: str | None = None  # the node's name, if its log is JSON
 
 
 def http_options(options: NodeOptions) -> HttpOptions:
@@ -25,4 +26,5 @@ def http_options(options: NodeOptions) -> HttpOptions:
         clients_beyond_loopback=not addresses.is_loopback(addresses.split(options.listen)[0]),
         metrics_open=options.metrics_open,
         tls=(str(options.http_cert), str(options.http_key)) if options.http_cert else None,
+        json_log_node=options.name if options.log_format == "json" else None,
     )

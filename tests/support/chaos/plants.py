@@ -255,9 +255,9 @@ BUGS = (
                 Change(
                     LogWriter.write,
                     """
-                      data = bytes(text)
-                    + os.write(self._descriptor, data)
-                    + return len(data)
+                      given = bytes(text)
+                    + os.write(self._descriptor, given)
+                    + return len(given)
                     """,
                 ),
             ),

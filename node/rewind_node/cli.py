@@ -7,6 +7,7 @@ traceback. Each command imports what it needs when it runs, so that `--help` and
 import os
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NoReturn
@@ -19,7 +20,7 @@ from rewind_cluster.errors import ClusterError
 from rewind_cluster.terminal import shown_error, shown_json, shown_lines
 from rewind_node import config_text, logs
 from rewind_node.exits import INTERNAL_ERROR, NodeExit
-from rewind_node.log_writer import standard_error_taken_over
+from rewind_node.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
 from rewind_node.storage.errors import StorageError
 
@@ -159,9 +160,25 @@ def execute(arguments: Sequence[str]) -> int:
         return 0
     except Exception as error:  # noqa: BLE001 - the last line of defence against a traceback
         message, code = _explain(error)
+        if not structlog.is_configured() and _asks_for_json(arguments):
+            wrap_plain_lines()
         click.echo(f"{PROGRAM}: {shown_error(' '.join(message.split()))}", err=True)
         return code
     return result if isinstance(result, int) else 0
+
+
+def _asks_for_json(arguments: Sequence[str]) -> bool:
+    """Return whether a node is to log in JSON, as far as options that were refused still say so."""
+    if not arguments or arguments[0] != run.name:
+        return False
+    flags = run.make_context(run.name, [*arguments[1:]], resilient_parsing=True, ignore_unknown_options=True).params
+    given = flags.get("log_format") or config_text.bare(os.environ.get("REWIND_LOG_FORMAT", ""))
+    if not given and (path := flags.get("config") or config_text.bare(os.environ.get(CONFIG_VARIABLE, ""))):
+        with suppress(OSError, ValueError):
+            if (file := config_text.path_of(path)).is_file():  # a pipe has been read already, and would block
+                config = config_text.read_toml(file)
+                given = config.get("log-format", config.get("log_format"))
+    return str(given).lower() == "json"
 
 
 def _explain(error: Exception) -> tuple[str, int]:

@@ -17,6 +17,7 @@ from typing import Any, Self
 from rewind_node.exits import UsageError
 
 DIGEST_BYTES = 16
+LINE_BYTES_MAX = 16 << 20  # as for `rewind import`: the largest data, escaped, and the largest metadata fit
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class Histories:
         histories = cls()
         try:
             with path.open("rb") as file:
-                histories.add_lines(file)
+                histories.add_lines(iter(lambda: file.readline(LINE_BYTES_MAX + 1), b""))
         except OSError as error:
             raise UsageError(f"{path} cannot be read: {error.strerror}") from None
         except ValueError as error:
@@ -57,6 +58,8 @@ class Histories:
     def add_lines(self, lines: Iterable[bytes]) -> None:
         """Add one event per JSON line, empty lines left out. Raises `ValueError` for a line that is no event."""
         for number, line in enumerate(lines, 1):
+            if len(line) > LINE_BYTES_MAX:
+                raise ValueError(f"line {number} is longer than {LINE_BYTES_MAX >> 20} MiB, and no event is")
             if line.strip():
                 try:
                     event = json.loads(line)

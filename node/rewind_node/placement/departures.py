@@ -60,6 +60,8 @@ class Departures:
         for partition in (*self._state.replicas, *self._state.repairs):
             if self._is_needless(partition):
                 self._begin(partition, self._state.now_us + GRACE_US)
+        if self._state.storage_full:  # no grace period, because appends are refused until the space is free
+            self._going = dict.fromkeys(self._going, self._state.now_us)
 
     def _is_needless(self, partition: int) -> bool:
         state = self._state

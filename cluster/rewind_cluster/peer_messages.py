@@ -5,9 +5,11 @@ Each node dials every other; what it has to say goes over its own connection, an
 since the epoch, and 0 where it does not say.
 """
 
-from typing import Any
+from typing import Annotated, Any
 
-from rewind_cluster.wire import Codec, message
+from msgspec import Meta, Struct
+
+from rewind_cluster.wire import NUMBERS_MAX, Codec, Number, Text, message
 
 PEER_CODEC = Codec()
 
@@ -92,32 +94,83 @@ class RaftBatch:
     envelopes: list[Any]
 
 
+class ReplicaReport(Struct, array_like=True, frozen=True):
+    """One replica in a `PeerStatus`. Nodes are given by ID."""
+
+    partition: Number
+    role: Text  # leader, follower, learner or quarantined
+    leader: Text  # empty if none is known
+    term: Number
+    commit: Number
+    applied: Number
+    matches: list[tuple[Text, Number]]  # of a leader: node and match index of each member that has answered it
+    # Since 0.2.0.
+    replica: Number = 0
+    place: Number = 0  # of a leader: the last placement that its group has reached
+    bytes: Number | None = None
+    lost: bool = False  # it can never vote again, and must be recreated under a new ID
+    # Since 0.3.0, and from leaders only.
+    voters: list[Text] | None = None
+    in_sync: list[Text] | None = None  # members that answer and have caught up
+    changing: bool = False  # the voters are in joint consensus, or their last change is not committed
+
+
+class GroupReport(Struct, array_like=True, frozen=True):
+    """A consumer group in one partition, in the `PeerStatus` of that partition's leader."""
+
+    partition: Number
+    context: Number
+    group: Text
+    lag: int
+    parked: Number
+    idle: bool = False  # since 0.3.0: no live member has claimed the partition
+
+
+class MembersReport(Struct, array_like=True, frozen=True):
+    """The number of a consumer group's members, in the `PeerStatus` of its coordinator."""
+
+    context: Number
+    group: Text
+    members: Number
+
+
+class ActivityReport(Struct, array_like=True, frozen=True):
+    """A node's load over the last minute."""
+
+    commit_us: Number | None
+    commit_p99_us: Number | None
+    refusals: Annotated[dict[Text, Number], Meta(max_length=NUMBERS_MAX)]
+    clients: Number
+    cpu_permille: Number
+    memory_bytes: Number
+
+
 @message(PEER_CODEC, 20)
 class PeerStatus:
-    """What a node says of itself about once a second, for `/api/status` on the others.
+    """A node's report about itself, sent about once a second. The status, health and the controller rely on it.
 
-    `replicas`: [[partition, role, leader's node ID or "", term, commit, applied, [[node ID, match], …], replica ID,
-    place, bytes, vote lost], …]; the matches are known to leaders only, and so is the place, the last one that the
-    group has reached; the last four came with level 2. `reasons`: why it is not ready, lines of text for people, the
-    first few. `moved`: [[node ID, peer address], …] of nodes that it is connected to under another address than the map
-    has. `room`: bytes that it can take, its reserve left alone, nil where it does not say.
-
-    `appended`: events that it has committed as a leader since its start; who tells that takes `PeerLookup`. `groups`:
-    [[partition, context, group, lag, parked], …] of the partitions that it leads and not all nodes have. `unheard`:
-    IDs of the other nodes of its map that it is not connected to, or has no report of.
+    `reasons`: the first lines of why it is not ready. `moved`: [[node ID, peer address], …] of nodes that it is
+    connected to under another address than the map has. `room`: bytes that it can take without touching its reserve.
+    `appended`: events that it has committed as a leader since its start; a node that sends it takes `PeerLookup`.
+    `unheard`: IDs of the other nodes of its map that it is not connected to, or has no recent report from.
+    `version`: of its program. `warnings`: the first lines about problems that do not stop it from serving.
     """
 
     cluster_id: str
     pid: int
     state: str
-    replicas: list[Any]
-    reasons: list[Any]
+    replicas: list[ReplicaReport]
+    reasons: list[str]
     wall_us: int = 0
     moved: list[Any] | None = None
     room: int | None = None
     appended: int | None = None
-    groups: list[Any] | None = None
-    unheard: list[Any] | None = None
+    groups: list[GroupReport] | None = None
+    unheard: list[str] | None = None
+    version: str = ""
+    warnings: list[str] | None = None
+    members: list[MembersReport] | None = None
+    activity: ActivityReport | None = None
 
 
 @message(PEER_CODEC, 21)

@@ -32,7 +32,7 @@ Text = Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
 Items = Annotated[list[Any], Meta(max_length=LIST_ITEMS_MAX)]
 M = TypeVar("M")
 
-_FIELDS: dict[Any, Any] = {  # what may stand in a field, by its type in the message's class
+_FIELDS: dict[Any, Any] = {  # what may stand in a field, by its type; other types bring their own limits
     int: Number,
     str: Text,
     bool: bool,
@@ -88,7 +88,7 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
         made = msgspec.defstruct(
             cls.__name__,
             [
-                (name, _FIELDS[hint], getattr(cls, name, msgspec.NODEFAULT))
+                (name, _FIELDS.get(hint, hint), getattr(cls, name, msgspec.NODEFAULT))
                 for name, hint in get_type_hints(cls).items()
             ],
             module=cls.__module__,

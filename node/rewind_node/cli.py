@@ -8,7 +8,6 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -23,9 +22,9 @@ from rewind_node.exits import INTERNAL_ERROR, NodeExit
 from rewind_node.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
 from rewind_node.storage.errors import StorageError
+from rewind_node.version import VERSION
 
 PROGRAM = "rewind-node"
-DISTRIBUTION = "rewind-eventstore"
 INTERRUPTED = 130  # what a shell reports of a program that Ctrl-C ended
 NODES_MAX = 9  # of a local cluster; more would only compete for the same disk
 
@@ -43,7 +42,7 @@ class _WrittenPath(click.Path):
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]}, invoke_without_command=True)
-@click.version_option(f"{version(DISTRIBUTION)} ({fast.IN_USE})", prog_name=PROGRAM)
+@click.version_option(f"{VERSION} ({fast.IN_USE})", prog_name=PROGRAM)
 @click.pass_context
 def command_line(context: click.Context) -> None:
     """Run a node of Rewind, the replicated event store."""

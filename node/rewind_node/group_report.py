@@ -1,91 +1,92 @@
 """Consumer groups in the node's metrics and status: how far they lag, what they have parked, what nobody consumes."""
 
-from typing import Any, NamedTuple
+from collections.abc import Iterable
 
 from rewind_cluster.group_messages import NO_MEMBER
+from rewind_cluster.peer_messages import GroupReport, MembersReport
+from rewind_cluster.status import GroupStatus
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.peers.peers import PeerReport
 from rewind_node.state import State
 
-TOLD_MAX = 4096  # rows in a report, all groups of forty full partitions: with the longest names a fifth of a header
-
-
-class Standing(NamedTuple):
-    """Where a group stands in one partition."""
-
-    partition: int
-    context: int
-    group: str
-    lag: int
-    parked: int
+REPORTED_MAX = 4096  # rows in a report, all groups of forty full partitions: with the longest names a fifth of a header
 
 
 def measure_groups(state: State) -> None:
     """Set the gauges of groups: each is the sum over the partitions that this node leads."""
     metrics = state.metrics
     metrics.group_lag_events, metrics.group_parked_events, metrics.group_partitions_idle = {}, {}, {}
-    for replica in state.replicas.values():
-        if isinstance(replica, DataPartition) and replica.leading and not replica.guard(_measure, state, replica):
-            state.touch(replica)  # it has met damage
-
-
-def _measure(state: State, replica: DataPartition) -> None:
-    metrics, desk = state.metrics, replica.group_desk
-    for (context, group), found in replica.index.groups.items():
-        known = state.map.contexts.get(context) if state.map is not None else None
-        name = f"{known.name if known is not None else context}/{group}"
-        lag = replica.index.position(context) - found.checkpoint - found.settled_count
-        idle = found.owner == NO_MEMBER or (desk is not None and not desk.is_alive((context, group)))
+    for row in (row for replica in _led(state) for row in _groups_of(state, replica)):
+        name = f"{_context_name(state, row.context)}/{row.group}"
         for gauge, value in (
-            (metrics.group_lag_events, lag),
-            (metrics.group_parked_events, len(found.parked)),
-            (metrics.group_partitions_idle, int(idle)),
+            (metrics.group_lag_events, row.lag),
+            (metrics.group_parked_events, row.parked),
+            (metrics.group_partitions_idle, int(row.idle)),
         ):
             gauge[name] = gauge.get(name, 0) + value
 
 
-def groups_told(state: State) -> list[Standing]:
-    """Return where groups stand in the partitions that this node leads, and of which some node has no replica."""
-    if state.map is None:
-        return []
-    return [
-        standing
-        for partition, replica in state.replicas.items()
-        if isinstance(replica, DataPartition)
-        and replica.leading
-        and len(state.map.replica_nodes(partition)) < len(state.map.nodes)
-        for standing in _standings(state, replica)
-    ][:TOLD_MAX]
+def groups_led(state: State) -> list[GroupReport]:
+    """Return the state of the groups in the partitions that this node leads."""
+    return [row for replica in _led(state) for row in _groups_of(state, replica)][:REPORTED_MAX]
 
 
-def group_rows(state: State) -> list[dict[str, Any]]:
-    """Return where groups stand in the cluster: by their leaders' word where they tell it, else by the replicas here.
+def group_members(state: State) -> list[MembersReport]:
+    """Return the number of members of the groups that this node coordinates."""
+    desks = [replica.group_desk for replica in _led(state)]
+    counts = [desk.coordinator.member_counts(state.now_us) for desk in desks if desk is not None]
+    return [MembersReport(*key, count) for each in counts for key, count in each.items()][:REPORTED_MAX]
 
-    `partitions`: how many have a state of the group.
-    """
-    own = [each for each in state.replicas.values() if isinstance(each, DataPartition)]
-    standings = [standing for replica in own for standing in _standings(state, replica)]
-    standings += [Standing(*row) for each in state.peers.current_reports(state.now_us).values() for row in each.groups]
-    rows: dict[tuple[int, str], dict[str, Any]] = {}
-    for each in {(each.partition, each.context, each.group): each for each in standings}.values():
-        known = state.map.contexts.get(each.context) if state.map is not None else None
-        name = known.name if known is not None else str(each.context)
+
+def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupStatus]:
+    """Return the groups of the cluster: by their leaders' reports, and by the replicas here where there is none."""
+    followed = [each for each in state.replicas.values() if isinstance(each, DataPartition) and not each.leading]
+    known = [row for replica in followed for row in _groups_of(state, replica)]
+    members: dict[tuple[int, str], int] = {}
+    for report in reports:
+        known += report.groups
+        members |= {(each.context, each.group): each.members for each in report.members}
+    rows: dict[tuple[int, str], GroupStatus] = {}
+    for each in {(each.partition, each.context, each.group): each for each in known}.values():
+        key = each.context, each.group
         row = rows.setdefault(
-            (each.context, each.group), {"context": name, "group": each.group, "partitions": 0, "lag": 0, "parked": 0}
+            key,
+            {
+                "context": _context_name(state, each.context),
+                "group": each.group,
+                "partitions": 0,
+                "idle": 0,
+                "members": members.get(key, 0),
+                "lag": 0,
+                "parked": 0,
+            },
         )
         row["partitions"] += 1
+        row["idle"] += each.idle
         row["lag"] += each.lag
         row["parked"] += each.parked
     return [rows[key] for key in sorted(rows)]
 
 
-def _standings(state: State, replica: DataPartition) -> list[Standing]:
-    standings: list[Standing] = []
+def _led(state: State) -> list[DataPartition]:
+    return [each for each in state.replicas.values() if isinstance(each, DataPartition) and each.leading]
+
+
+def _context_name(state: State, context: int) -> str:
+    known = state.map.contexts.get(context) if state.map is not None else None
+    return known.name if known is not None else str(context)
+
+
+def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
+    rows: list[GroupReport] = []
+    desk = replica.group_desk
 
     def gather() -> None:
-        for (context, group), found in replica.index.groups.items():
-            lag = replica.index.position(context) - found.checkpoint - found.settled_count
-            standings.append(Standing(replica.partition, context, group, lag, len(found.parked)))
+        for key, found in replica.index.groups.items():
+            lag = replica.index.position(key[0]) - found.checkpoint - found.settled_count
+            idle = found.owner == NO_MEMBER or (desk is not None and not desk.is_alive(key))
+            rows.append(GroupReport(replica.partition, *key, lag, len(found.parked), idle))
 
     if not replica.guard(gather):
-        state.touch(replica)  # it has met damage
-    return standings
+        state.touch(replica)  # it has found corruption
+    return rows

@@ -26,6 +26,8 @@ from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.client_protocol import ClientProtocol
 from rewind_node.clients.clients import Outbox
 from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.health.activity import Activity
+from rewind_node.health.reports import Reporter
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record, contradiction
@@ -37,11 +39,10 @@ from rewind_node.placement.chores import Chores
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.departures import Departures
 from rewind_node.placement.leads import Leads
-from rewind_node.placement.reporting import with_places
 from rewind_node.placement.steps import end_joint_memberships, follow_places
 from rewind_node.replicas import Replicas
 from rewind_node.state import NO_SEED_YET, Pick, State
-from rewind_node.status import copies_under_way, report
+from rewind_node.status import observe
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
@@ -75,6 +76,7 @@ class Node:
         now_us: int,
         wall_us: int,
         keyring: Keyring | None = None,
+        version: str = "",
     ) -> None:
         self._kept_clock = _kept_clock(store)  # on disk: this node has stamped nothing beyond it
         metrics = Metrics()
@@ -94,6 +96,8 @@ class Node:
             metrics=metrics,
             outbox=Outbox(metrics.refusals),
             ranges=RangeReader(store),
+            activity=Activity(metrics, now_us),
+            version=version,
             keyring=keyring or Keyring(),
         )
         self._new_id = new_id
@@ -110,6 +114,7 @@ class Node:
         self.chores = Chores(self.state, self.departures)
         arrivals = Arrivals(self.state, self.departures, self.replicas.adopt)
         self.peer_protocol = PeerProtocol(self.state, self.replicas, arrivals, self.accept_founding)
+        self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
         self._leads = Leads(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions)
@@ -253,10 +258,7 @@ class Node:
             state.touch(state.control)
         self._controller.work()
         self._warden.work()
-        reached = set(state.reached.items())
         follow_places(state)
-        if not reached.issuperset(state.reached.items()):
-            self.peer_protocol.report(with_places(state, report(state)))  # the next copy waits for it
         self._leads.work()
         self.departures.look()
         self.chores.look()
@@ -274,8 +276,10 @@ class Node:
             self.peer_protocol.copies.maintain()
             self._want_links()
             self.peer_protocol.repeat_hellos()
-            self.peer_protocol.report(with_places(state, report(state)))
-            state.pace.look(copies_under_way(state), state.now_us)
+            self._reporter.send_periodic()
+            observe(state)
+        else:
+            self._reporter.send_if_changed()
 
     def _end_deleted_groups(self) -> None:
         state = self.state

@@ -7,9 +7,12 @@ to anybody, in the order in which an operator would mend it.
 import gc
 import os
 import random
+import resource
 import secrets
 import signal
+import time
 import uuid
+from pathlib import Path
 
 import structlog
 
@@ -35,6 +38,7 @@ from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
+from rewind_node.version import VERSION
 
 NODE_ID_KEY = "node-id"
 GC_ALLOCATIONS = 100_000  # containers made and not freed between two looks for cycles: several turns at full load
@@ -120,6 +124,7 @@ def _make_node(
         now_us=monotonic_us(),
         wall_us=wall_us(),
         keyring=keyring,
+        version=VERSION,
     )
 
 
@@ -145,5 +150,16 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory) -> None:
         replica.tail_bytes for replica in node.state.replicas.values() if isinstance(replica, DataPartition)
     )
     metrics.log_lines_lost = lines_lost()
+    node.state.activity.cpu_s = time.process_time()
+    node.state.activity.memory_bytes = _memory_bytes()
     measure_groups(node.state)
     admin.publish(snapshot(node.state))
+
+
+def _memory_bytes() -> int:
+    """Return this process's resident memory without the mapped store, or 0 if the kernel does not say."""
+    try:
+        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    except OSError:  # no /proc, or no file descriptor left
+        return 0
+    return (resident - shared) * resource.getpagesize()

@@ -15,6 +15,9 @@ from rewind_node.access.keyring import Keyring
 from rewind_node.access.sightings import Sightings
 from rewind_node.admin.metrics import Metrics
 from rewind_node.clients.clients import Outbox
+from rewind_node.health.activity import Activity
+from rewind_node.health.history import History
+from rewind_node.health.sync import Sync
 from rewind_node.leaders import Leaders
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.range_reader import RangeReader
@@ -53,6 +56,8 @@ class State:
     metrics: Metrics
     outbox: Outbox
     ranges: RangeReader
+    activity: Activity
+    version: str  # of this program
 
     keyring: Keyring = field(default_factory=Keyring)
     sightings: Sightings = field(default_factory=Sightings)
@@ -66,6 +71,8 @@ class State:
     repairs: dict[int, Repair] = field(default_factory=dict)  # of damaged replicas, which are not among the above
     touched: dict[int, Replica] = field(default_factory=dict)  # those that take part in this turn
 
+    sync: Sync = field(default_factory=Sync)
+    history: History = field(default_factory=History)
     silences: Silences = field(default_factory=Silences)
     sizes: Sizes = field(default_factory=Sizes)
     pace: Pace = field(default_factory=Pace)

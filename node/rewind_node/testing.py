@@ -34,6 +34,7 @@ from rewind_node.storage.data_directory import bring_to_format
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
+from rewind_node.version import VERSION
 
 __all__ = ["MemoryCluster"]
 
@@ -144,6 +145,7 @@ def _found(transport: Transport, partitions: int) -> Node:
         log=structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)),
         now_us=now_us - FOUNDING_US,
         wall_us=time_us - FOUNDING_US,
+        version=VERSION,
     )
     node.accept_founding(Founding(uuid4().hex, partitions, 1, (me,)).pack())
     for ago_us in range(FOUNDING_US, 0, -MAINTENANCE_INTERVAL_US):

@@ -6,6 +6,7 @@ from typing import Any
 from rewind_cluster.access.dialling import Rebuff
 from rewind_cluster.access.grants import EVERYTHING, Right
 from rewind_cluster.access.users import ClientFile, User, UserKey
+from rewind_cluster.status import Status
 from rewind_node.access.sightings import AccessReport
 from rewind_node.state import State
 
@@ -111,7 +112,7 @@ def _named(names: Sequence[str]) -> str:
     return ", ".join(distinct[:NAMED_MAX]) + more
 
 
-def status_for(user: User | None, status: dict[str, Any]) -> dict[str, Any]:
+def status_for(user: User | None, status: Status) -> Status:
     """Return a status without what a user has no right to see."""
     if user is None or EVERYTHING in user.grants:
         return status

@@ -46,9 +46,9 @@ def best_node(state: State, lookup: PartitionLookup) -> str:
     own = state.replicas.get(number)
     progress = {state.me.id: -1 if own is None else own.applied}
     for node, report in state.peers.current_reports(state.now_us).items():
-        for partition, role, _leader, _term, _commit, applied, *_ in report.replicas if report.takes_lookups else ():
-            if partition == number and role != "quarantined":
-                progress[node] = applied
+        for row in report.replicas if report.takes_lookups else ():
+            if row.partition == number and row.role != "quarantined":
+                progress[node] = row.applied
     return max(progress, key=progress.__getitem__)
 
 

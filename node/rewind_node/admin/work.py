@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.founding import NodeInfo
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
 
-RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.MARKS + 1), "0.2")  # by level
+# Versions by feature level, for nodes that do not report theirs.
+RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.MARKS + 1), "0.2")
 UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
 MINUTE = 60
 
@@ -73,10 +75,22 @@ def ranges(partitions: list[int]) -> str:
     return ", ".join("-".join(map(str, run)) for run in runs)
 
 
+def partition_list(partitions: list[int]) -> str:
+    """Return "partition 3" or "partitions 1-4, 7"."""
+    return f"partition{'s' if len(partitions) > 1 else ''} {ranges(partitions)}"
+
+
+def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
+    """Return whether another node holds this one's name: one that stays where this one leaves, or a later one."""
+    namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]  # in the order of joining
+    staying = [other for other in namesakes if cluster_map.state(other.id) is not NodeState.LEAVING]
+    return (staying or namesakes)[-1].id != node.id
+
+
 def told_names(cluster_map: ClusterMap) -> dict[str, str]:
     """Return how nodes are called, by ID: of two of one name, as after the loss of a disk, one is the former."""
     return {
-        node.id: node.name if cluster_map.node_named(node.name) == node else f"the former {node.name}"
+        node.id: f"the former {node.name}" if is_former(cluster_map, node) else node.name
         for node in cluster_map.nodes.values()
     }
 
@@ -177,9 +191,7 @@ class _Teller:
             if partition not in self._copies or partition in self._waits:
                 alike[text].append(partition)
         for text, partitions in alike.items():
-            alone = len(partitions) == 1
-            told = f"partition {partitions[0]} {text}" if alone else f"partitions {ranges(partitions)} {_plural(text)}"
-            self._work.lines.append(told)
+            self._work.lines.append(f"{partition_list(partitions)} {text if len(partitions) == 1 else _plural(text)}")
 
     def _cuts(self) -> None:
         """Tell of nodes that do not hear each other: no partition is left to voters that could elect nobody."""

@@ -284,7 +284,7 @@ class ClientProtocol:
         self._state.outbox.send(client, self.map_message(message.request))
 
     def _get_status(self, client: Client, message: GetStatus, _frames: Frames) -> None:
-        self._state.outbox.send(client, StatusIs(message.request, status_for(client.user, status(self._state))))
+        self._state.outbox.send(client, StatusIs(message.request, dict(status_for(client.user, status(self._state)))))
 
     def _fail(self, client: Client, request: int, code: Code, text: str, partition: int | None = None) -> None:
         state = self._state

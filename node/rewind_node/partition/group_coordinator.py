@@ -81,6 +81,10 @@ class Coordinator:
             for member, each in members.items()
         ]
 
+    def member_counts(self, now_us: int) -> dict[GroupKey, int]:
+        """Return the number of live members of each group."""
+        return {key: len(self._living(key, now_us)) for key in self._groups}
+
     def _living(self, key: GroupKey, now_us: int) -> dict[bytes, Member]:
         members = self._groups.get(key, {})
         return {member: each for member, each in members.items() if now_us - each.heard_us < MEMBER_EXPIRY_US}

@@ -31,6 +31,7 @@ from rewind_cluster.raft.messages import Envelope, pack_envelope, unpack_envelop
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.clients.clients import DRAWN_ROUTE, Frames
 from rewind_node.exits import ForeignClusterError, RemovedNodeError, UsageError
+from rewind_node.health.reports import receive
 from rewind_node.peers.admission import REMOVED, judge
 from rewind_node.peers.bulk_links import choose_link, send_bulk
 from rewind_node.peers.copies import Copies
@@ -384,14 +385,15 @@ class PeerProtocol:
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         sender = self._state.peers.routes[route]
-        report = report_of(message, self._state.now_us)
+        speaker = self._state.peers.speakers.get(sender)
+        report = report_of(message, speaker.nonce if speaker else b"", self._state.now_us)
         self._learn_wall_clock(sender, message.wall_us)
         if self._is_in_map(sender):
             if self._state.peers.is_up(sender):
                 self._state.silences.heard(sender, self._state.now_us)
-            self._state.peers.reports[sender] = report
-        elif sender in self._state.peers.speakers:
-            self._state.peers.speakers[sender].reported_us = self._state.now_us
+            receive(self._state, sender, report)
+        elif speaker is not None:
+            speaker.reported_us = self._state.now_us
 
     def _lookup(self, route: bytes, message: PeerLookup, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)

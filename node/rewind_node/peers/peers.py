@@ -23,12 +23,21 @@ from typing import Any
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.founding import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
-from rewind_cluster.peer_messages import PEER_CODEC, PeerHello, PeerRefused, PeerStatus, PeerWelcome
+from rewind_cluster.peer_messages import (
+    PEER_CODEC,
+    ActivityReport,
+    GroupReport,
+    MembersReport,
+    PeerHello,
+    PeerRefused,
+    PeerStatus,
+    PeerWelcome,
+    ReplicaReport,
+)
 from rewind_cluster.raft.progress import NEVER_US
 from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
 from rewind_node.clients.clients import BULK_SUFFIX, Frames
 from rewind_node.peers.founding import Plan, Seed
-from rewind_node.placement.rows import told
 
 REASONS_TOLD_MAX = 8  # of a node that may have one for each of a thousand partitions
 REASON_SHOWN_MAX = 500  # characters
@@ -91,16 +100,21 @@ class Speaker:
 class PeerReport:
     """What a node last said of itself, see `PeerStatus`."""
 
+    nonce: bytes  # of the process that sent it
+    heard_us: int
     pid: int
     state: str
-    replicas: list[Any]
+    replicas: list[ReplicaReport]
     reasons: list[str]
+    warnings: list[str]
     moved: dict[str, str]  # addresses, by node ID
-    heard_us: int
-    room: int | None = None
-    appended: int | None = None
-    groups: list[Any] = field(default_factory=list)
-    unheard: frozenset[str] = frozenset()
+    room: int | None
+    appended: int | None
+    groups: list[GroupReport]
+    members: list[MembersReport]
+    unheard: frozenset[str]
+    version: str
+    activity: ActivityReport | None
 
     @property
     def takes_lookups(self) -> bool:
@@ -230,12 +244,14 @@ class Peers:
 
     # Views.
 
-    def current_reports(self, now_us: int) -> dict[str, PeerReport]:
-        """Return the reports of the nodes that are connected and have reported lately, by node ID."""
+    def current_reports(self, now_us: int, age_max_us: int = REPORT_AGE_MAX_US) -> dict[str, PeerReport]:
+        """Return the recent reports of connected nodes, by node ID. A report from before a restart does not count."""
         return {
             node_id: report
             for node_id, report in self.reports.items()
-            if now_us - report.heard_us <= REPORT_AGE_MAX_US and self.is_up(node_id)
+            if now_us - report.heard_us <= age_max_us
+            and (link := self._carriers.get(node_id)) is not None
+            and link.nonce == report.nonce
         }
 
     def cut_off_from(self, node_id: str) -> set[str]:
@@ -311,30 +327,24 @@ def plan_of(message: PeerHello | PeerWelcome) -> Plan:
     return Plan(tuple(message.seeds), message.partitions, message.replication_factor)
 
 
-def report_of(message: PeerStatus, now_us: int) -> PeerReport:
-    """Return what is kept of a node's word about itself, or raise `ProtocolError`."""
-    for row in message.replicas:
-        check_shape("a replica's report", row, int, str, str, int, int, int, list)
-        for match in row[6]:
-            check_shape("a replica's match", match, str, int)
-        told(row)
-    check_shape("a node's reasons", message.reasons, *[str] * len(message.reasons))
-    reasons = [reason[:REASON_SHOWN_MAX] for reason in message.reasons[:REASONS_TOLD_MAX]]
-    moved = dict(check_moved(row) for row in message.moved or ())
-    groups = [check_shape("a group's report", row, int, int, str, int, int)[:5] for row in message.groups or ()]
-    unheard = message.unheard or []
-    check_shape("the nodes that one does not hear", unheard, *[str] * len(unheard))
+def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
+    """Return what is kept of a node's report, or raise `ProtocolError`."""
     return PeerReport(
+        nonce,
+        now_us,
         message.pid,
         message.state,
         message.replicas,
-        reasons,
-        moved,
-        now_us,
+        [line[:REASON_SHOWN_MAX] for line in message.reasons[:REASONS_TOLD_MAX]],
+        [line[:REASON_SHOWN_MAX] for line in (message.warnings or ())[:REASONS_TOLD_MAX]],
+        dict(check_moved(row) for row in message.moved or ()),
         message.room,
         message.appended,
-        groups,
-        frozenset(unheard),
+        message.groups or [],
+        message.members or [],
+        frozenset(message.unheard or ()),
+        message.version,
+        message.activity,
     )
 
 

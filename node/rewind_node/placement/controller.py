@@ -15,7 +15,6 @@ from rewind_cluster.planning.planner import next_changes
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.peers.whereabouts import unlogged
 from rewind_node.placement.readiness import ready_replicas
-from rewind_node.placement.rows import told
 from rewind_node.placement.silences import VOTE_SILENCE_US
 from rewind_node.placement.situation import current_situation
 from rewind_node.placement.steps import may_change, take_step
@@ -84,9 +83,7 @@ class Controller:
             return []
         reached = set(state.reached.items())
         for report in state.peers.reports.values():
-            for row in report.replicas:
-                if row[0] in moving and (replica := told(row)) is not None:
-                    reached.add((row[0], replica.place))
+            reached.update((row.partition, row.place) for row in report.replicas if row.partition in moving)
         return [Settled(*each) for each in sorted(reached.intersection(moving.items()))]
 
     def _planned(self) -> list[Change]:
@@ -118,8 +115,7 @@ class Controller:
         others = [node for node in state.map.nodes if node != state.me.id]
         damaged = [(partition, repair.hopeless) for partition, repair in state.repairs.items()]
         for report in state.peers.reports.values():
-            rows = [(row[0], told(row)) for row in report.replicas if row[1] == "quarantined"]
-            damaged += [(partition, replica is not None and replica.lost) for partition, replica in rows]
+            damaged += [(row.partition, row.lost) for row in report.replicas if row.role == "quarantined"]
         return all(map(state.peers.is_up, others)) and all(lost and partition != CONTROL for partition, lost in damaged)
 
 

@@ -1,23 +1,65 @@
-"""What a node tells the others of its replicas since level 2: nodes of level 1 skip it."""
+"""This node's replicas, as the rows of its report."""
 
 from rewind_cluster.names import CONTROL
-from rewind_cluster.peer_messages import PeerStatus
+from rewind_cluster.peer_messages import ReplicaReport
+from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
-from rewind_node.group_report import groups_told
+from rewind_cluster.raft.options import US_PER_MS
+from rewind_cluster.raft.progress import NEVER_US
+from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_ids import highest_id
-from rewind_node.placement.rows import ReplicaTold
 from rewind_node.state import State
 
 
-def own_replicas(state: State) -> dict[int, ReplicaTold]:
-    """Return what there is to tell of this node's replicas, by partition."""
-    told = {
-        partition: ReplicaTold(replica.raft.replica, state.reached.get(partition, 0), state.sizes.of(replica), False)
-        for partition, replica in state.replicas.items()
-    }
+def own_replicas(state: State) -> list[ReplicaReport]:
+    """Return a row for each replica on this node, those under quarantine included."""
+    rows = {partition: _row(state, replica) for partition, replica in state.replicas.items()}
     for partition, repair in state.repairs.items():
-        told[partition] = ReplicaTold(own_id(state, partition), 0, 0, repair.hopeless)
-    return told
+        term, leader = state.leaders.of(partition)
+        rows[partition] = ReplicaReport(
+            partition, "quarantined", leader, term, 0, 0, [], own_id(state, partition), 0, 0, repair.hopeless
+        )
+    return list(rows.values())
+
+
+def _row(state: State, replica: Replica) -> ReplicaReport:
+    raft, partition = replica.raft, replica.partition
+    term, leader = state.leaders.of(partition)
+    leads = raft.role is Role.LEADER
+    member = state.membership(partition).members.get(raft.replica)
+    return ReplicaReport(
+        partition,
+        "leader" if leads else "follower" if member is not None and member.voter else "learner",
+        leader,
+        term,
+        raft.commit,
+        replica.applied,
+        _matches(replica) if leads else [],
+        raft.replica,
+        state.reached.get(partition, 0),
+        state.sizes.of(replica),
+        voters=[member.node for member in raft.membership.members.values() if member.voter] if leads else None,
+        in_sync=in_sync_nodes(state, replica) if leads else None,
+        changing=leads and (raft.membership.joint or raft.membership_index > raft.commit),
+    )
+
+
+def _matches(leader: Replica) -> list[tuple[str, int]]:
+    raft = leader.raft
+    matches = []
+    for replica, member in raft.membership.members.items():
+        progress = raft.progress(replica)
+        if progress is None:
+            matches.append((member.node, raft.log.last_index))
+        elif progress.heard_us > NEVER_US:  # otherwise the leader does not know what it has
+            matches.append((member.node, progress.match))
+    return matches
+
+
+def in_sync_nodes(state: State, leader: Replica) -> list[str]:
+    """Return the nodes whose replicas are in sync with a leader on this node."""
+    heard_since_us = state.now_us - state.options.election_timeout_ms * US_PER_MS
+    return state.sync.in_sync_nodes(leader.partition, leader.raft, heard_since_us)
 
 
 def own_id(state: State, partition: int) -> ReplicaId:
@@ -35,21 +77,3 @@ def unheard_nodes(state: State) -> list[str]:
     """Return the other nodes of the map that this one is not connected to, or has no report of."""
     heard = state.peers.current_reports(state.now_us)
     return [node for node in (state.map.nodes if state.map else ()) if node not in heard and node != state.me.id]
-
-
-def with_places(state: State, status: PeerStatus) -> PeerStatus:
-    """Return a report with what level 2 adds to it."""
-    told = own_replicas(state)
-    return PeerStatus(
-        status.cluster_id,
-        status.pid,
-        status.state,
-        [[*row, *told[row[0]]] for row in status.replicas],
-        status.reasons,
-        status.wall_us,
-        status.moved,
-        state.room,
-        state.metrics.events_appended,
-        groups_told(state),
-        unheard_nodes(state),
-    )

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from rewind_cluster.names import CONTROL
+from rewind_cluster.peer_messages import ReplicaReport
 from rewind_cluster.planning.layout import Situation
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.placement.readiness import HEIR_LAG_MAX, complete_replicas
 from rewind_node.placement.reporting import own_replicas
-from rewind_node.placement.rows import ReplicaTold, told
 from rewind_node.placement.silences import SILENT_US
 from rewind_node.state import State
 
@@ -26,10 +26,11 @@ def current_situation(state: State) -> Situation:
         room[state.me.id] = state.room
     sizes: dict[int, int] = {}
     lost: list[tuple[int, ReplicaId]] = []
-    for partition, row in _rows(state):
-        sizes[partition] = max(sizes.get(partition, 0), row.bytes)
+    for row in _rows(state):
+        if row.bytes is not None:
+            sizes[row.partition] = max(sizes.get(row.partition, 0), row.bytes)
         if row.lost:
-            lost.append((partition, ReplicaId(row.replica)))
+            lost.append((row.partition, ReplicaId(row.replica)))
     running = {link.node.id: link.node.level for link in state.peers.carriers if link.node is not None}
     return Situation(
         state.map,
@@ -61,21 +62,19 @@ def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
     for report in state.peers.reports.values():
         if state.now_us - report.heard_us >= SILENT_US:
             continue
-        for partition, _role, _leader, _term, commit, _applied, matches, *_ in report.replicas:
-            if partition == CONTROL or partition not in state.map.partitions:
+        for row in report.replicas:
+            if row.partition not in state.map.partitions:
                 continue
-            behind = {
-                node for node, match in matches if match < commit - HEIR_LAG_MAX
-            }  # a node may have two for a while
-            replicas = state.map.placement(partition).replicas
-            yield from ((partition, replicas[node]) for node, _ in matches if node in replicas and node not in behind)
+            # A node has two replicas for a while if one is recreated, so the one that is behind decides.
+            behind = {node for node, match in row.matches if match < row.commit - HEIR_LAG_MAX}
+            replicas = state.map.placement(row.partition).replicas
+            complete = [node for node, _ in row.matches if node in replicas and node not in behind]
+            yield from ((row.partition, replicas[node]) for node in complete)
 
 
-def _rows(state: State) -> Iterator[tuple[int, ReplicaTold]]:
-    """Yield what is known of each replica, with its partition: who has been silent for long is not believed."""
-    yield from own_replicas(state).items()
+def _rows(state: State) -> Iterator[ReplicaReport]:
+    """Yield the reports of all replicas, except those of nodes that have been unresponsive for long."""
+    yield from own_replicas(state)
     for report in state.peers.reports.values():
         if state.now_us - report.heard_us < SILENT_US:
-            for row in report.replicas:
-                if (replica := told(row)) is not None:
-                    yield row[0], replica
+            yield from report.replicas

@@ -8,7 +8,7 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import PEER_CODEC, PeerRefused, RaftBatch
 from rewind_cluster.raft.messages import Envelope, ReplicaId, Vote, pack_envelope
-from rewind_node.status import report
+from rewind_node.health.reports import report
 
 APPEND_PATIENCE_TURNS = 50  # a quarter of a heartbeat interval: what was lost is not waited for
 FAILOVER_TURNS = 500  # half of the shortest election timeout: silence is not what replaces a leader

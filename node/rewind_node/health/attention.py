@@ -1,0 +1,163 @@
+"""The health of the cluster: the one place that decides `all is well`, and says what is missing if it is not.
+
+All is well when each of these is known to hold. What is unknown or stale does not hold.
+
+1. Every partition, partition 0 included, has as many voters as it should, and its leader has confirmed recently that
+   all of them are in sync.
+2. Every node is connected, has reported recently, is ready, and hears every other node.
+3. No node has a warning about itself, such as a file that would stop its next start.
+
+So any one node may be stopped, or lose its disk.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+
+from rewind_cluster.control_records import NodeState
+from rewind_cluster.founding import CONTROL_VOTERS_MAX, odd
+from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.obstacles import listed, shown_age
+from rewind_cluster.status import NodeStatus, PartitionStatus
+from rewind_node.admin.work import partition_list
+from rewind_node.peers.founding import claimed_twice
+
+SAFE_REPLICAS = 3  # the fewest that survive the loss of one
+
+Nodes = Mapping[str, NodeStatus]  # by ID
+
+
+def attention(
+    nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus], replicas: int, *, places_replicas: bool = True
+) -> list[str]:
+    """Return a line for each condition of health that is not known to hold, the worst first.
+
+    `replicas`: the setting of that name. `places_replicas`: whether the cluster's feature level lets it move replicas.
+    """
+    voting = {replica["node_id"] for row in partitions for replica in row["replicas"] if replica["voter"]}
+    needed = {
+        row["id"]: row for row in nodes if row["duty"] != NodeState.LEAVING or row["replicas"] or row["id"] in voting
+    }
+    lines = [
+        f"partition {row['partition']} has no leader: it takes no appends until a majority of its replicas is up"
+        for row in partitions
+        if row["leader"] is None and not _is_healthy(row, needed)
+    ]
+    lines += _too_few_voters(nodes, partitions, replicas, places_replicas=places_replicas)
+    lines += _shared_addresses(nodes)
+    lines += _out_of_sync([row for row in partitions if not _is_healthy(row, needed)], needed)
+    lines += [_not_up(row, places_replicas=places_replicas) for row in needed.values() if row["state"] != "up"]
+    lines += _unheard(needed)
+    lines += [
+        f"{row['name']} is drained since {shown_age(row['duty_s'] or 0)}: rewind node undrain {row['name']}"
+        for row in nodes
+        if row["duty"] == NodeState.DRAINED
+    ]
+    lines += [
+        f"{'the former' if row['former'] else 'node'} {row['name']}: {line}"
+        for row in needed.values()
+        for line in (*(row["reasons"] or ()), *(row["warnings"] or ()))
+    ]
+    lines += [
+        f"the clock of node {row['name']} is {row['clock_ahead_ms'] / 1000:,.1f} s ahead of the others': set "
+        "right whichever is wrong; until then events get the earlier time"
+        for row in nodes
+        if row["clock_ahead_ms"]
+    ]
+    return lines
+
+
+def _is_healthy(row: PartitionStatus, nodes: Nodes) -> bool:
+    """Return whether all voters of a partition are confirmed as in sync, and none has failed since."""
+    return row["in_sync"] and all(
+        replica["node_id"] in nodes and nodes[replica["node_id"]]["state"] == "up" and replica["role"] != "quarantined"
+        for replica in row["replicas"]
+        if replica["voter"]
+    )
+
+
+def _too_few_voters(
+    nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus], replicas: int, *, places_replicas: bool
+) -> Iterator[str]:
+    voters = {row["partition"]: sum(replica["voter"] for replica in row["replicas"]) for row in partitions}
+    control = voters.pop(CONTROL, None)
+    staying = sum(row["duty"] != NodeState.LEAVING for row in nodes)
+    copies, wanted = min(voters.values(), default=0), min(replicas, odd(staying))
+    way_out = (
+        "the others are being made"
+        if places_replicas
+        else "nodes that came after the founding get some once all nodes are upgraded"
+    )
+    if 0 < copies < wanted:
+        events = "each event has" if max(voters.values()) == copies else "some events have"
+        yield f"{events} {copies} {'copy' if copies == 1 else 'copies'}, not {wanted}: {way_out}"
+    elif copies == 1 < staying < SAFE_REPLICAS <= replicas:
+        yield (
+            "each event has 1 copy, because two nodes cannot outvote a failure: start a third node, or run: "
+            "rewind settings replicas 1"
+        )
+    elif control is not None and control < min(wanted, CONTROL_VOTERS_MAX):
+        yield f"partition 0 has {control} of {min(wanted, CONTROL_VOTERS_MAX)} voters: {way_out}"
+
+
+def _out_of_sync(unhealthy: Sequence[PartitionStatus], nodes: Nodes) -> Iterator[str]:
+    """Yield why partitions are not healthy, except where another line names a missing leader or node."""
+    behind: dict[str, dict[int, int]] = defaultdict(dict)  # entries, by node ID and partition
+    unconfirmed = []
+    for row in unhealthy:
+        is_explained = row["leader"] is None
+        for replica in row["replicas"]:
+            node = nodes.get(replica["node_id"])
+            if replica["role"] == "quarantined":
+                is_explained = True
+                yield (
+                    f"partition {row['partition']}: the replica on {replica['node']} is quarantined and waits for "
+                    "repair"
+                )
+            elif node is None or not replica["voter"]:
+                continue
+            elif node["state"] != "up":
+                is_explained = True
+            elif row["leader"] is not None and not replica["in_sync"]:
+                is_explained = True
+                behind[node["id"]][row["partition"]] = (row["commit"] or 0) - (replica["match"] or row["commit"] or 0)
+        if not is_explained:
+            unconfirmed.append(row["partition"])
+    for node_id, lags in behind.items():
+        most = f", up to {max(lags.values()):,} entries behind" if max(lags.values()) > 1 else ""
+        yield f"{_name(nodes[node_id])} is not in sync in {partition_list(list(lags))}{most}"
+    if unconfirmed:
+        yield f"{partition_list(unconfirmed)}: no leader has confirmed yet that all voters are in sync"
+
+
+def _not_up(row: NodeStatus, *, places_replicas: bool) -> str:
+    if row["duty"] == NodeState.LEAVING:
+        count = row["replicas"]
+        left = f"{count} replica{'' if count == 1 else 's'}" if count else "its vote in partition 0"
+        return f"{_name(row)} leaves and is {row['state']}: {left} to replace"
+    line = f"{'the former' if row['former'] else 'node'} {row['name']} at {row['address']} is {row['state']}"
+    if row["state"] == "unresponsive":
+        return f"{line}: it accepts connections, but sends no reports; see its log, and whether it can dial the others"
+    if places_replicas and row["state"] == "down" and row["replicas"] == 0 and not row["former"]:
+        return f"{line}, and has no replicas: start it, or say: rewind node remove {row['name']}"
+    return line
+
+
+def _unheard(nodes: Nodes) -> Iterator[str]:
+    """Yield the network faults between nodes that are up: without a third one they could elect no leader."""
+    up = {node_id: row for node_id, row in nodes.items() if row["state"] == "up"}
+    for row in up.values():
+        if names := [_name(up[other]) for other in row["unheard"] or () if other in up]:
+            yield f"{_name(row)} does not hear {listed(names)}: check the network between them, in both directions"
+
+
+def _shared_addresses(nodes: Sequence[NodeStatus]) -> Iterator[str]:
+    names: dict[str, list[str]] = defaultdict(list)
+    for row in nodes:
+        if row["state"] != "down":
+            for address in {row["address"], row["peer_address"]}:
+                names[address].append(row["name"])
+    yield from (claimed_twice(address, those) for address, those in names.items() if len(those) > 1)
+
+
+def _name(row: NodeStatus) -> str:
+    return f"the former {row['name']}" if row["former"] else row["name"]

@@ -1,0 +1,123 @@
+"""Readiness of this node, as `/readyz` answers it.
+
+A node is ready when it holds every replica that it is meant to have or to take over, and the leaders have confirmed
+that these have caught up. Orchestrators stop the next node on this signal. It therefore never rests on the absence of
+bad news, and it does not fail because another node is down.
+"""
+
+from rewind_cluster.control_records import NodeState
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.options import US_PER_MS
+from rewind_cluster.raft.quorum import majority
+from rewind_node.access.overview import rebuff_lines
+from rewind_node.admin.work import partition_list, told_names
+from rewind_node.health.sync import FRESH_US
+from rewind_node.state import State
+
+NOT_ADDED = "this node is not a member of the cluster yet: the leader of partition 0 has to add it"
+
+
+def reasons_not_ready(state: State) -> list[str]:
+    """Return why this node is not ready, a line each."""
+    if state.founding is None:
+        return rebuff_lines(state) + [f"waiting to found or join a cluster: {line}" for line in state.obstacles]
+    lines = [state.joining] if state.joining else []
+    if state.draining:
+        lines.append("this node is handing its leaderships over, to stop")
+    if state.storage_full:
+        lines.append("too little free disk space: appends are refused; free some")
+    if state.crowded:
+        lines.append("too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE")
+    lines += [
+        f"partition {repair.partition}: the replica here is under quarantine: {repair.told}"
+        for repair in state.repairs.values()
+    ]
+    return lines if state.joining else lines + _replica_reasons(state)
+
+
+def confirmation_lifetime_us(state: State) -> int:
+    """Return for how long a leader's confirmation keeps this node ready: long enough for an election."""
+    return FRESH_US + 2 * state.options.election_timeout_ms * US_PER_MS
+
+
+def renew_without_quorum(state: State) -> None:
+    """Keep the confirmations of partitions whose other voters are down: nothing is committed there to fall behind on.
+
+    A majority of the nodes must agree that those voters are down, because otherwise this node may be the one that is
+    cut off.
+    """
+    heard = state.peers.current_reports(state.now_us)
+    if state.map is None or len(heard) + 1 < majority(len(state.map.nodes)):
+        return
+    for partition, confirmation in state.sync.own.items():
+        if partition not in state.replicas or state.now_us - confirmation.at_us > confirmation_lifetime_us(state):
+            continue
+        voters = {member.node for member in state.membership(partition).members.values() if member.voter}
+        down = {node for node in voters - {state.me.id} if all(node in each.unheard for each in heard.values())}
+        if len(voters - (down - heard.keys())) < majority(len(voters)):
+            state.sync.own[partition] = confirmation._replace(at_us=state.now_us)
+
+
+def _replica_reasons(state: State) -> list[str]:
+    assert state.map is not None
+    if state.me.id not in state.map.nodes:
+        return [*rebuff_lines(state), NOT_ADDED]
+    unconfirmed = [each for each in _assigned(state) if each not in state.repairs and not _has_caught_up(state, each)]
+    leaderless = [each for each in unconfirmed if each in state.replicas and not state.leaders.of(each)[1]]
+    lines = rebuff_lines(state) if unconfirmed else []
+    if unconfirmed and (away := _unconnected(state)):
+        lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
+    lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
+    if behind := [each for each in unconfirmed if each not in leaderless]:
+        lines.append(f"catching up in {partition_list(behind)}")
+    return lines + _takeover_reasons(state)
+
+
+def _assigned(state: State) -> list[int]:
+    """Return the partitions that count on this node's replica: those where it is placed and is to stay."""
+    cluster_map, me = state.map, state.me.id
+    assert cluster_map is not None
+    data = [
+        partition
+        for partition in cluster_map.partitions
+        if me in cluster_map.settled(partition).replicas and me in cluster_map.placement(partition).replicas
+    ]
+    return [CONTROL, *data]
+
+
+def _has_caught_up(state: State, partition: int) -> bool:
+    replica, confirmation = state.replicas.get(partition), state.sync.own.get(partition)
+    if replica is None or confirmation is None or state.now_us - confirmation.at_us > confirmation_lifetime_us(state):
+        return False
+    is_voter = partition == CONTROL or replica.raft.replica in replica.raft.membership.voters
+    return is_voter and replica.applied >= confirmation.commit
+
+
+def _takeover_reasons(state: State) -> list[str]:
+    """Return what this node has yet to take over: from a node of its name, or one whose successor it is."""
+    cluster_map, me = state.map, state.me
+    assert cluster_map is not None
+    if cluster_map.state(me.id) is NodeState.LEAVING:
+        return []
+    lines = []
+    control_voters = {member.node for member in state.membership(CONTROL).members.values() if member.voter}
+    for other in cluster_map.nodes.values():
+        if other.id == me.id or (other.name != me.name and cluster_map.successor(other.id) != me.id):
+            continue
+        left = [CONTROL] if other.id in control_voters else []
+        left += [
+            partition
+            for partition in cluster_map.partitions
+            if me.id not in cluster_map.settled(partition).replicas
+            and other.id in (*cluster_map.settled(partition).replicas, *cluster_map.placement(partition).replicas)
+        ]
+        if left:
+            name = f"the former {other.name}" if other.name == me.name else other.name
+            lines.append(f"taking over from {name}: {partition_list(left)} to go")
+    return lines
+
+
+def _unconnected(state: State) -> str:
+    assert state.map is not None
+    names = told_names(state.map)
+    return ", ".join(sorted(names[node] for node in names if node != state.me.id and not state.peers.is_up(node)))

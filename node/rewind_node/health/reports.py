@@ -1,0 +1,116 @@
+"""Reports between nodes: what this node says about itself, and what it keeps of the others' reports.
+
+A report is sent every second, and at once when something changes that the others' health depends on.
+"""
+
+from collections.abc import Callable, Sequence
+
+from rewind_cluster.names import CONTROL
+from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
+from rewind_node.group_report import group_members, groups_led
+from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
+from rewind_node.health.sync import inferred
+from rewind_node.peers.peers import REASONS_TOLD_MAX, PeerReport
+from rewind_node.peers.whereabouts import moved
+from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard_nodes
+from rewind_node.state import State
+
+
+def report(state: State) -> PeerStatus:
+    """Return this node's report."""
+    return PeerStatus(
+        state.cluster_id,
+        state.pid,
+        own_state(state),
+        own_replicas(state),
+        first_lines(reasons_not_ready(state)),
+        state.clocks.own_us(state.now_us),
+        moved(state),
+        state.room,
+        state.metrics.events_appended,
+        groups_led(state),
+        unheard_nodes(state),
+        state.version,
+        own_warnings(state),
+        group_members(state),
+        state.activity.report(state.now_us),
+    )
+
+
+def own_state(state: State) -> str:
+    """Return this node's state as the status shows it."""
+    if state.draining:
+        return "draining"
+    return "joining" if state.founding is None or state.joining else "up"
+
+
+def own_warnings(state: State) -> list[str]:
+    """Return the first of this node's warnings about itself."""
+    return first_lines([line for lines in state.warnings.values() for line in lines])
+
+
+def first_lines(lines: list[str]) -> list[str]:
+    """Return as many lines as a report holds."""
+    more = len(lines) - REASONS_TOLD_MAX
+    return lines if more <= 0 else [*lines[: REASONS_TOLD_MAX - 1], f"and {more + 1} more"]
+
+
+def receive(state: State, sender: str, received: PeerReport) -> None:
+    """Keep another node's report, and record what it confirms as a leader."""
+    previous = state.peers.reports.get(sender)
+    for place, row in enumerate(received.replicas):
+        if row.role == "leader" and (row.in_sync is None or row.voters is None) and _exists(state, row.partition):
+            voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
+            received.replicas[place] = inferred(row, previous.replicas if previous else (), voters)
+    state.peers.reports[sender] = received
+    if state.peers.is_up(sender):  # otherwise the leader cannot hear this node, whatever it heard a moment ago
+        _record_confirmations(state, received.replicas)
+
+
+def _exists(state: State, partition: int) -> bool:
+    return state.map is not None and (partition == CONTROL or partition in state.map.partitions)
+
+
+def _record_confirmations(state: State, rows: Sequence[ReplicaReport]) -> None:
+    for row in rows:
+        if row.role == "leader" and _exists(state, row.partition) and row.term >= state.leaders.of(row.partition)[0]:
+            state.sync.record(state.me.id, row, state.now_us, confirmation_lifetime_us(state))
+
+
+class Reporter:
+    """Sends this node's reports."""
+
+    def __init__(self, state: State, send: Callable[[PeerStatus], None]) -> None:
+        self._state = state
+        self._send = send
+        self._was_ready = False
+        self._summary: object = None  # of the last report
+
+    def send_periodic(self) -> None:
+        """Send the report of this second."""
+        state = self._state
+        state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
+        state.activity.advance(state.now_us)
+        renew_without_quorum(state)
+        self._report()
+
+    def send_if_changed(self) -> None:
+        """Send a report now if the last one is out of date in something that others wait for."""
+        if self._summarize() != self._summary or (not self._was_ready and not reasons_not_ready(self._state)):
+            self._report()
+
+    def _report(self) -> None:
+        message = report(self._state)
+        _record_confirmations(self._state, message.replicas)
+        self._was_ready, self._summary = not message.reasons, self._summarize()
+        self._send(message)
+
+    def _summarize(self) -> object:
+        state = self._state
+        led = [
+            (partition, replica.raft.membership_index <= replica.raft.commit, in_sync_nodes(state, replica))
+            for partition, replica in state.replicas.items()
+            if replica.led_term
+        ]
+        processes = [link.nonce for link in state.peers.carriers]
+        return led, list(state.reached.items()), processes, unheard_nodes(state), state.draining

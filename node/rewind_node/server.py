@@ -26,7 +26,7 @@ from rewind_node.admin.http_options import http_options
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.snapshots import snapshot
-from rewind_node.group_report import measure_groups
+from rewind_node.health.group_report import measure_groups
 from rewind_node.log_writer import lines_lost
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
 from rewind_node.node import FOUNDING_KEY, Node

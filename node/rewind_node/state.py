@@ -18,8 +18,8 @@ from rewind_node.clients.clients import Outbox
 from rewind_node.health.activity import Activity
 from rewind_node.health.history import History
 from rewind_node.health.sync import Sync
-from rewind_node.leaders import Leaders
 from rewind_node.partition.control_partition import ControlPartition
+from rewind_node.partition.leaders import Leaders
 from rewind_node.partition.range_reader import RangeReader
 from rewind_node.partition.replica import Replica
 from rewind_node.peers.founding import Plan

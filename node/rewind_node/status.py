@@ -16,9 +16,9 @@ from rewind_cluster.planning.layout import Layout
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, security_lines
 from rewind_node.admin.work import RELEASES, Work, is_former, work_of
-from rewind_node.group_report import group_rows
 from rewind_node.health.attention import SAFE_REPLICAS, attention
 from rewind_node.health.failure_domains import DomainRisks, domain_risks
+from rewind_node.health.group_report import group_rows
 from rewind_node.health.history import Observed
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.reports import report

@@ -58,6 +58,16 @@ class ClusterOperator(Store):
                 row.update(level=levels.FIRST, version="0.1")
         return rows
 
+    def health(self, timeout: float | None = None) -> Status:
+        """Return a status, during an upgrade from a node of 0.3.0 or later: older ones say `all is well` too early."""
+        status = self.status(timeout=timeout)
+        if "well" not in status:
+            for row in status["nodes"]:
+                may_know = row["state"] == "up" and row.get("level", levels.V0_3) >= levels.V0_3
+                if may_know and (other := self._status_of(row["id"])) is not None and "well" in other:
+                    return other
+        return status
+
     def _status_of(self, node_id: str) -> Status | None:
         request = get_status(OTHER_NODE_US)
         request.node_id = node_id

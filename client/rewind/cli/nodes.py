@@ -54,7 +54,7 @@ def list_nodes(options: Options) -> None:
 
 def _cells(row: dict[str, Any]) -> list[str]:
     return [
-        str(row["name"]),
+        node_name(row),
         state_text(row),
         str(row.get("labels", {}).get("zone", "-")),
         str(row["leads"]),
@@ -62,6 +62,11 @@ def _cells(row: dict[str, Any]) -> list[str]:
         *("-" if row.get("level") == levels.FIRST else size_text(row.get(key)) for key in ("bytes", "room")),
         str(row.get("version") or "?"),
     ]
+
+
+def node_name(row: dict[str, Any]) -> str:
+    """Return a node's name, set apart from that of the node that replaces it."""
+    return f"former {row['name']}" if row.get("former") else str(row.get("name"))
 
 
 def state_text(row: dict[str, Any]) -> str:

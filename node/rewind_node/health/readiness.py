@@ -64,7 +64,9 @@ def _replica_reasons(state: State) -> list[str]:
         return [*rebuff_lines(state), NOT_ADDED]
     unconfirmed = [each for each in _assigned(state) if each not in state.repairs and not _has_caught_up(state, each)]
     leaderless = [each for each in unconfirmed if each in state.replicas and not state.leaders.of(each)[1]]
-    lines = rebuff_lines(state) if unconfirmed else []
+    leaders = {state.leaders.of(partition)[1] for partition in state.replicas} - {"", state.me.id}
+    # A leader that this node hears may still refuse its connection, because of its key.
+    lines = rebuff_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
     if unconfirmed and (away := _unconnected(state)):
         lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]

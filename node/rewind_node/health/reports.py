@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
-from rewind_node.group_report import group_members, groups_led
+from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
 from rewind_node.health.sync import inferred
 from rewind_node.peers.peers import REASONS_TOLD_MAX, PeerReport

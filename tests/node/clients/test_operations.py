@@ -116,7 +116,7 @@ def test_a_node_that_must_be_upgraded_first_is_named(make_cluster: Any) -> None:
 
     assert (answer.code, answer.text) == (Code.INVALID, "n2 cannot do this yet: upgrade first")
     assert told(cluster.hosts[0])["work"] == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]
-    assert told(cluster.hosts[0])["attention"] == []
+    cluster.until(lambda: told(cluster.hosts[0])["attention"] == [])
 
 
 def test_a_drained_node_leads_nothing_and_is_not_forgotten(four: Any) -> None:

@@ -106,6 +106,7 @@ def test_the_map_follows_an_address_for_clients_alone(cluster):
 def test_what_is_told_of_addresses_counts_for_nodes_of_the_cluster_alone(cluster):
     host, other, third = cluster.hosts
     cluster.until(lambda: len(host.state.peers.reports) == 2)
+    other.paused = True  # or its next report would replace the one below
     node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}).pack()
     moved = [["9" * 32, "stranger:1"], [host.node_id, "self:1"], [third.node_id, "third:1"]]
 

@@ -17,6 +17,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from msgspec.structs import astuple, fields
 
+from rewind_cluster.peer_messages import ActivityReport, GroupReport, MembersReport, ReplicaReport
+
 LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
 LONG_FACTOR = 100
 UINT_MAX = (1 << 64) - 1
@@ -135,6 +137,18 @@ def mutations(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
 
 # Messages of a codec.
 
+WORDS = st.text(max_size=5)
+TEXTS = st.lists(WORDS, max_size=3)
+REPLICA_REPORTS = st.builds(
+    ReplicaReport,
+    st.integers(0, 3) | NUMBERS,
+    st.sampled_from(["leader", "follower", "quarantined"]),
+    WORDS,
+    *[NUMBERS] * 3,
+    st.lists(st.tuples(WORDS, NUMBERS), max_size=3),
+    voters=st.none() | TEXTS,
+    in_sync=st.none() | TEXTS,
+)
 FITTING: dict[Any, st.SearchStrategy[Any]] = {  # what a field of each kind takes
     int: NUMBERS,
     str: st.text(max_size=20),
@@ -147,6 +161,16 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # what a field of each kind take
     int | None: st.none() | NUMBERS,
     str | None: st.none() | st.text(max_size=20),
     bytes | None: st.none() | st.binary(max_size=20),
+    list[str]: TEXTS,
+    list[str] | None: st.none() | TEXTS,
+    list[ReplicaReport]: st.lists(REPLICA_REPORTS, max_size=3),
+    list[GroupReport] | None: st.none()
+    | st.lists(st.builds(GroupReport, NUMBERS, NUMBERS, WORDS, NUMBERS, NUMBERS), max_size=3),
+    list[MembersReport] | None: st.none() | st.lists(st.builds(MembersReport, NUMBERS, WORDS, NUMBERS), max_size=3),
+    ActivityReport | None: st.none()
+    | st.builds(
+        ActivityReport, NUMBERS, NUMBERS, st.dictionaries(WORDS, NUMBERS, max_size=3), NUMBERS, NUMBERS, NUMBERS
+    ),
 }
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PEER_CODEC, PeerStatus
+from rewind_node.health.readiness import confirmation_lifetime_us
 from rewind_node.peers.peers import REASON_SHOWN_MAX, REASONS_TOLD_MAX
 from rewind_node.status import status
 
@@ -27,6 +28,7 @@ def test_every_node_tells_which_nodes_are_not_ready_and_why(cluster):
 
 def test_a_node_that_keeps_clients_out_is_not_ready_and_says_why(cluster):
     crowded = cluster.hosts[2].core
+    cluster.until(lambda: status(crowded.state)["ready"])
 
     crowded.set_crowded(True)
     while_crowded = status(crowded.state)
@@ -53,6 +55,7 @@ def test_a_node_that_lost_the_others_says_whom_it_does_not_reach(cluster):
         host.crash()
 
     cluster.until(lambda: not any(left.state.leaders.of(partition)[1] for partition in left.state.replicas))
+    cluster.turns(confirmation_lifetime_us(left.state) // 1000)
     first, *rest = status(left.state)["reasons"]
 
     names = ", ".join(sorted(host.name for host in others))
@@ -101,7 +104,7 @@ def test_a_dead_node_is_not_said_to_lack_what_its_leader_has_not_heard_of(cluste
 def test_events_with_fewer_copies_than_there_should_be_are_told_with_the_way_out(make_cluster):
     cluster = make_cluster(1).start()
     founder = cluster.hosts[0]
-    assert status(founder.state)["attention"] == []
+    cluster.until(lambda: status(founder.state)["well"])
 
     for name in ("n2", "n3"):
         cluster.add_host(name).start()

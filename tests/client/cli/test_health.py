@@ -1,0 +1,82 @@
+"""`rewind status --check` and `--wait`."""
+
+import json
+
+import pytest
+
+from rewind.cli import health
+from rewind.cli.program import run
+from rewind.errors import AccessDenied, Unavailable
+
+
+@pytest.fixture
+def status(server, capsys):
+    """Return a function that runs `rewind status` and returns its exit code and output."""
+
+    def command(*options, before=()):
+        code = run(["--servers", ",".join(node.address for node in server.cluster.nodes), *before, "status", *options])
+        return code, capsys.readouterr()
+
+    return command
+
+
+def test_only_check_and_wait_exit_with_1_unless_all_is_well(status, server):
+    assert status("--check")[0] == status("--wait")[0] == 0
+
+    server.cluster.attention = ["node n3 is down"]
+    plain, checked, waited = status(), status("--check", "--json"), status("--wait", "--timeout", "0.5")
+
+    assert (plain[0], checked[0], waited[0]) == (0, 1, 1)
+    assert json.loads(checked[1].out)["attention"] == ["node n3 is down"]
+    assert waited[1].out.endswith("attention: node n3 is down\n")
+    assert "not all is well after 0.5 s" in waited[1].err
+    assert "not all is well after 0.4 s" in status("--wait", before=("--timeout", "0.4"))[1].err
+
+
+@pytest.mark.parametrize("options", [("--wait", "--watch"), ("--check", "--watch"), ("--wait", "--timeout", "-1")])
+def test_options_that_cannot_work_are_wrong_usage(status, options):
+    assert status(*options)[0] == 2
+
+
+class Script:
+    """An operator that gives prepared answers, and the clock that each of its calls advances by a second."""
+
+    def __init__(self, monkeypatch, *answers):
+        self.answers, self.now_s = list(answers), 0
+        monkeypatch.setattr(health, "time", self)
+
+    def monotonic(self):
+        return self.now_s
+
+    def sleep(self, _seconds):
+        self.now_s += 1
+
+    def health(self, timeout):
+        assert timeout > 0
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+def document(*attention, report_age_ms=0):
+    return {"attention": list(attention), "nodes": [{"state": "up", "report_age_ms": report_age_ms}]}
+
+
+def test_waiting_outlasts_nodes_that_do_not_answer(monkeypatch):
+    script = Script(monkeypatch, Unavailable("no node"), document("n3 is down"), Unavailable("no node"), document())
+
+    assert health.wait_until_well(script, 60) == (document(), True)
+
+
+def test_waiting_does_not_trust_a_report_from_before_it_began(monkeypatch):
+    script = Script(monkeypatch, document(report_age_ms=500), document(report_age_ms=1500), document("n3 is silent"))
+
+    assert health.wait_until_well(script, 2) == (document("n3 is silent"), False)
+
+
+def test_waiting_ends_with_the_error_if_no_node_ever_answers_or_access_is_denied(monkeypatch):
+    with pytest.raises(Unavailable):
+        health.wait_until_well(Script(monkeypatch, *[Unavailable("no node")] * 3), 2)
+    with pytest.raises(AccessDenied):
+        health.wait_until_well(Script(monkeypatch, AccessDenied("no")), 60)

@@ -1,0 +1,34 @@
+"""Partitions that would not survive the loss of a zone."""
+
+from rewind_cluster import levels
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.founding import Founding, NodeInfo
+from rewind_node.health.failure_domains import domain_risks
+
+
+def risks(zones, voters):
+    """Return the risks of one partition whose voters are on the first nodes; each letter is a node's zone."""
+    nodes = [
+        NodeInfo(f"id{place}", f"n{place}", "h:1", "h:2", "h:3", {"zone": zone} if zone != "-" else {})
+        for place, zone in enumerate(zones)
+    ]
+    cluster_map = ClusterMap(Founding("cluster", 1, 3, tuple(nodes)))
+    cluster_map.level = levels.PROGRAM
+    replicas = [{"node_id": node.id, "voter": place < voters} for place, node in enumerate(nodes)]
+    return domain_risks(cluster_map, [{"partition": 0, "replicas": replicas}])
+
+
+def test_a_majority_in_one_zone_needs_attention_where_the_nodes_allow_better():
+    assert risks("aabc", 3) == (["zone a holds a majority of the voters of partition 0: they are being spread"], [])
+
+
+def test_too_few_zones_are_only_a_note():
+    for zones in ("aaa", "aab", "aabb"):
+        attention, (note,) = risks(zones, 3)
+
+        assert attention == []
+        assert note.startswith("zone a holds a majority of the voters of partition 0: to survive the loss of a zone")
+
+
+def test_nothing_is_said_of_voters_that_are_spread_unlabelled_or_alone():
+    assert risks("abca", 3) == risks("aabbc", 5) == risks("---", 3) == risks("a", 1) == ([], [])

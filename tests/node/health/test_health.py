@@ -1,0 +1,246 @@
+"""Readiness and `all is well` in whole clusters, held against what the nodes really have."""
+
+import pytest
+from msgspec.structs import replace
+
+from rewind_cluster import levels
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.names import CONTROL
+from rewind_node.health import reports
+from rewind_node.health.readiness import reasons_not_ready
+from rewind_node.status import status
+
+DELAY_MS = 10_000  # the manual's bound on how long a signal may be out of date
+
+
+def start(make_cluster, hosts=3, partitions=3):
+    cluster = make_cluster(hosts, partitions=partitions, level=levels.PROGRAM).start()
+    cluster.until(lambda: all(map(is_well, cluster.hosts)))
+    return cluster
+
+
+@pytest.fixture
+def well(make_cluster):
+    return start(make_cluster)
+
+
+def is_well(host):
+    return status(host.state)["well"]
+
+
+def is_ready(host):
+    return not reasons_not_ready(host.state)
+
+
+def lines(host):
+    return "\n".join(status(host.state)["attention"])
+
+
+def votes_everywhere(cluster, host):
+    replicas = [host.state.replicas.get(partition) for partition in range(cluster.partitions + 1)]
+    return all(replica and replica.raft.replica in replica.raft.membership.voters for replica in replicas)
+
+
+def during(cluster, milliseconds, step=50):
+    """Let time pass in steps, and yield after each."""
+    for _ in range(milliseconds // step):
+        cluster.turns(step)
+        yield
+
+
+def test_nothing_is_ready_or_well_until_a_node_with_a_new_disk_votes_in_all_partitions(well):
+    new, *others = well.hosts
+    new.wipe()
+    new.start()
+    well.turns(5)
+    reasons = set()
+
+    while not votes_everywhere(well, new):
+        assert not is_ready(new)
+        assert not any(map(is_well, well.hosts))
+        assert all(map(is_ready, others))
+        reasons.update(line.partition(":")[0] for line in reasons_not_ready(new.state))
+        well.turns(50)
+
+    assert "taking over from the former n1" in reasons
+    well.until(lambda: all(map(is_well, well.hosts)))
+
+
+def test_while_a_disk_is_replaced_replicas_name_their_node_by_id(well):
+    new, observer, _ = well.hosts
+    old_id = new.node_id
+    new.wipe()
+    new.start()
+
+    def replaced():
+        document = status(observer.state)
+        voters = [{each["node_id"] for each in row["replicas"] if each["voter"]} for row in document["partitions"][1:]]
+        return any(old_id not in each for each in voters) and any(old_id in each for each in voters) and document
+
+    document = well.until(replaced)
+
+    assert {row["id"]: row["former"] for row in document["nodes"] if row["name"] == "n1"} == {
+        old_id: True,
+        new.node_id: False,
+    }
+
+
+def test_a_restarted_node_is_not_ready_while_it_lacks_a_few_large_entries(well):
+    behind = well.hosts[2]
+    behind.crash()
+    client = well.client()
+    well.until(lambda: well.leader(well.partition_of("large")))
+    for number in range(24):
+        client.append("large", pack_events(Events(number.to_bytes(16), ["T"], [bytes(1_000_000)], [None])))
+    partition = well.partition_of("large")
+    last = well.leader(partition).state.replicas[partition].raft.commit
+    send_link = well.send_link
+    well.send_link = lambda host, address, frames: sum(map(len, frames)) < 100_000 and send_link(host, address, frames)
+
+    behind.start()
+
+    assert not any(is_ready(behind) or is_well(well.hosts[0]) for _ in during(well, 3000))
+    assert f"n3 is not in sync in partition {partition}" in lines(well.hosts[0])
+    assert reasons_not_ready(behind.state) == [f"catching up in partition {partition}"]
+    well.send_link = send_link
+    well.until(lambda: is_ready(behind))
+    assert behind.state.replicas[partition].applied >= last
+
+
+def test_a_node_that_cannot_dial_out_is_neither_up_nor_ready(well):
+    mute = well.hosts[2]
+    send_link = well.send_link
+
+    well.send_link = lambda host, address, frames: host is mute or send_link(host, address, frames)
+    well.turns(DELAY_MS)
+
+    assert not is_ready(mute)
+    for host in well.hosts[:2]:
+        assert "node n3 at host3:7070 is unresponsive" in lines(host)
+        assert is_ready(host)
+
+
+def test_the_report_of_a_process_does_not_count_for_the_one_after_it(well):
+    observer, _, restarted = well.hosts
+    restarted.crash()
+    restarted.start()
+    send_link = well.send_link
+    well.send_link = lambda host, address, frames: host is restarted or send_link(host, address, frames)
+
+    well.until(lambda: not observer.state.peers.is_up(restarted.node_id))
+    well.until(lambda: observer.state.peers.is_up(restarted.node_id))
+
+    assert "n3 at host3:7070 is unresponsive" in lines(observer)
+
+
+def test_a_node_that_hears_both_others_knows_that_they_do_not_hear_each_other(well):
+    observer, one, other = well.hosts
+
+    well.cut(one, other)
+    well.turns(DELAY_MS)
+
+    assert "n2 does not hear n3" in lines(observer)
+    assert "n3 does not hear n2" in lines(observer)
+
+
+@pytest.mark.parametrize("failure", ["crash", "freeze"])
+def test_a_node_stays_ready_while_another_one_fails(well, failure):
+    failed = well.leader(CONTROL)
+    others = [host for host in well.hosts if host is not failed]
+
+    if failure == "crash":
+        failed.crash()
+    else:
+        failed.paused = True
+
+    assert all(is_ready(host) for _ in during(well, DELAY_MS) for host in others)
+    assert not any(map(is_well, others))
+
+
+def test_a_node_stays_ready_though_two_others_take_the_majority_of_its_partition_with_them(make_cluster):
+    cluster = start(make_cluster, hosts=5, partitions=5)
+    holders = [host for host in cluster.hosts if 1 in host.state.replicas]
+    running = [host for host in cluster.hosts if host not in holders[1:]]
+
+    for host in holders[1:]:
+        host.crash()
+
+    assert all(is_ready(host) for _ in during(cluster, DELAY_MS, step=200) for host in running)
+    assert "partition 1 has no leader" in lines(holders[0])
+
+
+def test_a_node_that_is_cut_off_from_all_others_is_not_ready(well):
+    alone, *others = well.hosts
+
+    for other in others:
+        well.cut(alone, other)
+    well.turns(DELAY_MS)
+
+    assert not is_ready(alone)
+
+
+def test_a_warning_of_one_node_is_shown_by_all_and_leaves_it_ready(well):
+    well.hosts[2].state.warnings["restart"] = ["its key file is gone"]
+
+    well.until(lambda: all(lines(host) == "node n3: its key file is gone" for host in well.hosts))
+
+    assert is_ready(well.hosts[2])
+
+
+def test_leaders_of_older_versions_are_judged_by_the_match_indexes_that_they_report(make_cluster, monkeypatch, named):
+    own_replicas = reports.own_replicas
+    cluster = start(make_cluster, partitions=1)
+    old = cluster.leader(1)
+    observer, behind = (host for host in cluster.hosts if host is not old)
+    send = old.core._reporter._send
+    monkeypatch.setattr(
+        old.core._reporter,
+        "_send",
+        lambda message: send(
+            replace(message, replicas=[replace(row, voters=None, in_sync=None) for row in own_replicas(old.state)])
+        ),
+    )
+    assert all(is_well(observer) for _ in during(cluster, 4000, step=200))
+    send_link = cluster.send_link
+    cluster.send_link = lambda host, address, frames: (
+        (len(frames) > 1 and cluster.host_at(address) is behind) or send_link(host, address, frames)
+    )
+
+    cluster.client().append("order", named("a"))
+    cluster.turns(DELAY_MS)
+
+    assert f"{behind.name} is not in sync in partition 1" in lines(observer)
+    assert not is_ready(behind)
+
+
+def test_the_status_has_the_version_that_a_node_reports_and_what_happened_to_it(well):
+    observer, _, other = well.hosts
+    other.state.version = "0.3.1"
+    well.turns(1100)
+    other.crash()
+    well.turns(4000)
+
+    down = status(observer.state)["nodes"][2]
+    other.start()
+    well.turns(2000)
+
+    assert (down["version"], down["state"]) == ("0.3.1", "down")
+    assert 2 <= down["state_s"] <= 4
+    history = [row["text"] for row in status(observer.state)["history"]]
+    assert history.index("n3 restarted") < history.index("n3 is down")
+    assert any("became leader of partition" in text for text in history)
+
+
+def test_every_node_shows_the_commits_and_refusals_of_the_last_minute(well):
+    observer, _, busy = well.hosts
+    busy.state.metrics.refusals["overloaded"] += 7
+    busy.state.metrics.commit_seconds.observe(0.5)
+
+    well.turns(1100)
+    recent = status(observer.state)["nodes"][2]["activity"]
+    well.turns(71_000)
+    later = status(observer.state)["nodes"][2]["activity"]
+
+    assert recent["refusals"] == {"overloaded": 7}
+    assert 500 <= recent["commit_p99_ms"] < 1000
+    assert later["refusals"] == {}

@@ -37,11 +37,11 @@ def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_
 
     answer = cluster.client().append("order-1", named("a"))
     told = cluster.until(
-        lambda: [status(host.state)["attention"] for host in cluster.hosts if status(host.state)["attention"]]
+        lambda: [line for host in cluster.hosts for line in status(host.state)["attention"] if "clock" in line]
     )
 
     assert stamped_ahead_us(cluster, answer) <= AHEAD_MAX_US
-    assert told[0][0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
+    assert told[0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
 
 
 def test_a_node_that_starts_a_day_ahead_bends_nobodys_time(make_cluster, named):

@@ -18,7 +18,8 @@ def standing(append: AppendDone, stored: Stored, versions: Sequence[int]) -> lis
         if stream.broken or first < 0 or version > stream.head:
             return None
         logged = stream.events[first:version]
-        if any(event.id != own.id for event, own in zip(logged, part.events, strict=True)):
+        pairs = zip(logged, part.events, strict=True)
+        if any(event.id != own.id or event.digest not in ("", own.digest) for event, own in pairs):
             return None
         places.append(Place(*logged[-1][:3]))
     return places
@@ -68,7 +69,7 @@ def _places(group: Group) -> list[Place]:
 
 
 def _first_answer(append: AppendDone, stored: Stored) -> list[Place] | None:
-    """Return where an earlier append of the same IDs stands, if that is an answer.
+    """Return where an earlier append of the same IDs and contents stands, if that is an answer.
 
     It is where each part expected a version: a part that took any has no place that it expected.
     """
@@ -147,8 +148,9 @@ def check_pipelines(authors: Authors) -> Iterator[Violation]:
     One that was submitted again may have taken effect only then: it is in the way of what follows its last time.
     """
     latest: dict[tuple[int, Space], tuple[AppendDone, int]] = {}
-    firsts = [(append.number, False, append) for append in authors.alone]
-    lasts = [(max(append.number, append.again_after), True, append) for append in authors.alone]
+    ordered = [append for append in authors.alone if not append.idempotent]  # those read first, and may be overtaken
+    firsts = [(append.number, False, append) for append in ordered]
+    lasts = [(max(append.number, append.again_after), True, append) for append in ordered]
     for _, is_last, append in sorted(firsts + lasts, key=lambda each: (each[2].client, each[:2])):
         place = authors.groups[id(append)].place
         for stream in dict.fromkeys(part.stream for part in append.parts):

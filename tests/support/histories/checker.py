@@ -7,7 +7,7 @@ What is checked, of each partition:
 * each stored append is the whole of one that a client made, with its contents, once, where it was expected and told,
   and of one that was not refused (`authors`);
 * each acknowledged one is there; each refusal was true; what one client submitted to one stream stands in that order
-  (`answers`);
+  (`answers`); the events of idempotent appends are there once (`idempotency`);
 * each read saw what stands in the log, and no torn batch (`reading`);
 * each subscription and each `read_all` gave the events between its checkpoints that match its filter, all, in order and
   once, whatever the cluster went through meanwhile (`scanning`);
@@ -33,6 +33,7 @@ from histories.authors import Appends, Authors
 from histories.contexts import check_contexts
 from histories.grouping import Groups
 from histories.history import AppendDone, History, Outcome, ReadDone, ScanDone
+from histories.idempotency import as_conditional, check_idempotent
 from histories.logs import StoredEntry, StoredLog
 from histories.marking import check_marks
 from histories.reading import Readings
@@ -77,7 +78,7 @@ class _Partition:
     """One partition's operations against its log."""
 
     def __init__(self, partition: int, final: Sequence[StoredEntry], history: History) -> None:
-        appends = history.appends
+        appends = list(map(as_conditional, history.appends))
         self._acknowledged = [append for append in appends if append.outcome is Outcome.OK]
         known = Appends(appends)
         self._stored = stored = Stored(partition, known.with_contents(final), known.count_parts)
@@ -95,6 +96,7 @@ class _Partition:
             *check_acknowledgements(self._acknowledged, authors, stored),
             *(refusal for refusal in refusals if isinstance(refusal, Violation)),
             *check_pipelines(authors),
+            *check_idempotent(history.appends, stored),
             *readings.violations,
             *scans.violations,
             *(

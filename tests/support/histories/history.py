@@ -98,6 +98,7 @@ class AppendDone:
 
     `ended_us` is None where the client was never told; an append whose outcome is unknown may take effect after it.
     `again_after`: where it was submitted more than once, the number that its client had come to by the last time.
+    `idempotent`: it was made with that option. `duplicate`: it failed with `DuplicateEventId`.
     """
 
     client: int
@@ -111,6 +112,8 @@ class AppendDone:
     places: tuple[Place, ...] = ()
     refusal: Refusal | None = None
     again_after: int = 0
+    idempotent: bool = False
+    duplicate: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,13 @@
 """Bugs of appends at their leader: judging, refusing, recognising what came before, timestamps."""
 
+from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.overlay import Overlay
-from rewind_node.partition.stream_reader import StreamReader
+from rewind_node.partition.stream_reader import StreamReader, fingerprints
 
 PLANTS = (
     Plant(
@@ -216,6 +217,22 @@ PLANTS = (
                 """
                 - if entry.timestamp <= self.last_timestamp:
                 + if False:
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "retry recognised by IDs alone",
+        "a conditional append whose IDs are stored with other data gets the first result",
+        "what was acknowledged is not stored",
+        1,
+        ALL,
+        (
+            Change(
+                fingerprints,
+                """
+                - event_id + xxh3_128_digest(b"%b\\0%b" % (kind.encode(), data))
+                + event_id + bytes(16)
                 """,
             ),
         ),

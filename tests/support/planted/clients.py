@@ -1,7 +1,9 @@
 """Bugs of the client library: numbering, and what an answer means."""
 
+from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind.core.doubts import Doubts
+from rewind.core.idempotency import _Operation
 from rewind.core.writer import Writer
 
 PLANTS = (
@@ -69,6 +71,38 @@ PLANTS = (
                 """
                 - if append.key in self.asked:
                 + if False:
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "idempotent append without a condition",
+        "after the search for its IDs, an idempotent append takes any version",
+        "two clients that repeat one command at the same time both write it",
+        3,
+        ALL,
+        (
+            Change(
+                _Operation._conditional_append,
+                """
+                - append, parts = self.append, ((self._stream, self._searched, self._events),)
+                + append, parts = self.append, ((self._stream, ANY, self._events),)
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "idempotent append compares IDs alone",
+        "an idempotent append whose IDs are stored with other data gets the first result",
+        "what was acknowledged is not stored",
+        1,
+        ALL,
+        (
+            Change(
+                _Operation._first_result,
+                """
+                - raise DuplicateEventId(self._stream, event.id, event.version, "with other content")
+                + pass
                 """,
             ),
         ),

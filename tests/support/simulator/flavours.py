@@ -11,7 +11,7 @@ from random import Random
 from rewind_cluster import levels
 from simulator import miniatures, short_runs
 from simulator.clients.group_operations import draw_group_operations
-from simulator.clients.operations import draw_mark_operations, draw_operations
+from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations
 from simulator.clients.tenants import draw_tenant_operations
 from simulator.faults import crossfires, elastic, outages
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
@@ -90,10 +90,11 @@ def draw_plan(seed: int) -> Plan:
     faults = sorted(_all_faults(seed, shape, faults), key=lambda fault: fault.at_us)
     operations = draw_operations(source(seed, "operations"), shape)
     operations += draw_group_operations(source(seed, "groups"), shape, len(operations))
+    drawn = draw_commands(source(seed, "commands"), shape)
     if shape.elastic and shape.old_level != levels.FIRST:
-        drawn = draw_mark_operations(source(seed, "marks"), shape)
+        drawn += draw_mark_operations(source(seed, "marks"), shape)
         drawn += draw_tenant_operations(source(seed, "tenants"), shape)
-        operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]
+    operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]
     operations.sort(key=lambda operation: operation.at_us)
     sender, receiver = random.sample(range(shape.nodes), 2)
     cut = (sender, receiver) if random.random() < KEPT_CUT_CHANCE and seed < elastic.FIRST_SEED else None

@@ -196,8 +196,19 @@ class Health:
                 host.predecessors.remove(former)
             elif newest.state(former) is not NodeState.LEAVING or newest.successor(former) == host.node_id:
                 for partition, group in self._groups():
-                    if any(group.membership.members[voter].node == former for voter in group.membership.voters):
+                    if former in _voting_nodes(group.membership) and not self._has_replaced(host, partition, former):
                         yield Weakness(partition, "the lost disk still counts as a voter")
+
+    def _has_replaced(self, host: Host, partition: int, former: str) -> bool:
+        """Return whether a host has the entry that ends a node's vote: it then needs no majority of the old voters."""
+        replica = self._world.replica(host, partition)
+        if replica is None or replica.raft.membership_index <= self._memberships[partition][0]:
+            return False
+        return former not in _voting_nodes(replica.raft.membership)
+
+
+def _voting_nodes(membership: Membership) -> set[str]:
+    return {membership.members[voter].node for voter in membership.voters}
 
 
 def _is_stuck(host: Host) -> bool:

@@ -230,13 +230,16 @@ class Application:
         ]
         calls = self.calls[arguments["context"]]
         timeout = arguments["timeout_ms"] / 1000
-        is_single = len(parts) == 1 and marks is None
-        append = calls.append(*parts[0], timeout) if is_single else calls.append_many(parts, timeout, marks)
+        idempotent = operation.kind == "idempotent"
+        if len(parts) == 1 and marks is None:
+            append = calls.append(*parts[0], timeout, idempotent=idempotent)
+        else:
+            append = calls.append_many(parts, timeout, marks)
         tag = first or self.recorder.begin_append(operation, append, parts)
 
         def ended(call: Append) -> None:
             again = isinstance(call.error, OutcomeUnknown) and attempt < arguments["again"]
-            if again and ANY in expectations:
+            if again and ANY in expectations and not idempotent:
                 self._write(operation, place, expectations, attempt + 1, self.recorder.repeat_append(tag), marks)
                 return
             self.recorder.end_append(tag, call)
@@ -379,6 +382,8 @@ _DO: dict[str, Callable[[Application, Operation], None]] = {
     "append": Application._append,
     "batch": Application._append,
     "multi": Application._append,
+    "idempotent": Application._append,
+    "create": Application._append,
     "submit": Application._submit,
     "track": Application._track,
     "mark": Application._mark,

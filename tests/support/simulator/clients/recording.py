@@ -19,6 +19,7 @@ from rewind.errors import (
     AccessDenied,
     ContextNotFound,
     CrossPartition,
+    DuplicateEventId,
     InvalidArgument,
     ProtocolError,
     RewindError,
@@ -127,6 +128,8 @@ class Recorder:
         operation = self._records.operations[tag]
         if isinstance(error, ContextNotFound) and operation.arguments["context"] == TENANT:
             return  # `histories.contexts` checks whether it was deleted
+        if isinstance(error, DuplicateEventId) and operation.kind == "idempotent":
+            return  # `histories.idempotency` checks whether that is so
         if isinstance(error, NEVER_DUE):
             self._records.surprises.append(f"operation {operation.number}: {type(error).__name__}: {error}")
 
@@ -165,6 +168,8 @@ class Recorder:
         opened = self.open[tag]
         assert isinstance(opened, OpenAppend)
         done = append_done(*tag, opened.context, opened.partition, opened.begun_us, ended_us, opened.parts, answer)
+        if opened.operation.kind == "idempotent":
+            done = replace(done, idempotent=True, duplicate=isinstance(answer, DuplicateEventId))
         if opened.parts:
             self._records.appends.append(replace(done, again_after=opened.again_after))
         actual = answer.actual if isinstance(answer, StaleMark) else None
@@ -172,7 +177,7 @@ class Recorder:
             who = *tag, opened.context, opened.partition, opened.begun_us, ended_us
             event = opened.parts[0].events[0].id if opened.parts else ""
             self._records.marks.append(MarkDone(*who, *opened.mark, done.outcome, actual, event))
-        self._end(tag, done.outcome if actual is None else "stale")
+        self._end(tag, "stale" if actual is not None else "duplicate" if done.duplicate else done.outcome)
 
     # Reads.
 
@@ -302,11 +307,12 @@ class Recorder:
 def new_events(seed: int, operation: Operation, place: int, part: int, count: int) -> list[NewEvent]:
     """Return the events of a part of an append: the same IDs and contents, however often they are asked for."""
     events = []
+    source = operation.arguments.get("command", operation.number)
     for number in range(count):
-        name = f"{seed}/{operation.number}/{place}/{part}/{number}"
+        name = f"{seed}/{source}/{place}/{part}/{number}"
         event_id = UUID(bytes=blake2b(name.encode(), digest_size=16).digest())
-        padding = b"." * operation.arguments["padding_bytes"]
-        metadata = {"operation": operation.number} if number % 2 else None
-        kind = EVENT_TYPES[(operation.number + number) % len(EVENT_TYPES)]
+        padding = b"." * operation.arguments["padding_bytes"] + b"!" * operation.arguments.get("altered", 0)
+        metadata = {"operation": source} if number % 2 else None
+        kind = EVENT_TYPES[(source + number) % len(EVENT_TYPES)]
         events.append(NewEvent(kind, name.encode() + padding, event_id, metadata))
     return events

@@ -61,7 +61,7 @@ def handle(outbox: Path, delivery: Delivery) -> None:
     try:
         write(outbox, delivery.event)
     except NoAddressError as error:
-        delivery.park(str(error))
+        delivery.park(error)
     except OSError:
         delivery.nack(retry_after=RETRY_AFTER_S)
     else:

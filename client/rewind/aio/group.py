@@ -11,15 +11,18 @@ import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 from rewind.aio.subscription import EVENTS_IN_A_ROW
-from rewind.arguments import RETRY_AFTER_S, check_reason, check_retry_after, check_timeout
+from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Claim, Held
 from rewind.core.group_deliveries import Deliveries
+from rewind.core.group_failures import check_reason
 from rewind.core.group_requests import Joining
+from rewind.core.inbox import check_poll
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import now_us
 
@@ -62,7 +65,7 @@ class Verdict(Awaitable[bool]):
 
 
 class AsyncDelivery:
-    """An event in the application's hands: say how it went with `ack`, `nack` or `park`.
+    """An event in the application's hands: say how it went with `ack`, `nack` or `park`, from any thread.
 
     `attempt`: 1 where it was not handed out before, as far as the cluster knows. Each of the three tells whether it was
     taken: not if another came first, or the partition has gone to another member, which delivers the event again.
@@ -93,8 +96,8 @@ class AsyncDelivery:
         """
         return self._verdict(self._deliveries.nack(self._held, self.attempt, check_retry_after(retry_after)))
 
-    def park(self, reason: str) -> Verdict:
-        """Give the event up: it is set aside for an operator, with the reason's first 200 characters."""
+    def park(self, reason: str | BaseException) -> Verdict:
+        """Give the event up: it is set aside for an operator, with 200 characters of the text or the exception."""
         return self._verdict(self._deliveries.park(self._held, self.attempt, check_reason(reason)))
 
     def _verdict(self, taken: bool) -> Verdict:
@@ -134,7 +137,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             now_us,
             self._changed.set,
             lambda news: engine.for_groups().tell(news),
-            engine.check_here,
+            lambda: engine.for_groups().check_process(),
         )
         self._in_a_row = 0
         self._waited_us = now_us()
@@ -192,15 +195,55 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             with self._deliveries.lock:
                 held = self._deliveries.take()
             if held is not None:
-                # What is written because of the event is stamped after it, though another core writes it.
-                self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
-                return AsyncDelivery(self, self._deliveries, held, self._changed)
+                return self._deliver(held)
             self._changed.clear()
             await self._changed.wait()
             self._has_waited()
         if self._deliveries.error is not None:
             raise self._deliveries.error
         raise StopAsyncIteration
+
+    async def poll(
+        self,
+        max_events: int = 100,
+        timeout: float | None = None,  # noqa: ASYNC109 - its end is an empty list, not an error
+    ) -> list[AsyncDelivery]:
+        """Return the deliveries at hand, `max_events` at most, waiting up to `timeout` seconds for the first.
+
+        The list is empty if none came. It has at most one event of each stream, because the next comes only when that
+        one is settled. `timeout`: 0 does not wait, None is the store's own. A call that `close` interrupts returns an
+        empty list, and later ones raise `Closed`. A cancelled call loses nothing.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.group("warehouse") as group:
+        ...     [await delivery.ack() for delivery in await group.poll(max_events=50, timeout=30)]
+        ...     await group.poll(timeout=0)
+        [True]
+        []
+        """
+        wait_us = check_poll(max_events, timeout, self._timeout_us)
+        self._engine.check_here()
+        self._deliveries.check_open()
+        await asyncio.sleep(0)
+        if not self._joined:
+            await self._begin()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_us / 1e6):
+                while not self._deliveries.ended:
+                    with self._deliveries.lock:
+                        batch = self._deliveries.take_batch(max_events)
+                    if batch:
+                        return [self._deliver(held) for held in batch]
+                    self._changed.clear()
+                    await self._changed.wait()
+        if self._deliveries.error is not None:
+            raise self._deliveries.error
+        return []
+
+    def _deliver(self, held: Held) -> AsyncDelivery:
+        # What is written because of the event is stamped after it, though another core writes it.
+        self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
+        return AsyncDelivery(self, self._deliveries, held, self._changed)
 
     def _has_waited(self) -> None:
         self._in_a_row = 0

@@ -8,10 +8,12 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-from rewind.arguments import RETRY_AFTER_S, check_reason, check_retry_after, check_timeout
+from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Held
 from rewind.core.group_deliveries import Deliveries
+from rewind.core.group_failures import check_reason
 from rewind.core.group_requests import Membership
+from rewind.core.inbox import check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind_cluster.group_messages import GROUP_LEASE_US
 
@@ -50,8 +52,8 @@ class Delivery:
         """
         return self._deliveries.nack(self._held, self.attempt, check_retry_after(retry_after))
 
-    def park(self, reason: str) -> bool:
-        """Give the event up: it is set aside for an operator, with the reason's first 200 characters."""
+    def park(self, reason: str | BaseException) -> bool:
+        """Give the event up: it is set aside for an operator, with 200 characters of the text or the exception."""
         return self._deliveries.park(self._held, self.attempt, check_reason(reason))
 
 
@@ -119,6 +121,35 @@ class Group(Iterator[Delivery]):
         if self._deliveries.error is not None:
             raise self._deliveries.error
         raise StopIteration
+
+    def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Delivery]:
+        """Return the deliveries at hand, `max_events` at most, waiting up to `timeout` seconds for the first.
+
+        The list is empty if none came. It has at most one event of each stream, because the next comes only when that
+        one is settled. `timeout`: 0 does not wait, None is the store's own. A call that `close` interrupts returns an
+        empty list, and later ones raise `Closed`.
+
+        >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> with store.group("warehouse") as group:
+        ...     [delivery.ack() for delivery in group.poll(max_events=50, timeout=30)]
+        ...     group.poll(timeout=0)
+        [True]
+        []
+        """
+        wait_us = check_poll(max_events, timeout, self._timeout_us)
+        self._engine.check_process()
+        if wait_us:
+            self._engine.check_thread()
+        deadline_us = now_us() + wait_us
+        with self._changed:
+            self._deliveries.check_open()
+            while not (batch := self._deliveries.take_batch(max_events)):
+                left_us = deadline_us - now_us()
+                if self._deliveries.error is not None:
+                    raise self._deliveries.error
+                if self._deliveries.ended or left_us <= 0 or not self._changed.wait(left_us / 1e6):
+                    break
+            return [Delivery(self, self._deliveries, held) for held in batch]
 
     def __enter__(self) -> Self:
         return self

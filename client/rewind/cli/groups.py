@@ -1,17 +1,18 @@
 """`rewind group`: the consumer groups of the context, where they stand, and what is parked."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import click
 from rich.table import Table
 from rich.text import Text
 
+from rewind.blocking.store import Store
 from rewind.cli.events import AFTER_FORMS, parse_after
-from rewind.cli.group_operator import GroupState, ParkedEvent
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import event_fields, result_console, result_table, shown_text
-from rewind_cluster.group_messages import GroupRow, MemberRow
+from rewind.engine.group_admin import PARKED_PAGE
+from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind_cluster.wire import UINT_MAX
 
 COLUMNS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
@@ -46,8 +47,8 @@ def group() -> None:
 @pass_options
 def list_groups(options: Options) -> None:
     """List the context's groups."""
-    with options.operator() as operator:
-        for state in operator.group_states():
+    with options.store() as store:
+        for state in store.groups():
             totals = _totals(state)
             if options.as_json:
                 print_json({"group": state.name, **totals})
@@ -55,10 +56,10 @@ def list_groups(options: Options) -> None:
                 click.echo(f"{state.name}  " + "  ".join(f"{name} {count}" for name, count in totals.items()))
 
 
-def _totals(state: GroupState) -> dict[str, int]:
+def _totals(state: GroupStatus) -> dict[str, int]:
     held = sum(bool(row.owner) for row in state.partitions.values())
-    summed = {column: state.total(column) for column in ("waiting", "parked", "replaying")}
-    return {"partitions": len(state.partitions), "held": held, "lag": state.lag, **summed}
+    summed = {column: getattr(state, column) for column in ("lag", "waiting", "parked", "replaying")}
+    return {"partitions": len(state.partitions), "held": held, **summed}
 
 
 @group.command("show")
@@ -66,10 +67,10 @@ def _totals(state: GroupState) -> dict[str, int]:
 @pass_options
 def show(options: Options, name: str) -> None:
     """Show where the group NAME stands, and its members."""
-    with options.operator() as operator:
-        state = operator.group_state(name)
-    labels = {member.member: member.label for member in state.members}
-    rows = [_row_fields(partition, row, labels) for partition, row in sorted(state.partitions.items())]
+    with options.store() as store:
+        state = store.group_status(name)
+    labels = {member.id: member.label for member in state.members}
+    rows = [_row_fields(partition, row, labels) for partition, row in state.partitions.items()]
     members = [_member_fields(member) for member in state.members]
     if options.as_json:
         print_json({"group": state.name, **_totals(state), "states": rows, "members": members})
@@ -96,14 +97,14 @@ def _table(rows: Sequence[dict[str, Any]], *, plain: bool) -> Table:
     return table
 
 
-def _row_fields(partition: int, row: GroupRow, labels: dict[bytes, str]) -> dict[str, Any]:
-    owner = labels.get(row.owner, row.owner.hex()) if row.owner else None
+def _row_fields(partition: int, row: GroupPartition, labels: dict[str, str]) -> dict[str, Any]:
+    owner = labels.get(row.owner, row.owner) if row.owner else None
     return {"partition": partition, "owner": owner, **{column: getattr(row, column) for column in COLUMNS}}
 
 
-def _member_fields(row: MemberRow) -> dict[str, Any]:
+def _member_fields(row: GroupMember) -> dict[str, Any]:
     return {
-        "member": row.member.hex(),
+        "member": row.id,
         "label": row.label,
         "holds": list(row.holds),
         "assigned": list(row.assigned),
@@ -120,8 +121,8 @@ def reset(options: Options, name: str, where: str) -> None:
 
     What is beyond it is delivered, again if need be. A group that is not there yet is made.
     """
-    with options.operator() as operator:
-        is_new = operator.reset_group(name, parse_after(where))
+    with options.store() as store:
+        is_new = store.reset_group(name, parse_after(where))
     text = (
         f"there was no group {name}: it is made, and begins at {where}"
         if is_new
@@ -135,13 +136,20 @@ def reset(options: Options, name: str, where: str) -> None:
 @pass_options
 def parked(options: Options, name: str) -> None:
     """Print the parked events of the group NAME."""
-    with options.operator() as operator:
-        for each in operator.parked_events(name):
+    with options.store() as store:
+        for each in _all_parked(store, name):
             if options.as_json:
                 fields = {"attempts": each.attempts, "reason": each.reason, "replaying": each.replaying}
                 print_json({**event_fields(each.event), **fields})
             else:
                 click.echo(_parked_line(each))
+
+
+def _all_parked(store: Store, name: str) -> Iterator[ParkedEvent]:
+    after = None
+    while page := store.parked(name, after=after, limit=PARKED_PAGE):
+        yield from page
+        after = page[-1]
 
 
 def _parked_line(each: ParkedEvent) -> str:
@@ -161,8 +169,8 @@ def replay(options: Options, name: str, places: Sequence[tuple[int, int]]) -> No
 
     All of them, if none is named.
     """
-    with options.operator() as operator:
-        count = operator.replay_parked(name, _by_partition(places) if places else None)
+    with options.store() as store:
+        count = store.replay_parked(name, places or None)
     _done(options, {"group": name, "replaying": count}, f"{_parked_events(count)} will be delivered once more")
 
 
@@ -178,8 +186,8 @@ def discard(options: Options, name: str, places: Sequence[tuple[int, int]], ever
     """
     if bool(places) == everything:
         raise click.UsageError("name the events, as `rewind group parked` shows them, or give --all")
-    with options.operator() as operator:
-        count = operator.replay_parked(name, None if everything else _by_partition(places), discard=True)
+    with options.store() as store:
+        count = store.discard_parked(name, None if everything else places)
     _done(options, {"group": name, "discarded": count}, f"{_parked_events(count)} discarded")
 
 
@@ -187,20 +195,13 @@ def _parked_events(count: int) -> str:
     return f"{count} parked event{'' if count == 1 else 's'}"
 
 
-def _by_partition(places: Sequence[tuple[int, int]]) -> dict[int, list[int]]:
-    found: dict[int, list[int]] = {}
-    for partition, position in places:
-        found.setdefault(partition, []).append(position)
-    return found
-
-
 @group.command("delete")
 @click.argument("name")
 @pass_options
 def delete(options: Options, name: str) -> None:
     """Delete the group NAME, which must have no members."""
-    with options.operator() as operator:
-        operator.delete_group(name)
+    with options.store() as store:
+        store.delete_group(name)
     _done(options, {"group": name, "deleted": True}, f"group {name} deleted")
 
 

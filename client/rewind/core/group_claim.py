@@ -19,7 +19,7 @@ from enum import Enum
 from heapq import heappop, heappush
 
 from rewind.core.feed import Batch
-from rewind.core.group_report import NEVER_US, Reporting
+from rewind.core.group_report import NEVER_US, Reporting, encodable
 from rewind.core.intervals import Intervals
 from rewind.events import Event
 from rewind_cluster.group_messages import GROUP_LEASE_US, GROUP_WINDOW, REASON_CHARACTERS_MAX, Attempt, Park
@@ -52,7 +52,7 @@ class Held:
     replayed: bool
     state: State = State.QUEUED
     due_us: int = 0
-    reason: str = ""
+    reason: str | None = None  # why it is given up
 
     @property
     def position(self) -> int:
@@ -256,7 +256,7 @@ class Claim:
 
     def _give_up(self, held: Held, reason: str, now_us: int) -> None:
         held.state = State.PARKING
-        held.reason = reason[:REASON_CHARACTERS_MAX]
+        held.reason = encodable(reason, REASON_CHARACTERS_MAX)
         self.reporting.parked(Park(held.position, held.attempts, held.reason), now_us)
 
     def _delay(self, held: Held, due_us: int) -> None:
@@ -325,7 +325,7 @@ class Claim:
             self._careful_until_us = 0
         while self._delayed and self._delayed[0][0] <= now_us:
             _, _, held = heappop(self._delayed)
-            if held.reason:
+            if held.reason is not None:
                 self._give_up(held, held.reason, now_us)
             else:
                 self._begin(held, now_us)

@@ -12,7 +12,7 @@ from itertools import chain
 from rewind.core.feed import Batch
 from rewind.core.group_claim import Claim, Held, State
 from rewind.core.group_failures import Delivery, describe, find_failures, is_failure
-from rewind.errors import RewindError
+from rewind.errors import Closed, RewindError
 
 logger = logging.getLogger("rewind.client")
 
@@ -63,6 +63,18 @@ class Deliveries:
                 self._turns[claim] = None
                 return held
         return None
+
+    def take_batch(self, count_max: int) -> list[Held]:
+        """Return the events that can be handed out now, so many at most. Call it with the lock held."""
+        batch: list[Held] = []
+        while len(batch) < count_max and (held := self.take()) is not None:
+            batch.append(held)
+        return batch
+
+    def check_open(self) -> None:
+        """Raise the error that has ended the member, or `Closed` if the application has."""
+        if self.ended:
+            raise self.error or Closed("this member of the group is closed; call store.group to join again")
 
     def ack(self, held: Held, attempt: int) -> bool:
         """Settle an event. Returns False if that has no effect: it was settled, or given back, or is not ours."""

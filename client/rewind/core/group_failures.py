@@ -6,11 +6,13 @@ wish and say nothing of any event.
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from traceback import format_exception_only, walk_tb
+from traceback import TracebackException, walk_tb
 from typing import Protocol
 
 from rewind.core.group_claim import Held
+from rewind.errors import InvalidArgument
 from rewind.events import Event
+from rewind_cluster.names import shown
 
 
 class Delivery(Protocol):
@@ -27,7 +29,19 @@ def find_failures(error: BaseException, in_hand: Collection[Held], kind: type[De
 
 def describe(error: BaseException) -> str:
     """Return an exception as one line."""
-    return " ".join(format_exception_only(error)[-1].split())
+    described = TracebackException(type(error), error, None, compact=True)
+    described.__notes__ = None  # they would follow the line that names the error
+    *_, last = described.format_exception_only()
+    return " ".join(last.split())
+
+
+def check_reason(reason: object) -> str:
+    """Return why an event is parked, as text."""
+    if isinstance(reason, BaseException):
+        return describe(reason)
+    if not isinstance(reason, str):
+        raise InvalidArgument(f"reason {shown(reason)} is neither a text nor an exception")
+    return str.__str__(reason)  # a plain copy, whatever a subclass overrides
 
 
 def is_failure(error: BaseException) -> bool:

@@ -126,5 +126,10 @@ class Reporting:
         self._news_due_us = self.not_before_us = again_us
 
 
+def encodable(text: str, length_max: int) -> str:
+    """Return the start of a text, with lone surrogates escaped: UTF-8 cannot encode them."""
+    return text[:length_max].encode(errors="backslashreplace").decode()[:length_max]
+
+
 def _take(news: dict[int, News], count: int) -> list[News]:
     return [news.pop(position) for position in sorted(news)[:count]]

@@ -6,7 +6,7 @@ from typing import Any
 
 from rewind.core.feed import Beginning
 from rewind.core.group_claim import Claim, Granted
-from rewind.core.group_report import Report
+from rewind.core.group_report import Report, encodable
 from rewind.core.request_types import Range, View, read_range
 from rewind.core.requests import Place, Request
 from rewind.core.rows import Filter
@@ -14,6 +14,7 @@ from rewind.events import Event
 from rewind.tokens import Origin
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.group_messages import (
+    LABEL_CHARACTERS_MAX,
     WANTED_BYTES_MAX,
     AssignmentIs,
     AttendGroup,
@@ -96,7 +97,7 @@ def attend(who: Membership, holds: Sequence[int], *, leaving: bool) -> Request:
             who.origin.context,
             who.group,
             who.member,
-            who.label,
+            encodable(who.label, LABEL_CHARACTERS_MAX),
             list(holds),
             leaving,
             deadline_us,

@@ -76,17 +76,16 @@ def test_a_group_that_never_began_ends_without_a_word(server: Any) -> None:
     assert not any(isinstance(each, ClaimGroup) for node in server.cluster.nodes for each in node.hears)
 
 
-def test_verdicts_must_come_from_the_loop(server: Any) -> None:
-    async def run() -> str:
+def test_a_verdict_from_another_thread_counts_and_wakes_a_waiting_task(server: Any) -> None:
+    async def run() -> tuple[bool, int]:
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:
-            await store.append("a", NewEvent("T", b""))
+            await store.append("a", [NewEvent("T", b"")] * 2)
             delivery = await anext(group)
-            with pytest.raises(rewind.InvalidArgument) as caught:
-                await asyncio.to_thread(delivery.ack)
-            assert delivery.ack()
-            return str(caught.value)
+            following = asyncio.create_task(group.poll(timeout=PATIENCE_S))
+            taken = await asyncio.to_thread(delivery.ack)
+            return bool(taken), (await following)[0].event.version
 
-    assert "event loop" in asyncio.run(run())
+    assert asyncio.run(run()) == (True, 2)
 
 
 def test_a_worker_that_never_waits_leaves_others_their_turn(server: Any) -> None:

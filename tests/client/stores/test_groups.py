@@ -1,10 +1,12 @@
 """Consumer groups: one contract for both stores, over real sockets."""
 
+import itertools
 import json
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from threads_by_hand import in_a_thread, submit_with_callback
 import rewind
 from rewind import ANY, NOW, NewEvent
 from rewind.core.core import Core
+from rewind_cluster.group_messages import ClaimGroup
 
 PATIENCE_S = 20.0
 
@@ -25,6 +28,9 @@ class Blocking(BlockingShell):
 
     def group(self, name: str = "mailer", **options: Any) -> Any:
         return self.store.group(name, **options)
+
+    def call(self, function: Any, *arguments: Any, **options: Any) -> Any:
+        return function(*arguments, **options)
 
     def break_down(self, group: Any, *, closing: bool = False) -> None:
         """Take an event whose data is no JSON, and end by `with`, or by `close` on the way out."""
@@ -64,6 +70,9 @@ class Asyncio(AsyncioShell):
                 json.loads((await anext(group)).event.data)
 
         self.runner.run(run())
+
+    def call(self, function: Any, *arguments: Any, **options: Any) -> Any:
+        return self.runner.run(function(*arguments, **options))
 
     def take(self, group: Any, count: int) -> list[Any]:
         async def run() -> list[Any]:
@@ -163,6 +172,117 @@ def test_an_event_is_set_aside_with_a_reason(store: Any, server: Any) -> None:
     assert following.event.version == 2
     assert [(position, each.reason) for position, each in parked.items()] == [(delivery.event.position, "no address")]
     store.end(group)
+
+
+class UnprintableError(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError
+
+
+def with_note(error: Exception) -> Exception:
+    error.add_note("a note")
+    return error
+
+
+def test_any_text_or_exception_serves_as_a_reason(store: Any) -> None:
+    reasons = {
+        "Momo \ud83d": "Momo \\ud83d",
+        "\udcff" * 300: ("\\udcff" * 300)[:200],
+        "": "",
+        LookupError("no\naddress for \ud83d"): "LookupError: no address for \\ud83d",
+        with_note(KeyError(7)): "KeyError: 7",
+        UnprintableError(): f"{__name__}.UnprintableError: <exception str() failed>",
+    }
+    store.append(*"a" * len(reasons))
+    group = store.group()
+
+    for reason in reasons:
+        assert store.take(group, 1)[0].park(reason)
+    store.end(group)
+
+    assert [each.reason for each in store.call(store.store.parked, "mailer")] == list(reasons.values())
+
+
+def test_an_exception_with_a_lone_surrogate_that_leaves_the_block_parks_its_event(server: Any) -> None:
+    with rewind.connect(server.addresses) as store:
+        store.append("a", NewEvent("T", b""))
+
+        with suppress(LookupError), store.group("mailer", max_attempts=1) as group:
+            raise LookupError(next(group).event.stream + "\ud83d")
+
+        assert [each.reason for each in store.parked("mailer")] == ["its consumer ended with LookupError: a\\ud83d"]
+
+
+def test_a_poll_returns_what_is_at_hand_and_one_event_of_each_stream(store: Any) -> None:
+    store.append("{x}a", "{x}a", "{x}b", "{x}c")
+    group = store.group()
+
+    first = store.call(group.poll, max_events=2, timeout=PATIENCE_S)
+    second = store.call(group.poll, timeout=0)
+    none = store.call(group.poll, timeout=0.01)
+    first[0].ack()
+    third = store.call(group.poll)
+    store.end(group)
+
+    batches = [[each.event.position for each in batch] for batch in (first, second, none, third)]
+    assert batches == [[1, 3], [4], [], [2]]
+    with pytest.raises(rewind.Closed):
+        store.call(group.poll)
+
+
+def test_parked_events_are_read_in_pages_and_chosen_in_any_form(store: Any) -> None:
+    store.append(*"aabbccdd")
+    group = store.group()
+    for _ in range(8):
+        store.take(group, 1)[0].park("later")
+    store.end(group)
+
+    whole = store.call(store.store.parked, "mailer")
+    first = store.call(store.store.parked, "mailer", limit=3)
+    rest = store.call(store.store.parked, "mailer", after=first[-1])
+    chosen = [whole[0], whole[0], whole[1].event, (whole[2].event.partition, whole[2].event.position), (99, 1)]
+    counts = [store.call(store.store.discard_parked, "mailer", each) for each in ([], chosen)]
+
+    assert (len(whole), len(first), first + rest) == (8, 3, whole)
+    assert counts == [0, 3]
+    assert store.call(store.store.parked, "mailer") == whole[3:]
+
+
+def test_a_group_whose_members_have_claimed_nothing_yet_shows_its_lag(store: Any, server: Any) -> None:
+    store.append(*"abc")
+    for node in server.cluster.nodes:
+        node.answer = lambda message, _: [] if isinstance(message, ClaimGroup) else None
+    group = store.group()
+    until(store, lambda: bool(server.cluster.groups.members))
+
+    status = store.call(store.store.group_status, "mailer")
+
+    assert (status.lag, status.partitions, len(status.members)) == (3, {}, 1)
+    store.call(group.close, timeout=0.01)
+
+
+def test_wrong_arguments_of_the_calls_about_groups_are_refused(store: Any) -> None:
+    calls = store.store
+    store.call(calls.reset_group, "mailer", None)
+    wrong = [
+        (calls.group_status, ["missing"], {}),
+        (calls.delete_group, ["\ud83d"], {}),
+        (calls.groups, [], {"timeout": -1}),
+        (calls.reset_group, ["mailer", b"junk"], {}),
+        (calls.parked, ["mailer"], {"after": 7}),
+        (calls.parked, ["mailer"], {"limit": -1}),
+        *(
+            (calls.replay_parked, ["mailer", each], {})
+            for each in (7, "1:2", (1, 2), [(1, -1)], [(1, 1 << 64)], [None])
+        ),
+    ]
+
+    for function, arguments, options in wrong:
+        with pytest.raises(rewind.InvalidArgument):
+            store.call(function, *arguments, **options)
+    with pytest.raises(rewind.TooLarge):
+        store.call(calls.discard_parked, "mailer", ((1, each) for each in itertools.count()))
+    assert store.call(calls.group_status, "mailer").lag == 0
 
 
 @pytest.mark.parametrize("closing", [False, True], ids=["with", "close"])

@@ -10,8 +10,6 @@ from real_cluster import RealCluster, eventually
 
 import rewind
 from rewind import ANY, NOW, NewEvent
-from rewind.cli.group_operator import GroupOperator
-from rewind.urls import parse_target
 
 pytestmark = pytest.mark.processes
 
@@ -25,9 +23,8 @@ def context(served: RealCluster, request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def operator(served: RealCluster, context: str) -> Iterator[GroupOperator]:
-    with GroupOperator(parse_target(served.url, context, 30)) as store:
-        store.open_context()
+def operator(served: RealCluster, context: str) -> Iterator[rewind.Store]:
+    with rewind.connect(served.url, context=context, timeout=30) as store:
         yield store
 
 
@@ -112,7 +109,7 @@ def append(store: rewind.Store, *streams: str, kind: str = "T") -> None:
         store.append(stream, NewEvent(kind, b""), ANY)
 
 
-def test_events_are_dealt_with_once_and_the_next_member_goes_on(join: Any, operator: GroupOperator) -> None:
+def test_events_are_dealt_with_once_and_the_next_member_goes_on(join: Any, operator: rewind.Store) -> None:
     append(operator, *[f"s{number % 7}" for number in range(70)])
     seen = []
     for _ in range(2):
@@ -125,10 +122,10 @@ def test_events_are_dealt_with_once_and_the_next_member_goes_on(join: Any, opera
     assert len(set(seen)) == 70
     for stream in {stream for stream, _ in seen}:
         assert [version for name, version in seen if name == stream] == list(range(1, 11))
-    assert operator.group_state("mailer").lag == 0
+    assert operator.group_status("mailer").lag == 0
 
 
-def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, operator: GroupOperator) -> None:
+def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, operator: rewind.Store) -> None:
     append(operator, "a", "a")
     with join(max_attempts=2) as member:
         first = member.take()
@@ -137,11 +134,11 @@ def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, oper
         assert member.say(lambda: second.nack(retry_after=0.05))
         third = member.take()
         assert member.say(third.ack)
-        (parked,) = operator.parked_events("mailer")
+        (parked,) = operator.parked("mailer")
         assert operator.replay_parked("mailer", None) == 1
         replayed = member.take()
         assert member.say(replayed.ack)
-        nothing_parked = member.meanwhile(lambda: not list(operator.parked_events("mailer")))
+        nothing_parked = member.meanwhile(lambda: not operator.parked("mailer"))
         eventually(nothing_parked, "the replay is acknowledged")
 
     told = [(each.event.version, each.attempt) for each in (first, second, third, replayed)]
@@ -149,7 +146,7 @@ def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, oper
     assert (parked.event.version, parked.attempts, parked.reason) == (1, 2, "given back 2 times")
 
 
-def test_a_reset_reaches_a_living_member(join: Any, operator: GroupOperator) -> None:
+def test_a_reset_reaches_a_living_member(join: Any, operator: rewind.Store) -> None:
     append(operator, "a", "a")
     with join() as member:
         for _ in range(2):
@@ -161,22 +158,22 @@ def test_a_reset_reaches_a_living_member(join: Any, operator: GroupOperator) -> 
     assert again.event.version == 1
 
 
-def test_a_new_group_begins_now_and_filters(join: Any, operator: GroupOperator) -> None:
+def test_a_new_group_begins_now_and_filters(join: Any, operator: rewind.Store) -> None:
     append(operator, "a")
     with join(after=NOW, types=["U"]) as member:
         append(operator, *["a", "b"] * 5)
         append(operator, "b", kind="U")
         delivery = member.take()
         assert member.say(delivery.ack)
-        all_settled = member.meanwhile(lambda: operator.group_state("mailer").lag == 0)
+        all_settled = member.meanwhile(lambda: operator.group_status("mailer").lag == 0)
         eventually(all_settled, "what was filtered out is settled")
 
     assert (delivery.event.stream, delivery.event.version) == ("b", 6)
     operator.delete_group("mailer")
-    assert operator.group_states() == []
+    assert operator.groups() == []
 
 
-def test_members_share_what_there_is(join: Any, operator: GroupOperator, context: str, served: RealCluster) -> None:
+def test_members_share_what_there_is(join: Any, operator: rewind.Store, context: str, served: RealCluster) -> None:
     in_use = len({operator.partition_of(f"s{number}") for number in range(50)})
     with join() as first, Blocking(served.url, context) as second:
 

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import inspect
 import os
 import subprocess
 import sys
@@ -20,8 +21,6 @@ from real_cluster import RealCluster, eventually
 
 import rewind
 from rewind import NewEvent
-from rewind.cli.group_operator import GroupOperator
-from rewind.urls import parse_target
 from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
@@ -92,13 +91,6 @@ def make_workers(tmp_path: Path) -> Iterator[Any]:
         yield make
 
 
-def operator(url: str) -> GroupOperator:
-    """Return a store for operators of groups."""
-    store = GroupOperator(parse_target(url, None, 30))
-    store.open_context()
-    return store
-
-
 def assert_in_order(done: list[tuple[str, int]]) -> None:
     """Check that each event was first dealt with after the one before it in its stream."""
     reached: Counter[str] = Counter()
@@ -156,13 +148,13 @@ async def test_every_event_is_dealt_with_though_members_and_a_node_are_killed(
 
 def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealCluster, make_workers: Any) -> None:
     workers = make_workers(cluster.url, "mailer", max_attempts=2)
-    with operator(cluster.url) as store:
+    with rewind.connect(cluster.url, timeout=30) as store:
         for number in range(30):
             store.append(f"s{number}", [NewEvent("T", b"")] * 3)
         workers.start("blocking")
         # Of each partition the lowest event in hand is blamed for a death: so nothing is in hand before the deadly one.
         eventually(lambda: len(set(workers.done())) == 90, "the first events were dealt with")
-        eventually(lambda: store.group_state("mailer").lag == 0, "the cluster knows that all was dealt with")
+        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows that all was dealt with")
         deadly = store.append("s7", NewEvent("T", POISON))
         neighbours = [f"s{number}" for number in range(30) if store.partition_of(f"s{number}") == deadly.partition]
         for stream in neighbours:
@@ -174,10 +166,10 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
             deaths += workers.reap()
             if not workers._running:
                 workers.start("blocking")
-            return len(set(workers.done())) == 91 + len(neighbours) and store.group_state("mailer").lag == 0
+            return len(set(workers.done())) == 91 + len(neighbours) and store.group_status("mailer").lag == 0
 
         eventually(all_done, "all but the deadly event were dealt with", patience_s=60.0)
-        parked = [each.event for each in store.parked_events("mailer")]
+        parked = [each.event for each in store.parked("mailer")]
 
     assert [(event.partition, event.position) for event in parked] == [(deadly.partition, deadly.position)]
     assert deaths == 2
@@ -189,12 +181,12 @@ def test_a_group_goes_on_where_it_was_when_the_whole_cluster_comes_back(
     cluster: RealCluster, make_workers: Any, client: str
 ) -> None:
     workers = make_workers(cluster.url, "mailer")
-    with operator(cluster.url) as store:
+    with rewind.connect(cluster.url, timeout=30) as store:
         for number in range(50):
             store.append(f"s{number % 5}", NewEvent("T", b""))
         worker = workers.start(client)
         eventually(lambda: len(set(workers.done())) == 50, "the first events were dealt with")
-        eventually(lambda: store.group_state("mailer").lag == 0, "the cluster knows")
+        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows")
         workers.kill(worker)
 
         cluster.kill_all()
@@ -208,3 +200,37 @@ def test_a_group_goes_on_where_it_was_when_the_whole_cluster_comes_back(
 
     assert max(Counter(workers.done()).values()) == 1
     assert_in_order(workers.done())
+
+
+@pytest.mark.asyncio
+async def test_polling_and_administration_go_on_through_changes_of_leader(cluster: RealCluster) -> None:
+    async def call(function: Any, *arguments: Any, **options: Any) -> Any:
+        if inspect.iscoroutinefunction(function):
+            return await function(*arguments, **options)
+        return await asyncio.to_thread(function, *arguments, **options)
+
+    async def use(store: Any, group: Any, first: Any) -> None:
+        first.park(LookupError("no address"))
+        (second,) = await call(group.poll, timeout=30)
+        assert second.event.version == 2
+        second.park("later")
+        await call(group.close)
+        status = await call(store.group_status, group.name)
+        parked = await call(store.parked, group.name)
+        assert (status.lag, status.parked) == (0, 2)
+        assert [(each.event.version, each.reason) for each in parked] == [(1, "LookupError: no address"), (2, "later")]
+        assert await call(store.replay_parked, group.name, parked[:1]) == 1
+        assert await call(store.discard_parked, group.name, parked[1:]) == 1
+        assert await call(store.reset_group, group.name, None) is False
+        assert [each.lag for each in await call(store.groups) if each.name == group.name] == [2]
+        await call(store.delete_group, group.name)
+
+    with rewind.connect(cluster.url, timeout=30) as blocking, blocking.group("blocking") as one:
+        partition = blocking.append("a", [NewEvent("T", b"")] * 2).partition
+        async with rewind.connect_async(cluster.url, timeout=30) as awaited, awaited.group("asyncio") as other:
+            (mine,), (theirs,) = await asyncio.gather(call(one.poll), other.poll())
+
+            cluster.kill(await asyncio.to_thread(cluster.leader, partition))
+            await asyncio.gather(use(blocking, one, mine), use(awaited, other, theirs))
+
+        assert blocking.groups() == []

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from real_cluster import RealCluster, eventually
 
-from rewind.cli.group_operator import GroupOperator
-from rewind.urls import parse_target
+import rewind
 from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes
@@ -44,11 +43,10 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
     second, third = start(cluster, str(outbox)), start(cluster, str(outbox))
     expected = {f"To: customer{number}@example.org" for number in range(CUSTOMERS) if number % 10 != 9}
     eventually(lambda: set(letters(outbox)) == expected, "every customer has a letter")
-    operator = GroupOperator(parse_target(f"rewind://{cluster.servers}/shop", None, 30))
+    operator = rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30)
     with operator:
-        operator.open_context()
-        eventually(lambda: operator.group_state("mailer").lag == 0, "the cluster knows")
-        parked = list(operator.parked_events("mailer"))
+        eventually(lambda: operator.group_status("mailer").lag == 0, "the cluster knows")
+        parked = operator.parked("mailer")
 
     kill(second)
     kill(third)
@@ -61,13 +59,12 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
 def test_an_interrupted_mailer_hands_over_at_once(cluster: RealCluster, tmp_path: Path) -> None:
     first = start(cluster, "--register", "20", str(tmp_path))
     eventually(lambda: len(letters(tmp_path)) == 18, "the letters are written")
-    with GroupOperator(parse_target(f"rewind://{cluster.servers}/shop", None, 30)) as operator:
-        operator.open_context()
-        eventually(lambda: operator.group_state("mailer").lag == 0, "the last customer, who gets none, is parked")
+    with rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30) as operator:
+        eventually(lambda: operator.group_status("mailer").lag == 0, "the last customer, who gets none, is parked")
 
         first.send_signal(2)
         said, _ = first.communicate(timeout=20)
 
-        assert not any(row.owner for row in operator.group_state("mailer").partitions.values())
+        assert not any(row.owner for row in operator.group_status("mailer").partitions.values())
     assert first.returncode == 0
     assert said.endswith("interrupted; run it again to go on\n")

@@ -1,0 +1,327 @@
+"""Administration of consumer groups over all partitions of a context, the same for the blocking and the asyncio store.
+
+Each call is a generator: it yields the requests of one step, is sent their results, and returns the call's result.
+`run` and `run_async` drive it. All steps share the call's one deadline.
+
+A group is not created: it exists from its first member's first claim, in each partition for itself. A request has no
+effect in a partition in which the group was never claimed.
+"""
+
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from rewind import arguments
+from rewind.core.feed import Now
+from rewind.core.group_requests import read_event
+from rewind.core.request_types import View, get_position
+from rewind.core.requests import Kind, Place, Request
+from rewind.engine.calls import After, Calls
+from rewind.engine.thread import now_us
+from rewind.errors import InvalidArgument, TooLarge
+from rewind.events import Event
+from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
+from rewind.tokens import Origin
+from rewind_cluster.client_messages import Code
+from rewind_cluster.group_messages import (
+    PARKED_MAX,
+    DeleteGroup,
+    GroupDone,
+    GroupRow,
+    GroupsAre,
+    ListGroups,
+    ListParked,
+    MemberRow,
+    ParkedAre,
+    ParkedRow,
+    ReplayParked,
+    ResetGroup,
+    unpack_rows_of,
+)
+from rewind_cluster.names import shown
+from rewind_cluster.wire import UINT_MAX, Frame
+
+T = TypeVar("T")
+Frames = Sequence[Frame]
+Steps = Generator[Mapping[int, Request], dict[int, Any], T]
+Chosen = Iterable[ParkedEvent | Event | tuple[int, int]]  # a pair is a partition and a position
+
+PARKED_PAGE = 100  # parked events that are read at once: a few megabytes as a rule
+CLASHES = frozenset({Code.HELD})  # another claim was under way at the moment
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """The groups with a state in one partition; members, where it coordinates the one that was asked for."""
+
+    groups: list[GroupRow]
+    members: list[MemberRow]
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedPage:
+    """Parked events of one partition, ascending, and whether there are more."""
+
+    rows: list[ParkedRow]
+    more: bool
+
+
+def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
+    """Return a request for the groups in one partition, all or one, a `Listing`."""
+
+    def accept(message: GroupsAre, _: Frames) -> Listing:
+        return Listing(unpack_rows_of(GroupRow, message.groups), unpack_rows_of(MemberRow, message.members))
+
+    return Request(
+        f"listing groups (partition {partition})",
+        timeout_us,
+        lambda number, deadline_us: ListGroups(number, partition, origin.context, group, deadline_us),
+        GroupsAre,
+        accept,
+        place=Place.LEADER,
+        partition=partition,
+    )
+
+
+def list_parked(origin: Origin, partition: int, group: str, timeout_us: int, *, after: int, count_max: int) -> Request:
+    """Return a request for parked events of one partition, a `ParkedPage`; empty where the group has no state."""
+
+    def accept(message: ParkedAre, _: Frames) -> ParkedPage:
+        return ParkedPage(unpack_rows_of(ParkedRow, message.parked), message.more)
+
+    return Request(
+        f"listing the parked events of group {group!r} (partition {partition})",
+        timeout_us,
+        lambda number, deadline_us: ListParked(number, partition, origin.context, group, after, count_max, deadline_us),
+        ParkedAre,
+        accept,
+        place=Place.LEADER,
+        partition=partition,
+    )
+
+
+def reset_group(origin: Origin, partition: int, group: str, timeout_us: int, *, checkpoint: int) -> Request:
+    """Return a request to put a group's checkpoint elsewhere in one partition."""
+    return _change(
+        f"resetting group {group!r} (partition {partition})",
+        partition,
+        timeout_us,
+        lambda number, deadline_us: ResetGroup(number, partition, origin.context, group, checkpoint, deadline_us),
+        patient_with=CLASHES,
+    )
+
+
+def delete_group(origin: Origin, partition: int, group: str, timeout_us: int) -> Request:
+    """Return a request to forget a group in one partition."""
+    return _change(
+        f"deleting group {group!r} (partition {partition})",
+        partition,
+        timeout_us,
+        lambda number, deadline_us: DeleteGroup(number, partition, origin.context, group, deadline_us),
+    )
+
+
+def replay_parked(
+    origin: Origin, partition: int, group: str, timeout_us: int, *, positions: Sequence[int] | None, discard: bool
+) -> Request:
+    """Return a request to replay, or discard, parked events of one partition; `positions`: None for all."""
+
+    def make(number: int, deadline_us: int) -> ReplayParked:
+        wanted = None if positions is None else list(positions)
+        return ReplayParked(number, partition, origin.context, group, wanted, discard, deadline_us)
+
+    what = "discarding" if discard else "replaying"
+    text = f"{what} parked events of group {group!r} (partition {partition})"
+    return _change(text, partition, timeout_us, make, patient_with=CLASHES)
+
+
+def _change(
+    text: str, partition: int, timeout_us: int, make: Any, patient_with: frozenset[int] = frozenset()
+) -> Request:
+    def accept(message: GroupDone, _: Frames) -> int:
+        return message.count
+
+    return Request(
+        text,
+        timeout_us,
+        make,
+        GroupDone,
+        accept,
+        place=Place.LEADER,
+        partition=partition,
+        kind=Kind.WRITE,
+        patient_with=patient_with,
+    )
+
+
+class GroupAdmin:
+    """One call about the groups of a store's context. Its deadline starts when it is made."""
+
+    def __init__(self, calls: Calls, timeout: float | None) -> None:
+        self._calls = calls
+        self._origin = calls.origin
+        self._deadline_us = now_us() + calls.timeout(timeout)
+
+    @property
+    def _left_us(self) -> int:
+        return max(1, self._deadline_us - now_us())
+
+    def groups(self) -> Steps[list[GroupStatus]]:
+        """Return all groups, sorted by name, without their members."""
+        found: dict[str, dict[int, GroupRow]] = {}
+        for partition, listing in (yield from self._list(None)).items():
+            for row in listing.groups:
+                found.setdefault(row.group, {})[partition] = row
+        return [_status(name, found[name], []) for name in sorted(found)]
+
+    def status(self, name: str) -> Steps[GroupStatus]:
+        """Return one group's status."""
+        rows, members = yield from self._find(name)
+        # Without this, a group whose first members have not claimed their partitions yet would show no lag.
+        unclaimed = [each for each in self._calls.partitions if each not in rows] if members else []
+        newest = View(fresh=True, at_least=0)
+        heads = yield {each: get_position(self._origin, each, newest, self._left_us) for each in unclaimed}
+        return _status(name, rows, members, sum(heads.values()))
+
+    def reset(self, name: str, after: After | Now) -> Steps[bool]:
+        """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
+        checked = arguments.check_group(name)
+        beginning = self._calls.subscribe(after, None, "", self._left_us / 1e6)
+        for partition, newest in (yield dict(beginning.wanted())).items():
+            beginning.accept(partition, newest)
+        listings = yield from self._list(checked)
+        yield {
+            partition: reset_group(self._origin, partition, checked, self._left_us, checkpoint=position)
+            for partition, position in beginning.positions().items()
+        }
+        return not any(listing.groups or listing.members for listing in listings.values())
+
+    def delete(self, name: str) -> Steps[None]:
+        """Delete a group that has no members."""
+        rows, _ = yield from self._find(name)
+        yield {partition: delete_group(self._origin, partition, name, self._left_us) for partition in rows}
+
+    def replay(self, name: str, events: Chosen | None, *, discard: bool) -> Steps[int]:
+        """Replay or discard parked events, None for all, and return how many."""
+        chosen = None if events is None else _by_partition(events)
+        rows, _ = yield from self._find(name)
+        counts = yield {
+            partition: replay_parked(
+                self._origin,
+                partition,
+                name,
+                self._left_us,
+                positions=None if chosen is None else sorted(chosen[partition]),
+                discard=discard,
+            )
+            for partition in rows
+            if chosen is None or partition in chosen
+        }
+        return sum(counts.values())
+
+    def parked(self, name: str, after: ParkedEvent | None, limit: int | None) -> Steps[list[ParkedEvent]]:
+        """Return parked events, sorted by partition and position."""
+        first, position = (0, 0) if after is None else _place(after)
+        checked = arguments.check_limit(limit)
+        rows, _ = yield from self._find(name)
+        found: list[ParkedEvent] = []
+        for partition in sorted(each for each, row in rows.items() if each >= first and row.parked):
+            left = PARKED_MAX if checked is None else checked - len(found)
+            found += yield from self._parked_in(partition, name, position if partition == first else 0, left)
+        return found
+
+    def _parked_in(self, partition: int, name: str, after: int, limit: int) -> Steps[list[ParkedEvent]]:
+        found: list[ParkedEvent] = []
+        while count := min(PARKED_PAGE, limit - len(found)):
+            listing = list_parked(self._origin, partition, name, self._left_us, after=after, count_max=count)
+            page: ParkedPage = (yield {partition: listing})[partition]
+            positions = [row.position for row in page.rows]
+            events = yield {each: read_event(self._origin, partition, each, self._left_us) for each in positions}
+            found += [ParkedEvent(events[row.position], row.reason, row.attempts, row.replaying) for row in page.rows]
+            if not (page.more and positions):
+                break
+            after = positions[-1]
+        return found
+
+    def _find(self, name: str) -> Steps[tuple[dict[int, GroupRow], list[MemberRow]]]:
+        listings = yield from self._list(arguments.check_group(name))
+        rows = {partition: row for partition, listing in listings.items() for row in listing.groups}
+        members = [member for listing in listings.values() for member in listing.members]
+        if not rows and not members:
+            raise InvalidArgument(f"the context has no group {name!r}: look at `rewind group list`")
+        return rows, members
+
+    def _list(self, name: str | None) -> Steps[dict[int, Listing]]:
+        return (yield {each: list_groups(self._origin, each, name, self._left_us) for each in self._calls.partitions})
+
+
+def run(steps: Steps[T], ask_all: Callable[[Iterable[tuple[int, Request]]], list[tuple[int, Any]]]) -> T:
+    """Run a call to its end on a blocking engine."""
+    try:
+        requests = next(steps)
+        while True:
+            requests = steps.send(dict(ask_all(requests.items())))
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+async def run_async(
+    steps: Steps[T], ask_all: Callable[[Iterable[tuple[int, Request]]], Awaitable[list[tuple[int, Any]]]]
+) -> T:
+    """Run a call to its end on an asyncio engine."""
+    try:
+        requests = next(steps)
+        while True:
+            requests = steps.send(dict(await ask_all(requests.items())))
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], unclaimed: int = 0) -> GroupStatus:
+    partitions = {
+        number: GroupPartition(
+            row.owner.hex() or None,
+            row.epoch,
+            row.checkpoint,
+            row.head,
+            row.lag,
+            row.waiting,
+            row.parked,
+            row.replaying,
+        )
+        for number, row in sorted(rows.items())
+    }
+    return GroupStatus(
+        name,
+        lag=sum(row.lag for row in rows.values()) + unclaimed,
+        waiting=sum(row.waiting for row in rows.values()),
+        parked=sum(row.parked for row in rows.values()),
+        replaying=sum(row.replaying for row in rows.values()),
+        partitions=partitions,
+        members=tuple(
+            GroupMember(each.member.hex(), each.label, tuple(each.holds), tuple(each.assigned), each.wanted)
+            for each in members
+        ),
+    )
+
+
+def _by_partition(events: object) -> dict[int, set[int]]:
+    if isinstance(events, Event | str | bytes) or not isinstance(events, Iterable):
+        raise InvalidArgument(f"events {shown(events)} is not a list of parked events: give a list, or None for all")
+    found: dict[int, set[int]] = {}
+    for partition, position in map(_place, events):
+        found.setdefault(partition, set()).add(position)
+        if len(found[partition]) > PARKED_MAX:
+            raise TooLarge(f"over {PARKED_MAX} events of partition {partition} are named, more than it can have parked")
+    return found
+
+
+def _place(given: object) -> tuple[int, int]:
+    """Return the partition and the position of an event."""
+    event = given.event if isinstance(given, ParkedEvent) else given
+    match (event.partition, event.position) if isinstance(event, Event) else event:
+        case (int(partition), int(position)) if 0 <= partition <= UINT_MAX and 0 <= position <= UINT_MAX:
+            return int(partition), int(position)
+    raise InvalidArgument(f"{shown(given)} is not a parked event: give what `parked` returns, or (partition, position)")

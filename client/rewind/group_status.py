@@ -1,0 +1,70 @@
+"""The state of consumer groups as programs see it: lag, members and parked events."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from rewind.events import Event
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPartition:
+    """A consumer group's state in one partition.
+
+    `owner`: the ID of the member that holds it, or None. `epoch` rises with each change of owner. All positions up to
+    `checkpoint` are settled; `head` is the newest position. The counts are those of `GroupStatus`.
+    """
+
+    owner: str | None
+    epoch: int
+    checkpoint: int
+    head: int
+    lag: int
+    waiting: int
+    parked: int
+    replaying: int
+
+
+@dataclass(frozen=True, slots=True)
+class GroupMember:
+    """A live member of a consumer group.
+
+    `label`: its host and process ID. `holds`: the partitions that it has; `assigned`: those that it should have.
+    `wanted`: its filter in words, empty if it is not known.
+    """
+
+    id: str
+    label: str
+    holds: tuple[int, ...]
+    assigned: tuple[int, ...]
+    wanted: str
+
+
+@dataclass(frozen=True, slots=True)
+class GroupStatus:
+    """A consumer group's progress, from `Store.group_status` or `Store.groups`.
+
+    The counts are events. `lag`: neither acknowledged nor parked. `waiting`: failed, and to be delivered again.
+    `parked`: given up. `replaying`: parked, and to be delivered once more. `partitions`: the same by partition, for
+    those that the group has started on.
+    """
+
+    name: str
+    lag: int
+    waiting: int
+    parked: int
+    replaying: int
+    partitions: Mapping[int, GroupPartition]
+    members: tuple[GroupMember, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedEvent:
+    """An event that a consumer group has given up (a dead letter), from `Store.parked`.
+
+    `attempts`: how often it has failed. `replaying`: a replay was requested and is not acknowledged yet.
+    """
+
+    event: Event
+    reason: str
+    attempts: int
+    replaying: bool

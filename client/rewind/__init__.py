@@ -42,6 +42,7 @@ from rewind.errors import (
     WrongExpectedVersion,
 )
 from rewind.events import ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
+from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.tokens import has_reached
 
 __all__ = [
@@ -67,10 +68,14 @@ __all__ = [
     "Event",
     "EventReader",
     "Group",
+    "GroupMember",
+    "GroupPartition",
+    "GroupStatus",
     "InvalidArgument",
     "NewEvent",
     "OutcomeUnknown",
     "Overloaded",
+    "ParkedEvent",
     "ProtocolError",
     "RewindError",
     "StaleMark",

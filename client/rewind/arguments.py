@@ -12,7 +12,7 @@ from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
 from rewind_cluster.fast import shortcut
-from rewind_cluster.group_messages import ATTEMPTS_MAX, REASON_CHARACTERS_MAX, check_group_name
+from rewind_cluster.group_messages import ATTEMPTS_MAX, check_group_name
 from rewind_cluster.names import STREAM_BYTES_MAX, TYPES_MAX, check_context_name, check_stream_name, check_type_name
 from rewind_cluster.wire import UINT_MAX
 
@@ -147,10 +147,3 @@ def check_retry_after(retry_after: object) -> int:
     if not 0 <= retry_after <= RETRY_AFTER_MAX_S:
         raise InvalidArgument(f"retry_after {retry_after!r} is not between 0 and {RETRY_AFTER_MAX_S:.0f} seconds")
     return int(retry_after * 1_000_000)
-
-
-def check_reason(reason: object) -> str:
-    """Return why an event is parked, cut to what is kept of it."""
-    if not isinstance(reason, str):
-        raise InvalidArgument(f"reason {reason!r} is not a text")
-    return reason[:REASON_CHARACTERS_MAX]

@@ -31,8 +31,12 @@ from rewind import (
     Event,
     EventReader,
     Group,
+    GroupMember,
+    GroupPartition,
+    GroupStatus,
     NewEvent,
     OutcomeUnknown,
+    ParkedEvent,
     Store,
     Subscription,
     connect,
@@ -170,6 +174,28 @@ def sharing(store: Store) -> None:
             delivery.park()  # type: ignore[call-arg]
     group.close(timeout=1)
     store.group(7)  # type: ignore[arg-type]
+    assert_type(group.poll(max_events=10, timeout=0), list[Delivery])
+    next(group).park(ValueError())
+
+
+def administering_groups(store: Store) -> None:
+    assert_type(store.groups(timeout=1), list[GroupStatus])
+    status = store.group_status("mailer", timeout=1)
+    assert_type(
+        (status.name, status.lag, status.waiting, status.parked, status.replaying), tuple[str, int, int, int, int]
+    )
+    partition, member = status.partitions[1], status.members[0]
+    assert_type((partition, member), tuple[GroupPartition, GroupMember])
+    assert_type((partition.owner, partition.epoch, partition.head), tuple[str | None, int, int])
+    assert_type((member.label, member.wanted), tuple[str, str])
+    assert_type(member.holds + member.assigned, tuple[int, ...])
+    parked = store.parked("mailer", limit=10, timeout=1)
+    assert_type(store.parked("mailer", after=parked[-1]), list[ParkedEvent])
+    assert_type((parked[0].event, parked[0].reason, parked[0].attempts), tuple[Event, str, int])
+    assert_type(store.replay_parked("mailer", parked, timeout=1), int)
+    assert_type(store.discard_parked("mailer", [(1, 17), parked[0].event], timeout=1), int)
+    assert_type(store.reset_group("mailer", after=NOW, timeout=1), bool)
+    store.delete_group("mailer", timeout=1)
 
 
 def the_cluster(store: Store) -> None:
@@ -241,6 +267,22 @@ async def sharing_async(store: AsyncStore) -> None:
                 return
     await group.close(timeout=1)
     assert_type(await store.group("mailer"), AsyncGroup)
+    assert_type(await group.poll(max_events=10, timeout=0), list[AsyncDelivery])
+
+
+async def administering_groups_async(store: AsyncStore) -> None:
+    assert_type(await store.groups(timeout=1), list[GroupStatus])
+    status = await store.group_status("mailer", timeout=1)
+    assert_type(
+        (status.name, status.lag, status.waiting, status.parked, status.replaying), tuple[str, int, int, int, int]
+    )
+    parked = await store.parked("mailer", limit=10, timeout=1)
+    assert_type(await store.parked("mailer", after=parked[-1]), list[ParkedEvent])
+    assert_type((parked[0].event, parked[0].reason, parked[0].attempts), tuple[Event, str, int])
+    assert_type(await store.replay_parked("mailer", parked, timeout=1), int)
+    assert_type(await store.discard_parked("mailer", [(1, 17), parked[0].event], timeout=1), int)
+    assert_type(await store.reset_group("mailer", after=NOW, timeout=1), bool)
+    await store.delete_group("mailer", timeout=1)
 
 
 async def the_cluster_async(store: AsyncStore) -> None:

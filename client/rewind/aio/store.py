@@ -16,10 +16,12 @@ from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
+from rewind.engine.group_admin import Chosen, GroupAdmin, run_async
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import PROGRAM, now_us
 from rewind.errors import RewindError
 from rewind.events import ANY, AppendResult, Context
+from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
 
@@ -438,6 +440,124 @@ class AsyncStore:
         """
         self._engine.check_open()
         return self._calls.partition_of(check_stream(stream))
+
+    # ── consumer groups ─────────────────────────────────────────────────────────────────────────────────────────────
+
+    async def groups(self, *, timeout: float | None = None) -> list[GroupStatus]:  # noqa: ASYNC109 - the same
+        """Return the context's consumer groups, sorted by name, without their members. Raises `DeadlineExceeded`.
+
+        >>> created = await store.reset_group("mailer", after=None)
+        >>> [group.name for group in await store.groups()]
+        ['mailer']
+        """
+        return await run_async(GroupAdmin(self._calls, timeout).groups(), self._engine.ask_all)
+
+    async def group_status(self, name: str, *, timeout: float | None = None) -> GroupStatus:  # noqa: ASYNC109 - the same
+        """Return a consumer group's lag, its number of parked events, its partitions and its members.
+
+        Raises `InvalidArgument` if there is no such group, and `DeadlineExceeded`.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> created = await store.reset_group("mailer", after=None)
+        >>> status = await store.group_status("mailer")
+        >>> status.lag, status.parked
+        (1, 0)
+        """
+        return await run_async(GroupAdmin(self._calls, timeout).status(name), self._engine.ask_all)
+
+    async def reset_group(
+        self,
+        name: str,
+        after: After | Now,
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109 - the same
+    ) -> bool:
+        """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
+
+        Running members go on from there. Parked events up to there stay parked. Raises `InvalidArgument`,
+        `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`; some partitions may be reset then, so repeat the call.
+
+        >>> await store.reset_group("mailer", after=rewind.NOW), await store.reset_group("mailer", after=None)
+        (True, False)
+        """
+        return await run_async(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.ask_all)
+
+    async def delete_group(self, name: str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109 - the same
+        """Delete a consumer group, with its checkpoint and its list of parked events.
+
+        Raises `Unavailable` while it has members, `InvalidArgument` if there is no such group, `DeadlineExceeded`,
+        `OutcomeUnknown`.
+
+        >>> created = await store.reset_group("mailer", after=None)
+        >>> await store.delete_group("mailer")
+        >>> await store.groups()
+        []
+        """
+        await run_async(GroupAdmin(self._calls, timeout).delete(name), self._engine.ask_all)
+
+    async def parked(
+        self,
+        name: str,
+        *,
+        after: ParkedEvent | None = None,
+        limit: int | None = None,
+        timeout: float | None = None,  # noqa: ASYNC109 - the same
+    ) -> list[ParkedEvent]:
+        """Return the events that a consumer group has parked, sorted by partition and position.
+
+        To read them in pages, give a `limit`, and the last one of the previous page as `after`. Raises
+        `InvalidArgument` if there is no such group, and `DeadlineExceeded`.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.group("mailer") as group:
+        ...     taken = await (await anext(group)).park("no address")
+        >>> [(each.event.stream, each.reason) for each in await store.parked("mailer")]
+        [('order-1', 'no address')]
+        """
+        return await run_async(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.ask_all)
+
+    async def replay_parked(
+        self,
+        name: str,
+        events: Chosen | None = None,
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109 - the same
+    ) -> int:
+        """Have parked events delivered once more, and return how many. Each stays parked until it is acknowledged.
+
+        `events`: what `parked` returned, or `(partition, position)` pairs; None for all. Those that are not parked are
+        skipped. Raises `InvalidArgument`, `TooLarge`, `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.group("mailer") as group:
+        ...     taken = await (await anext(group)).park("no address")
+        >>> await store.replay_parked("mailer")
+        1
+        """
+        return await run_async(
+            GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.ask_all
+        )
+
+    async def discard_parked(
+        self,
+        name: str,
+        events: Chosen | None = None,
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109 - the same
+    ) -> int:
+        """Remove events from a group's parked ones, and return how many. The events stay in their streams.
+
+        Arguments and errors are those of `replay_parked`.
+
+        >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
+        >>> async with store.group("mailer") as group:
+        ...     taken = await (await anext(group)).park("no address")
+        >>> await store.discard_parked("mailer", await store.parked("mailer"))
+        1
+        """
+        return await run_async(
+            GroupAdmin(self._calls, timeout).replay(name, events, discard=True), self._engine.ask_all
+        )
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 

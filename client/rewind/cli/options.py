@@ -11,7 +11,6 @@ import click
 
 from rewind.aio.store import Connecting
 from rewind.blocking.store import Store
-from rewind.cli.group_operator import GroupOperator
 from rewind.cli.lines import dump
 from rewind.cli.terminal import json_writer
 from rewind.urls import Target
@@ -32,13 +31,6 @@ class Options:
     def store(self) -> Iterator[Store]:
         """Give a store of the context."""
         with Store(self.target) as store:
-            store.open_context()
-            yield store
-
-    @contextmanager
-    def operator(self) -> Iterator[GroupOperator]:
-        """Give a store of the context for operators of groups."""
-        with GroupOperator(self.target) as store:
             store.open_context()
             yield store
 

@@ -14,8 +14,6 @@ from chaos.journal import Journal
 from chaos.wishes import CONTEXTS, GROUPS, ORDERED_CONTEXT, last_events, new_event
 from chaos.work import now_us
 from rewind import ANY, NewEvent, RewindError
-from rewind.cli.group_operator import GroupOperator
-from rewind.urls import parse_target
 
 CLIENT = 1
 CONNECT_S = 30.0
@@ -93,9 +91,8 @@ class HarnessClient:
         behind = []
         for group in GROUPS:
             try:
-                with GroupOperator(parse_target(self._servers, group.context, ASK_S)) as operator:
-                    operator.open_context()
-                    lag = operator.group_state(group.name).lag
+                with rewind.connect(self._servers, context=group.context, timeout=ASK_S) as store:
+                    lag = store.group_status(group.name).lag
             except RewindError as error:
                 behind.append(f"group {group.name}: {error}")
             else:

@@ -29,6 +29,7 @@ RUN useradd --uid 10001 --user-group --home-dir /tmp --shell /usr/sbin/nologin r
     && install -d -o rewind -g rewind -m 700 /var/lib/rewind /etc/rewind
 COPY --from=build /opt/rewind /opt/rewind
 # The data lies a folder below the volume's root, which may belong to root and hold a lost+found.
+# 0.0.0.0 takes IPv4 only. Where there is only IPv6, set the three addresses to [::]:7070 and so on, which take both.
 ENV PATH=/opt/rewind/bin:/usr/sbin:/usr/bin \
     PYTHONFAULTHANDLER=1 \
     REWIND_DATA_DIR=/var/lib/rewind/data \

@@ -9,7 +9,11 @@
 #     docker compose exec n1 rewind user add shop --read default --append default
 #     (umask 077; docker compose exec -T n1 cat shop.rewind > shop.rewind)
 #
-# It finds the nodes at n1:7070,n2:7070,n3:7070 from another service, and at the ports below from this machine.
+# The file names the nodes as another service finds them: n1:7070 and so on. From this machine, name their ports:
+#
+#     export REWIND_CREDENTIALS=shop.rewind REWIND_SERVERS=127.0.0.1:7070,127.0.0.1:7080,127.0.0.1:7090
+#
+# After a change, `docker compose up` restarts all nodes at once: no event is lost, but appends wait meanwhile.
 # `docker compose down` keeps events and key; with `--volumes` it deletes both.
 name: rewind
 
@@ -29,7 +33,16 @@ x-node: &node
   stop_grace_period: 30s
   ulimits: {nofile: 65536}
   healthcheck:
-    test: [CMD, python3, -c, "import urllib.request as http; http.urlopen('http://127.0.0.1:7072/readyz')"]
+    # Not urllib, which would ask the proxy that Docker's configuration hands to containers.
+    test:
+      - CMD
+      - python3
+      - -c
+      - |
+        import http.client, sys
+        node = http.client.HTTPConnection("127.0.0.1", 7072)
+        node.request("GET", "/readyz")
+        sys.exit(node.getresponse().status != 200)
     interval: 5s
     start_period: 1m
 

@@ -4,7 +4,7 @@
 #     rewind-node key ~/cluster.key
 #     kubectl create secret generic rewind --from-file ~/cluster.key
 #     kubectl apply --filename rewind.yaml
-#     kubectl rollout status statefulset/rewind
+#     kubectl wait statefulset/rewind --for=jsonpath={.status.readyReplicas}=3 --timeout=10m
 #     kubectl exec rewind-0 -- rewind status
 #
 # An application gets a user, and a secret with its file, which it mounts and names in REWIND_CREDENTIALS:
@@ -12,6 +12,7 @@
 #     kubectl exec rewind-0 -- rewind user add shop --read default --append default
 #     kubectl exec rewind-0 -- cat shop.rewind | kubectl create secret generic shop --from-file shop.rewind=/dev/stdin
 #
+# A change to the pods, such as a new image, takes effect with ./restart.sh.
 # ../README.md says how to grow, shrink and upgrade.
 apiVersion: v1
 kind: Service
@@ -35,7 +36,8 @@ metadata:
   name: rewind
   labels: {app.kubernetes.io/name: rewind}
 spec:
-  # However many nodes there are: any two may hold two of a partition's three replicas.
+  # However many nodes there are: any two may hold two of a partition's three replicas. The budget holds for
+  # evictions, as by `kubectl drain`, and counts a pod as available once it is ready: when it has caught up.
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: rewind}
@@ -50,8 +52,9 @@ spec:
   serviceName: rewind
   # The first node is not ready before the others run.
   podManagementPolicy: Parallel
-  # In an upgrade a node has this long to fetch what it has missed, before the next one stops.
-  minReadySeconds: 30
+  # No rolling update: with `Parallel`, most versions of Kubernetes delete the last pod even while another is down,
+  # which costs partitions their majority. Updates ignore the disruption budget, too. restart.sh asks the cluster.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: rewind}
   template:
@@ -93,6 +96,10 @@ spec:
             # These three found the cluster. Further pods join through them.
             - {name: REWIND_SEEDS, value: "rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071"}
             - {name: REWIND_LOG_FORMAT, value: json}
+            # Where pods have IPv6 addresses only:
+            #- {name: REWIND_LISTEN, value: "[::]:7070"}
+            #- {name: REWIND_PEER_LISTEN, value: "[::]:7071"}
+            #- {name: REWIND_HTTP_LISTEN, value: "[::]:7072"}
             # For `rewind` in a node's pod.
             - {name: REWIND_SERVERS, value: "rewind-0.$(DOMAIN):7070,rewind-1.$(DOMAIN):7070,rewind-2.$(DOMAIN):7070"}
             - {name: REWIND_CREDENTIALS, value: /etc/rewind/cluster.key}
@@ -110,10 +117,12 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # Readiness routes no traffic here. It feeds the disruption budget, which must learn of trouble at once.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 5
+            failureThreshold: 1
           # No limits: a leader that is throttled misses its heartbeats, and spare memory caches the store.
           resources:
             requests: {cpu: "1", memory: 1Gi}

@@ -1,8 +1,12 @@
 """What the checkers of systemd, Compose, Kubernetes and Prometheus say of the files, and what they cannot know."""
 
+import os
 import re
+import subprocess
 import sys
+import threading
 from collections import Counter
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import product
 from pathlib import Path
 
@@ -17,10 +21,25 @@ from deploy_files import (
     commands,
     grafana_dashboard,
     parsed,
+    pod_variables,
     resource,
 )
 
+from rewind_node.options import resolve
+
 PROGRAMS = Path(sys.executable).parent
+# Three pods. A deleted one is missing at the first look, not ready at the second, and the cluster is not well at the
+# third. The pod named in BROKEN never comes back, and with DOWN the cluster is not well from the start.
+KUBECTL = """#!/bin/bash
+looks=$(cat looks)
+[[ $1 == delete || $looks == 0 || $2 == "$BROKEN" ]] || echo $((looks - 1)) >looks
+case $1 in
+get) printf 'pod/rewind-%s\\n' 0 1 2 ;;
+delete) echo "$2 with $looks looks to go" >>deleted; echo 3 >looks ;;
+wait) ((looks < 2)) ;;
+exec) if [[ $looks == 0 && -z $DOWN ]]; then echo "all is well"; else echo "attention: rewind-0 is down"; fi ;;
+esac
+"""
 
 
 def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path) -> None:
@@ -57,6 +76,65 @@ def test_one_pod_at_a_time_may_be_evicted() -> None:
     labels = resource("StatefulSet")["spec"]["template"]["metadata"]["labels"]
 
     assert resource("PodDisruptionBudget")["spec"] == {"maxUnavailable": 1, "selector": {"matchLabels": labels}}
+
+
+def test_a_change_of_the_manifest_restarts_no_pod_by_itself() -> None:
+    assert resource("StatefulSet")["spec"]["updateStrategy"] == {"type": "OnDelete"}
+    assert "kubectl rollout" not in MANIFEST.read_text("utf-8"), "it refuses a StatefulSet with this strategy"
+
+
+@pytest.mark.parametrize(
+    ("trouble", "code", "deleted"),
+    [({}, 0, 3), ({"DOWN": "1", "TIMEOUT_S": "0"}, 1, 0), ({"BROKEN": "pod/rewind-0", "TIMEOUT_S": "0"}, 1, 1)],
+)
+def test_the_restart_script_deletes_a_pod_only_while_all_is_well(
+    tmp_path: Path, trouble: dict[str, str], code: int, deleted: int
+) -> None:
+    for name, text in {"kubectl": KUBECTL, "sleep": "#!/bin/sh", "looks": "0", "deleted": ""}.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+        (tmp_path / name).chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", **trouble}
+
+    ended = subprocess.run([MANIFEST.with_name("restart.sh")], cwd=tmp_path, env=variables, check=False)
+
+    assert ended.returncode == code
+    assert (tmp_path / "deleted").read_text("utf-8").splitlines() == [
+        f"pod/rewind-{number} with 0 looks to go" for number in range(deleted)
+    ]
+
+
+def test_the_manifest_s_lines_for_ipv6_are_valid_options() -> None:
+    commented = dict(re.findall(r'#- \{name: (\w+), value: "(.*)"}', MANIFEST.read_text("utf-8")))
+    of_the_image = {"REWIND_DATA_DIR": "/data", "REWIND_KEY": "/cluster.key"}
+
+    options = resolve({}, pod_variables("rewind-0", "shop") | of_the_image | commented)
+
+    assert (options.listen, options.peer_listen, options.http_listen) == ("[::]:7070", "[::]:7071", "[::]:7072")
+
+
+@pytest.mark.parametrize(("status", "code"), [(200, 0), (503, 1)])
+def test_the_health_check_of_compose_asks_the_node_and_no_proxy(status: int, code: int) -> None:
+    class NodeAndProxy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status if self.path == "/readyz" else 502)  # a proxy is asked for a whole URL
+            self.end_headers()
+
+    *_, program = parsed(COMPOSE)["services"]["n1"]["healthcheck"]["test"]
+    with HTTPServer(("127.0.0.1", 0), NodeAndProxy) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        command = [sys.executable, "-c", program.replace("7072", str(server.server_port))]
+
+        ended = subprocess.run(command, env={"http_proxy": f"http://127.0.0.1:{server.server_port}"}, check=False)
+
+    assert ended.returncode == code
+
+
+def test_the_compose_file_names_the_ports_that_it_publishes() -> None:
+    published = [
+        port.rpartition(":")[0] for each in parsed(COMPOSE)["services"].values() for port in each.get("ports", ())
+    ]
+
+    assert f"REWIND_SERVERS={','.join(published)}" in commands(COMPOSE)[-1][0]
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "alerts_test.yml"])

@@ -59,7 +59,7 @@ def test_operations_go_on_during_the_faults_and_after_the_last(seed):
 def test_every_kind_of_operation_is_drawn():
     drawn = Counter(operation.kind for seed in range(10) for operation in draw_plan(seed).operations)
 
-    assert set(drawn) == {*KINDS, *GROUP_KINDS, "track", "mark", "delete", "idempotent", "create"}
+    assert set(drawn) == {*KINDS, *GROUP_KINDS, "track", "mark", "delete", "idempotent", "create", "subscribe_stream"}
 
 
 def test_all_that_was_planned_is_done_and_recorded(outcome):

@@ -151,6 +151,7 @@ class ScanDone:
     been broken off. `newest`: the context's newest position in the partition, as it was told: where NOW began, where a
     `read_all` ended, and where one in reverse began; None if that was not told. That answer was `fresh`, linearizable,
     or any replica's, and had to wait for `at_least`. `whole`: a `read_all` came to its end, not to its `limit`.
+    `stream`: the only stream that a subscription wants, if any, and after which `version`.
     """
 
     client: int
@@ -170,6 +171,8 @@ class ScanDone:
     fresh: bool = True
     at_least: int = 0
     whole: bool = False
+    stream: str = ""
+    version: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from histories.stored import Stored
 from histories.timeline import Bounds
 from histories.violations import Kind, Violation
 
-Filter = tuple[tuple[str, ...] | None, str]  # types and prefix
+Filter = tuple[tuple[str, ...] | None, str, str, int]  # types, prefix, and the one stream with its version
 Problem = tuple[Kind, str] | None
 
 
@@ -53,14 +53,14 @@ class ContextLog:
         if len(self.types) != len(self.events):
             self.types = []
 
-    def wanted(self, types: tuple[str, ...] | None, prefix: str) -> Wanted | None:
+    def wanted(self, types: tuple[str, ...] | None, prefix: str, stream: str = "", version: int = 0) -> Wanted | None:
         """Return the events that match a filter, or None if their types are not known."""
-        key = (types, prefix)
+        key = types, prefix, stream, version
         if key not in self._wanted:
-            self._wanted[key] = self._pick(types, prefix)
+            self._wanted[key] = self._pick(*key)
         return self._wanted[key]
 
-    def _pick(self, types: tuple[str, ...] | None, prefix: str) -> Wanted | None:
+    def _pick(self, types: tuple[str, ...] | None, prefix: str, stream: str, version: int) -> Wanted | None:
         if types is not None and self.events and not self.types:
             return None
         events = [
@@ -68,6 +68,8 @@ class ContextLog:
             for number, event in enumerate(self.events)
             if event.stream.startswith(prefix) and (types is None or self.types[number] in types)
         ]
+        if stream:
+            events = [event for event in events if event.stream == stream and event.version > version]
         return Wanted(events, [event.position for event in events])
 
 
@@ -166,7 +168,8 @@ def _filter_problem(scan: ScanDone, seen: ScannedEvent, log: ContextLog) -> Prob
     if seen.position <= scan.after:
         return Kind.WRONG_RANGE, f"{what} was given where only those after {scan.after} were asked for"
     other_type = scan.types is not None and log.types and log.types[seen.position - 1] not in scan.types
-    if other_type or not seen.stream.startswith(scan.prefix):
+    other_stream = scan.stream and (seen.stream != scan.stream or seen.version <= scan.version)
+    if other_type or other_stream or not seen.stream.startswith(scan.prefix):
         return Kind.WRONG_RANGE, f"{what}, of {seen.stream!r}, does not match the filter"
     return None
 
@@ -209,7 +212,7 @@ def _check_gaps(scan: ScanDone, log: ContextLog) -> Problem:
 
 def _due(scan: ScanDone, log: ContextLog) -> list[ScannedEvent] | None:
     """Return what must have been given, or None if that is not known."""
-    wanted = log.wanted(scan.types, scan.prefix)
+    wanted = log.wanted(scan.types, scan.prefix, scan.stream, scan.version)
     if wanted is None:
         return None
     due = wanted.between(scan.after, _end(scan))
@@ -227,7 +230,7 @@ def _end(scan: ScanDone) -> int:
 
 def _check_marks(scan: ScanDone, log: ContextLog) -> Problem:
     """See whether each checkpoint stood between what had come by then and what came next."""
-    wanted = log.wanted(scan.types, scan.prefix)
+    wanted = log.wanted(scan.types, scan.prefix, scan.stream, scan.version)
     before = Mark(scan.begun_us, 0, scan.after)
     for mark in scan.marks:
         if mark.through < before.through:

@@ -109,6 +109,7 @@ def _read(read: ReadDone) -> str:
 def _scan(scan: ScanDone) -> str:
     wanted = "" if scan.types is None else f" of types {', '.join(scan.types)}"
     wanted += f" in {scan.prefix!r}…" if scan.prefix else ""
+    wanted += f" of {scan.stream!r} after version {scan.version}" if scan.stream else ""
     limit = "" if scan.limit is None else f", limit {scan.limit}"
     how = f"{', reversed' if scan.reverse else ''}{'' if scan.fresh else ', of any replica'}"
     since = f", at least position {scan.at_least}" if scan.at_least else ""

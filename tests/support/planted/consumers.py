@@ -1,6 +1,8 @@
 """Bugs of subscriptions and of `read_all`: what is given twice, left out, or counted as seen too early."""
 
+from planted.places import ALL
 from planted.plant import Change, Plant
+from rewind.core.fanout import Follower, SharedFeed
 from rewind.core.feed import Beginning, Feed
 from rewind.core.inbox import Inbox
 from rewind.core.rows import Cursor
@@ -205,6 +207,54 @@ PLANTS = (
                 """
                 - if subscription.through < self._position(subscription):
                 + if False:
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "poll takes one more than it returns",
+        "`poll` pops an event before it checks its limit",
+        "the checkpoint covers an event that the consumer never got",
+        7,
+        ALL,
+        (
+            Change(
+                Inbox.poll,
+                """
+                - while len(events) < max_events and (event := self.pop()) is not None:
+                + while (event := self.pop()) is not None and len(events) < max_events:
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "stream subscription starts at its beginning",
+        "a subscription to one stream ignores the version that it is to follow",
+        "a consumer that resumes gets events again",
+        7,
+        ALL,
+        (
+            Change(
+                Follower.__init__,
+                """
+                - self.version = tail.version  # of the last event that was delivered, in a subscription to one stream
+                + self.version = 0
+                """,
+            ),
+        ),
+    ),
+    Plant(
+        "follower attached without the history",
+        "a subscription that joins a shared feed does not get the feed's recent events",
+        "it misses what came between its checkpoint and its attachment",
+        7,
+        ALL,
+        (
+            Change(
+                SharedFeed._replay,
+                """
+                - found += selected
+                + pass
                 """,
             ),
         ),

@@ -11,7 +11,7 @@ from random import Random
 from rewind_cluster import levels
 from simulator import miniatures, short_runs
 from simulator.clients.group_operations import draw_group_operations
-from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations
+from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
 from simulator.clients.tenants import draw_tenant_operations
 from simulator.faults import crossfires, elastic, outages
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
@@ -91,6 +91,7 @@ def draw_plan(seed: int) -> Plan:
     operations = draw_operations(source(seed, "operations"), shape)
     operations += draw_group_operations(source(seed, "groups"), shape, len(operations))
     drawn = draw_commands(source(seed, "commands"), shape)
+    drawn += draw_stream_subscriptions(source(seed, "stream subscriptions"), shape)
     if shape.elastic and shape.old_level != levels.FIRST:
         drawn += draw_mark_operations(source(seed, "marks"), shape)
         drawn += draw_tenant_operations(source(seed, "tenants"), shape)

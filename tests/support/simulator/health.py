@@ -23,7 +23,7 @@ from simulator.findings import FALSELY_READY, FALSELY_WELL, Finding
 from simulator.host import Host
 from simulator.world import World
 
-DELAY_US = 5_500_000  # the delay that the manual states, on a clock that is a tenth too slow
+DELAY_US = 10_000_000  # as the manual states; the nodes' own limits leave room for clocks that are a tenth too slow
 SAMPLE_US = 250_000
 
 

@@ -15,7 +15,7 @@ from simulator.plan import Fault, Shape
 
 FIRST_SEED = 300_001
 DURATION_US = 6_000_000
-OUTAGE_SHARE = 0.6
+OUTAGE_SHARE = 0.5
 FURTHER_FAULTS = (0, 0, 1, 2, 3)  # beside an outage: with many, some other problem is always reported
 UPGRADE_SHARE = 0.1
 

@@ -25,7 +25,7 @@ from simulator.clients.operators import operate
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Tag, new_events
-from simulator.clients.subscribers import Subscriber
+from simulator.clients.subscribers import StreamSubscriber, Subscriber
 from simulator.clients.tenants import Tenant
 from simulator.plan import Operation
 from simulator.world import World
@@ -182,7 +182,8 @@ class Application:
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _believed(self, context: str, stream: str) -> int:
+    def believed(self, context: str, stream: str) -> int:
+        """Return the version that the answers so far suggest for a stream."""
         return self._versions.get((self.calls[context].origin.context, stream), 0)
 
     def _expectations(self, operation: Operation) -> list[int]:
@@ -190,7 +191,7 @@ class Application:
         ahead: dict[str, int] = {}  # by earlier parts of the same append
         expectations = []
         for stream, count, mode in operation.arguments["parts"]:
-            known = self._believed(context, stream) + ahead.get(stream, 0)
+            known = self.believed(context, stream) + ahead.get(stream, 0)
             ahead[stream] = ahead.get(stream, 0) + count
             choices = {"any": ANY, "known": known, "none": 0, "behind": max(0, known - 1), "ahead": known + 1}
             expectations.append(choices[mode])
@@ -317,7 +318,7 @@ class Application:
         calls = self.calls[arguments["context"]]
         stream, after, limit, reverse = (arguments[name] for name in ("stream", "after", "limit", "reverse"))
         if after < 0:
-            after = max(0, self._believed(arguments["context"], stream) + after)
+            after = max(0, self.believed(arguments["context"], stream) + after)
         partition = calls.partition_of(stream)
         at_least = self.at_least(operation, calls.origin.context, partition)
         token = make_token(calls.origin, {partition: at_least}) if at_least else None
@@ -362,7 +363,7 @@ class Application:
         ContextReader(self, operation).begin()
 
     def _subscribe(self, operation: Operation) -> None:
-        subscriber = Subscriber(self, operation)
+        subscriber = (Subscriber if operation.kind == "subscribe" else StreamSubscriber)(self, operation)
         self.subscribers.append(subscriber)
         subscriber.begin()
 
@@ -393,6 +394,7 @@ _DO: dict[str, Callable[[Application, Operation], None]] = {
     "pinned": Application._pin,
     "read_all": Application._read_all,
     "subscribe": Application._subscribe,
+    "subscribe_stream": Application._subscribe,
     "member": Application._member,
     "operate": Application._operate,
 }

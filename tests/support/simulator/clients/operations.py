@@ -18,6 +18,7 @@ Kinds and their arguments:
   been left, and takes `gulp` events; it keeps its checkpoint at each `keep_every`th visit. `lives`: for how many ms the
   subscription is open before it is closed, and again from the checkpoint that was kept `rest_ms` later; None: to the
   end. `window_bytes` narrows the windows of its feeds, 0 does not. `from_leaders`: leaders are to serve it.
+- `subscribe_stream`: the same for one `stream`; `after` "kept" is a version near the one that the client believes in.
 - `idempotent`, `create`: an append with that option, and one that expects a new stream. Several operations, on any
   clients, share a `command`, from which their events follow. With `altered` the IDs are the same and the data is not.
 - `track`: an append, perhaps without events, that raises the tracking mark `mark` by `step` from the value that the
@@ -73,6 +74,7 @@ TAGGED_STREAMS = {  # of each row any may be appended to together
 MARKS = {"default": ("{cart-1}seen", "{cart-2}seen"), "ordered": ("seen", "copied")}  # beside each row of those streams
 MARK_OPERATIONS = (30, 60)
 MARK_RACE_US = 5_000  # within this time another client tries the same step
+STREAM_SUBSCRIPTIONS = (0, 3)
 COMMANDS = (12, 24)
 COMMANDS_FROM = 500_000  # above the numbers of operations
 REPEAT_US = (0, 2_000, 50_000, 3_000_000)  # at most, after the command's first time
@@ -140,7 +142,7 @@ def draw_commands(random: Random, shape: Shape) -> list[Drawn]:
     drawn: list[Drawn] = []
     for command in range(COMMANDS_FROM, COMMANDS_FROM + random.randint(*COMMANDS) // (4 if shape.miniature else 1)):
         context, kind = _context(random), random.choice(("idempotent", "idempotent", "create"))
-        stream = _stream(random, context) if kind == "idempotent" else f"order-{command}"
+        stream = _stream(random, context) + ("" if kind == "idempotent" else f"-{command}")  # one is the other's prefix
         common, count = _write(random, context) | {"command": command}, random.choice((1, 1, 3))
         first_us = random.randint(FIRST_US, shape.duration_us)
         for _ in range(random.randint(2, 3)):
@@ -148,6 +150,18 @@ def draw_commands(random: Random, shape: Shape) -> list[Drawn]:
             arguments = common | {"parts": [[stream, count, mode]], "altered": int(random.random() < 0.2)}
             at_us = min(first_us + random.randint(0, random.choice(REPEAT_US)), shape.duration_us)
             drawn.append((at_us, random.randrange(shape.clients), kind, arguments))
+    return drawn
+
+
+def draw_stream_subscriptions(random: Random, shape: Shape) -> list[Drawn]:
+    """Return a run's subscriptions to single streams."""
+    drawn: list[Drawn] = []
+    for _ in range(random.randint(*STREAM_SUBSCRIPTIONS)):
+        arguments = _subscribe(random)
+        arguments["stream"] = random.choice(HOT_STREAMS[arguments["context"]])
+        arguments["lives"] += random.choice(([], [None]))
+        at_us = random.randint(FIRST_US, shape.duration_us)
+        drawn.append((at_us, random.randrange(shape.clients), "subscribe_stream", arguments))
     return drawn
 
 

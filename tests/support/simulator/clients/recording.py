@@ -262,6 +262,10 @@ class Recorder:
             self.surprise(tag, error)  # chunks that do not join
         self._look_for_surprise(tag, error)
 
+    def was_read(self, done: ReadDone) -> None:
+        """Record a read that was a step of another operation."""
+        self._records.reads.append(done)
+
     def scanned(self, done: ScanDone) -> None:
         """Record what a consumer was given by one partition."""
         self._records.scans.append(done)

@@ -3,20 +3,23 @@
 The checkpoint is the application's. It keeps one now and then, so what it is given after that it forgets when it ends
 or its machine goes down, and is given again in its next life. Each life of a subscription is recorded by itself.
 
-It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `Inbox`.
+It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `Inbox`. Half of
+the consumers iterate, the others poll.
 """
 
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from itertools import islice
+from typing import TYPE_CHECKING, Any
 
-from histories.history import Mark, ScanDone, ScannedEvent
+from histories.history import Mark, ReadDone, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
-from rewind.core.feed import NOW, Batch, Beginning, Feed, Now, Tail
+from rewind.core.feed import NOW, Batch, Beginning, Now, Tail
 from rewind.core.inbox import Inbox
 from rewind.core.requests import Call
+from rewind.engine.calls import Calls
 from rewind.errors import RewindError
 from rewind.tokens import read_checkpoint
 from simulator.clients.recording import Tag
@@ -42,7 +45,7 @@ class Subscriber:
         self._hurried = False
         context = application.calls[operation.arguments["context"]].origin.context
         first = {"start": None, "now": NOW, "kept": application.everybody.kept(context, operation.arguments["choice"])}
-        self.kept: str | Now | None = first[operation.arguments["after"]]
+        self.kept: str | int | Now | None = first[operation.arguments["after"]]
 
     @property
     def wanted(self) -> bool:
@@ -54,10 +57,7 @@ class Subscriber:
         application, arguments = self._application, self._operation.arguments
         if not self.wanted or self._beginning or self.life is not None or not application.ready:
             return
-        calls = application.calls[arguments["context"]]
-        prefix, types = arguments["prefix"], arguments["types"]
-        timeout_s, from_leaders = arguments["timeout_ms"] / 1000, arguments["from_leaders"]
-        beginning = calls.subscribe(self.kept, types, prefix, timeout_s, from_leaders=from_leaders)
+        beginning = self._subscribe(application.calls[arguments["context"]], arguments)
         tag, begun_us = application.recorder.begin_scan(self._operation), application.world.now_us
         asked = beginning.wanted()
         self._beginning = True
@@ -85,6 +85,10 @@ class Subscriber:
         if not asked:
             self._open(beginning, tag, begun_us)
 
+    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> Beginning:
+        options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
+        return calls.subscribe(self.kept, arguments["types"], arguments["prefix"], **options)
+
     def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
         """Tell the history which position was said to be the newest: whoever begins anywhere but at the start asks."""
         context = self._application.calls[self._operation.arguments["context"]].origin.context
@@ -96,21 +100,19 @@ class Subscriber:
         self._beginning = False
         application.recorder.end_scan(tag)
         tail = beginning.tail()
-        if arguments["window_bytes"]:
-            tail = NarrowTail(tail, arguments["window_bytes"])
+        tail.window = arguments["window_bytes"] or tail.window
         self.life = Life(application, self._operation, tail, tag, begun_us, self.kept, self._keep)
         if self.kept is NOW:
-            self._keep(self.life.checkpoint)
+            self._keep(self.life)
         open_ms = self._lives[0]
         if self._hurried:
             self.life.hurry()
         elif open_ms is not None:
             application.later(open_ms * 1000, partial(self._close, self.life))
 
-    def _keep(self, checkpoint: str) -> None:
-        application = self._application
-        self.kept = checkpoint
-        application.everybody.keep(application.calls[self._operation.arguments["context"]].origin.context, checkpoint)
+    def _keep(self, life: "Life") -> None:
+        self.kept = life.checkpoint
+        self._application.everybody.keep(life.context, life.checkpoint)
 
     def _close(self, life: "Life") -> None:
         if self.life is not life or self._hurried:
@@ -144,6 +146,31 @@ class Subscriber:
             self.life = None
 
 
+class StreamSubscriber(Subscriber):
+    """A subscription to one stream. It keeps the version of the last event, not a checkpoint."""
+
+    def __init__(self, application: "Application", operation: Operation) -> None:
+        super().__init__(application, operation)
+        arguments = operation.arguments
+        near = max(0, application.believed(arguments["context"], arguments["stream"]) + arguments["choice"] % 5 - 3)
+        self.kept = {"start": 0, "now": NOW, "kept": near}[arguments["after"]]
+
+    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> Beginning:
+        options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
+        return calls.subscribe_stream(arguments["stream"], self.kept, **options)
+
+    def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
+        """Record which version NOW is: that is a linearizable read of the stream."""
+        application, arguments = self._application, self._operation.arguments
+        context = application.calls[arguments["context"]].origin.context
+        who = *tag, context, partition, begun_us, application.world.now_us
+        application.recorder.was_read(ReadDone(*who, arguments["stream"], version=newest))
+        self.kept = newest
+
+    def _keep(self, life: "Life") -> None:
+        self.kept = life.version
+
+
 class Life:
     """One subscription from its beginning to its end, with its consumer."""
 
@@ -154,8 +181,8 @@ class Life:
         tail: Tail,
         tag: Tag,
         begun_us: int,
-        after: str | Now | None,
-        keep: Callable[[str], None],
+        after: str | int | Now | None,
+        keep: Callable[["Life"], None],
     ) -> None:
         self._application = application
         self._operation = operation
@@ -168,6 +195,7 @@ class Life:
         begun = dict.fromkeys(tail.positions, 0)
         # Where it begins is what the application says, which need not be what the client library makes of it.
         self._after = read_checkpoint(after, tail.origin, begun) if isinstance(after, str) else begun
+        self._after_version = self.version = after if isinstance(after, int) else 0  # of a subscription to one stream
         self._is_now = after is NOW
         if self._is_now:
             self._after = self.positions
@@ -241,18 +269,19 @@ class Life:
         if self._application.machine.paused:
             self._visit_soon(PAUSED_US)
             return
-        for _ in range(self._gulp):
-            event = self._inbox.pop()
-            if event is None:
-                self._wait()
-                break
+        polls = self._operation.number % 2
+        events = self._inbox.poll(self._gulp) if polls else list(islice(iter(self._inbox.pop, None), self._gulp))
+        for event in events:
             self._events[event.partition].append(scanned_event(event))
+            self.version = event.version
+        if len(events) < self._gulp:
+            self._wait()
         else:
             self._visit_soon()  # there may be more
         self._visits += 1
         self._mark()
         if self._visits % self._operation.arguments["keep_every"] == 0:
-            self._keep(self.checkpoint)
+            self._keep(self)
 
     def _wait(self) -> None:
         """Look again when there may be something though nothing comes."""
@@ -296,17 +325,7 @@ class Life:
                     after if self._is_now else None,
                     wanted.types,
                     wanted.prefix,
+                    stream=self._operation.arguments.get("stream", ""),
+                    version=self._after_version,
                 )
             )
-
-
-class NarrowTail(Tail):
-    """A subscription with narrow windows, which a run's few events fill."""
-
-    def __init__(self, tail: Tail, window_bytes: int) -> None:
-        super().__init__(tail.origin, tail.positions, tail.wanted, from_leaders=tail.from_leaders)
-        self._window_bytes = window_bytes
-
-    def feeds(self, random: Callable[[], float]) -> list[Feed]:
-        """Return a feed for each partition."""
-        return [Feed(self, partition, after, self._window_bytes, random) for partition, after in self.positions.items()]

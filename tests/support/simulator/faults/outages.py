@@ -12,7 +12,7 @@ from simulator.health import DELAY_US
 from simulator.plan import Fault, Shape
 
 OUTAGE_US = DELAY_US + 750_000  # the margin covers a few samples of the health check
-FIRST_US = 2_000_000  # by then the cluster has bootstrapped and reports that all is well
+FIRST_US = 1_500_000  # by then the cluster has bootstrapped and reports that all is well
 RESTART_US = (50_000, 500_000)
 BEHIND_US = 1_500_000  # how long a node is down before it returns with a slow disk
 SLOWNESS = (150, 400)  # commits take about half a second: the node answers, but hardly catches up

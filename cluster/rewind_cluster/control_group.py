@@ -64,7 +64,9 @@ def _is_gone(cluster_map: ClusterMap, node: str) -> bool:
 def _wanted_voters(
     membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], silent: Collection[str]
 ) -> frozenset[ReplicaId]:
-    """Return who should vote: who does and can, then learners that share the fewest domains with these.
+    """Return who should vote: nodes that stay and answer, in as many failure domains as possible.
+
+    Among equally well spread choices the present voters win, so votes move only for a gain.
 
     A node that leaves votes for as long as it has data and there is nobody else: it may take days. It counts as one
     with its successor: else the group would grow for a while, just when a voter is dead.
@@ -77,6 +79,8 @@ def _wanted_voters(
     names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in there.values()}
     count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), len(membership.voters), SAFE_VOTERS)))
     domains = Domains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
+    if count > SAFE_VOTERS and _fewer_are_safer(cluster_map, domains):
+        count = SAFE_VOTERS
     wanted: dict[ReplicaId, str] = {}
     while len(wanted) < count:
 
@@ -84,8 +88,21 @@ def _wanted_voters(
             node, votes = there[replica], replica in membership.voters
             leaves = cluster_map.state(node) is NodeState.LEAVING
             able = node not in silent and (votes or replica in ready)
-            return leaves, not able, not votes, domains.shared(node, wanted.values()), replica
+            return leaves, not able, domains.shared(node, wanted.values()), not votes, replica
 
         best = min(there.keys() - wanted.keys(), key=worth)
         wanted[best] = there[best]
     return frozenset(wanted)
+
+
+def _fewer_are_safer(cluster_map: ClusterMap, domains: Domains) -> bool:
+    """Return whether three voters survive the loss of a failure domain that five would not, as in zones a, a, a, b, c.
+
+    Partition 0 then tolerates the same failures as data partitions of three replicas. Only labels count here, not who
+    answers, so that an outage does not change the size of the group.
+    """
+    if not domains.labels or cluster_map.settings.replicas > SAFE_VOTERS:
+        return False
+    staying = [node for node in cluster_map.nodes if cluster_map.state(node) is not NodeState.LEAVING]
+    most = domains.most_spread(staying, CONTROL_VOTERS_MAX)
+    return domains.tolerance(most[:SAFE_VOTERS]) > domains.tolerance(most)

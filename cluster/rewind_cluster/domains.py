@@ -4,7 +4,7 @@ Two nodes share a domain where a label and all that stand before it in `spread` 
 nothing of that kind: nobody has said where it stands.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 Sharing = tuple[int, ...]  # by label, outermost first: how many nodes share it; the smaller tuple is the better one
 
@@ -14,6 +14,7 @@ class Domains:
 
     def __init__(self, spread: Sequence[str], labels: Mapping[str, Mapping[str, str]]) -> None:
         used = [label for label in spread if any(label in each for each in labels.values())]
+        self.labels = tuple(used)
         self._paths = {
             node: [
                 tuple(each.get(outer) for outer in used[: depth + 1]) if label in each else None
@@ -35,3 +36,16 @@ class Domains:
                 sum(path[depth] == domain for path in paths) if domain else 0 for depth, domain in enumerate(own)
             )
         return self._shared[key]
+
+    def most_spread(self, nodes: Sequence[str], count: int) -> list[str]:
+        """Return `count` of these nodes that share the fewest domains; among equals the earlier ones, in order."""
+        chosen: list[str] = []
+        for _ in range(min(count, len(nodes))):
+            rest = (node for node in nodes if node not in chosen)
+            chosen.append(min(rest, key=lambda node: self.shared(node, chosen)))
+        return chosen
+
+    def tolerance(self, voters: Collection[str]) -> tuple[bool, ...]:
+        """Return, by label, whether these voters keep a majority when any one such domain fails; larger is better."""
+        sharings = [self.shared(node, voters) for node in voters]
+        return tuple(2 * max(counts) < len(voters) for counts in zip(*sharings, strict=True))

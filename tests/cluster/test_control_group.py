@@ -1,5 +1,7 @@
 """Who has a replica of partition 0, and who of them votes, follows from the map."""
 
+from random import Random
+
 import pytest
 from placed_cluster import PlacedCluster, node
 
@@ -135,3 +137,53 @@ def test_voters_are_in_different_zones_where_that_is_possible():
     membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
 
     assert "n5" in voting(membership)
+
+
+def zoned(zones):
+    return [node(f"n{number}", zone=zone) for number, zone in enumerate(zones, 1)]
+
+
+def voting_zones(cluster, membership):
+    return "".join(sorted(cluster.map.nodes[each].labels["zone"] for each in voting(membership)))
+
+
+@pytest.mark.parametrize(
+    ("zones", "replicas", "expected"),
+    [
+        ("aabc", 3, "abc"),
+        ("aabbc", 3, "aabbc"),
+        ("aaabc", 3, "abc"),
+        ("aaaaabc", 3, "abc"),
+        ("aaaabbcc", 3, "aabbc"),
+        ("aaabb", 3, "aaabb"),
+        ("aaabc", 5, "aaabc"),
+    ],
+)
+def test_votes_move_until_the_loss_of_a_zone_is_survived_where_data_partitions_survive_it(zones, replicas, expected):
+    cluster = PlacedCluster(*zoned(zones), replicas=replicas)
+
+    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+
+    assert voting_zones(cluster, membership) == expected
+
+
+def test_a_zone_that_was_away_gets_its_vote_back():
+    cluster = PlacedCluster(*zoned("aaabc"))
+    spread, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+
+    away, _ = arrive(cluster, spread, silent={"n5"})
+    back, _ = arrive(cluster, away)
+
+    assert voting_zones(cluster, away) == "aab"
+    assert voting_zones(cluster, back) == "abc"
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_votes_come_to_rest_after_one_change_whatever_the_labels(seed):
+    random = Random(seed)
+    labels = [{key: random.choice("xyz") for key in ("zone", "rack") if random.random() < 0.9} for _ in range(8)]
+    cluster = PlacedCluster(*(node(f"n{number}", **labels[number]) for number in range(random.randint(3, 8))))
+
+    _, way = arrive(cluster, cluster.map.founding.placement(CONTROL))
+
+    assert sum(each.joint for each in way) <= 1

@@ -12,6 +12,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
 from rewind_cluster.domains import Domains
 from rewind_cluster.raft.messages import ReplicaId
+from rewind_cluster.raft.quorum import majority
 
 COPIES_IN_MAX = 1  # at a time: a second one would only make both late
 COPIES_OUT_MAX = 2  # a leader reads for its followers and clients, too
@@ -54,6 +55,7 @@ class Layout:
         self.states = {node: cluster_map.state(node) for node in cluster_map.nodes}
         self.successors = {node: cluster_map.successor(node) for node in cluster_map.nodes}
         self.places = {partition: cluster_map.placement(partition).nodes for partition in cluster_map.partitions}
+        self.settled = {partition: cluster_map.settled(partition).replicas for partition in cluster_map.partitions}
         self.fixed = set(filter(cluster_map.is_placed_by_hand, cluster_map.partitions))
         self.room = dict(situation.room)
         self.held: dict[str, set[int]] = {node: set() for node in cluster_map.nodes}
@@ -61,6 +63,7 @@ class Layout:
         for partition, nodes in self.places.items():
             for node in nodes:
                 self.held[node].add(partition)
+        self.without_majority = self._without_majority()
         self.moving: set[int] = set()
         self.comers: dict[int, list[str]] = {}  # nodes that are being given a replica, by partition
         self.copies_in: Counter[str] = Counter()
@@ -76,6 +79,23 @@ class Layout:
         self.domains = self._domains()
         for change in changes:
             self.take(change)
+
+    def _without_majority(self) -> set[int]:
+        """Return the partitions that can elect no leader, and so can change nothing until a node is back.
+
+        The voters of a partition that moves may be ahead of the map: a leader's report proves that it has a majority.
+        """
+        situation = self.situation
+        if not (situation.silent_us or situation.unconfirmed or situation.lost):
+            return set()
+        led = {partition for partition, _ in situation.complete}.intersection(situation.map.moving)
+        found = set()
+        for partition in self.places.keys() - led:
+            replicas = self.settled[partition]
+            able = [node for node, replica in replicas.items() if (partition, replica) not in situation.lost]
+            if sum(map(self.is_connected, able)) < majority(len(replicas)):
+                found.add(partition)
+        return found
 
     def _count_copies(self) -> None:
         cluster_map = self.situation.map
@@ -93,7 +113,8 @@ class Layout:
         """Return whether a copy gets on. One that is over or stuck holds up no other: its group may need that."""
         situation = self.situation
         over = (partition, replica) in situation.complete or (partition, replica) in situation.lost
-        return not over and self.answers(node) and node not in situation.full
+        stuck = partition in self.without_majority or not self.answers(node) or node in situation.full
+        return not over and not stuck
 
     def _domains(self) -> Domains:
         return Domains(self.settings.spread, {node.id: node.labels for node in self.nodes.values()})
@@ -118,6 +139,8 @@ class Layout:
             case SettingChange():
                 self.settings = self.settings.change(change.name, change.value)
                 self.domains = self._domains()
+                if change == SettingChange("balance", "yes"):
+                    self.fixed.clear()
 
     def finish(self) -> None:
         """Take all that is under way for done."""

@@ -1,8 +1,12 @@
 """Why a partition that should move cannot, and why the cluster lacks a level, in words for operators."""
 
+from collections.abc import Iterable
+
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.founding import odd
 from rewind_cluster.planning.layout import Layout, Situation
+from rewind_cluster.raft.quorum import majority
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000
@@ -35,7 +39,66 @@ def obstacles_of(layout: Layout) -> dict[int, str]:
             for partition in sorted(layout.held[node]):
                 if not layout.targets(partition, node, same_domains=not leaves):
                     found.setdefault(partition, _obstacle(layout, partition, node))
+    leaving = {node for node, state in layout.states.items() if state is NodeState.LEAVING}
+    wanted = _possible_replicas(layout)
+    for partition, nodes in layout.places.items():
+        changes = partition in layout.moving or set(nodes) != layout.settled[partition].keys()
+        is_due = changes or partition in found or len(nodes) < wanted or not leaving.isdisjoint(nodes)
+        if is_due and partition in layout.without_majority:
+            found[partition] = lost_majority(layout, partition)
+        elif partition in found:
+            continue
+        elif changes and (absent := [node for node in nodes if node not in gone and not layout.answers(node)]):
+            found[partition] = _absent_replicas(layout, absent)
+        elif len(nodes) < wanted and (why := _growth_obstacle(layout, partition)):
+            found[partition] = why
     return found
+
+
+def _possible_replicas(layout: Layout) -> int:
+    """Return how many replicas each partition should have, as far as there are nodes."""
+    staying = {node.name for node in layout.nodes.values() if layout.states[node.id] is not NodeState.LEAVING}
+    return min(layout.settings.replicas, odd(len(staying)))
+
+
+def lost_majority(layout: Layout, partition: int) -> str:
+    """Return which nodes a partition needs back. Their disks may hold the only copy of acknowledged events."""
+    replicas = layout.settled[partition]
+    intact = [node for node, replica in replicas.items() if (partition, replica) not in layout.situation.lost]
+    absent = sorted(layout.nodes[node].name for node in intact if not layout.is_connected(node))
+    needed = majority(len(replicas)) - (len(intact) - len(absent))
+    if needed > len(absent):
+        return "no majority of the replicas is intact, so nothing can be copied"
+    who = listed(absent) if needed == len(absent) else f"{needed} of {listed(absent)}"
+    return (
+        f"no majority of the replicas is up, so nothing can be copied; start {who} with the old data directory, "
+        "and do not delete that data"
+    )
+
+
+def _absent_replicas(layout: Layout, absent: list[str]) -> str:
+    """Return why a change does not complete: a group gives up no replica while one that stays is unresponsive."""
+    names = sorted(layout.nodes[node].name for node in absent)
+    return f"no answer from {listed(names)}, which must take part; start it, or: rewind node remove {','.join(names)}"
+
+
+def _growth_obstacle(layout: Layout, partition: int) -> str:
+    """Return why a partition cannot get more replicas though there are enough nodes, "" where it can."""
+    nodes = layout.places[partition]
+    others = [node for node, state in layout.states.items() if state is not NodeState.LEAVING and node not in nodes]
+    unable = [node for node in others if not layout.takes(node, partition)]
+    if len(others) - len(unable) >= 1 + len(nodes) % 2:  # see `_Planner._grow`
+        return ""
+    reasons = [f"{layout.nodes[node].name} {_inability(layout, node)}" for node in unable]
+    return f"too few nodes can take another replica: {listed(reasons)}" if reasons else ""
+
+
+def _inability(layout: Layout, node: str) -> str:
+    if not layout.answers(node):
+        return "does not answer"
+    if layout.states[node] is NodeState.DRAINED:
+        return "is drained"
+    return "has too little free disk space" if node in layout.room else "has not reported its free disk space yet"
 
 
 def _obstacle(layout: Layout, partition: int, node: str) -> str:
@@ -82,3 +145,19 @@ def shown_bytes(count: int) -> str:
 def listed(items: list[str]) -> str:
     """Return items as a sentence has them."""
     return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
+
+
+def ranges(partitions: Iterable[int]) -> str:
+    """Return numbers in order, those that follow each other as a range."""
+    runs: list[list[int]] = []
+    for partition in sorted(partitions):
+        if runs and runs[-1][-1] == partition - 1:
+            runs[-1][1:] = [partition]
+        else:
+            runs.append([partition])
+    return ", ".join("-".join(map(str, run)) for run in runs)
+
+
+def shown_partitions(partitions: list[int]) -> str:
+    """Return "partition 3" or "partitions 1-3, 7"."""
+    return f"partition{'' if len(partitions) == 1 else 's'} {ranges(partitions)}"

@@ -24,7 +24,7 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.founding import NodeInfo, odd
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, shown_bytes
+from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, lost_majority, shown_bytes
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
 
@@ -138,10 +138,16 @@ def _drain(layout: Layout, node: str) -> list[Change]:
         raise InvalidArgumentError(f"{drained.name} leaves; to keep it say: rewind node undrain {drained.name}")
     for partition in sorted(layout.held[drained.id]):
         others = [other for other in layout.places[partition] if other != drained.id]
-        if not any(layout.answers(other) and layout.states[other] is NodeState.ACTIVE for other in others):
+        able = [other for other in others if layout.answers(other) and layout.states[other] is NodeState.ACTIVE]
+        if not able:
             raise InvalidArgumentError(
                 f"{drained.name} cannot be drained: no other node that is up and not drained could lead partition "
                 f"{partition}"
+            )
+        if all(other in layout.situation.full for other in able):
+            raise InvalidArgumentError(
+                f"{drained.name} cannot be drained: the other nodes that could lead partition {partition} have too "
+                "little free disk space; free some first"
             )
     return [StateChange(drained.id, NodeState.DRAINED)]
 
@@ -185,6 +191,8 @@ def _move(layout: Layout, partition: str, source: str, target: str) -> list[Chan
     if new.id in nodes:
         raise InvalidArgumentError(f"{new.name} has a replica of partition {number} already")
     _check_target(layout, new)
+    _check_majority(layout, number)
+    _check_space(layout, new)
     room, needed = layout.room.get(new.id, 0), layout.needed(number)
     if room < needed:
         raise InvalidArgumentError(
@@ -200,6 +208,9 @@ def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
         raise InvalidArgumentError(f"{first.name} has no replica of partition {number}; {_holders(layout, number)}")
     if layout.states[first.id] is not NodeState.ACTIVE:
         raise InvalidArgumentError(f"{first.name} is {layout.states[first.id]} and leads nothing")
+    _check_target(layout, first)
+    _check_majority(layout, number)
+    _check_space(layout, first)
     return [Place(number, (first.id, *(other for other in nodes if other != first.id)), by_hand=True)]
 
 
@@ -244,13 +255,23 @@ def _partition(layout: Layout, text: str) -> int:
 
 
 def _check_target(layout: Layout, node: NodeInfo) -> None:
-    if not layout.answers(node.id):
+    if not layout.is_connected(node.id):
         raise InvalidArgumentError(f"{node.name} does not answer; start it first")
     if layout.states[node.id] is not NodeState.ACTIVE:
         state = layout.states[node.id]
         raise InvalidArgumentError(
             f"{node.name} is {state} and gets nothing; first say: rewind node undrain {node.name}"
         )
+
+
+def _check_space(layout: Layout, node: NodeInfo) -> None:
+    if node.id in layout.situation.full:
+        raise InvalidArgumentError(f"{node.name} has too little free disk space; free some first")
+
+
+def _check_majority(layout: Layout, partition: int) -> None:
+    if partition in layout.without_majority:
+        raise InvalidArgumentError(f"partition {partition} cannot change: {lost_majority(layout, partition)}")
 
 
 def _holders(layout: Layout, partition: int) -> str:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
+from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,14 @@ TRUE_WORDS = ("1", "true", "yes", "on")
 FALSE_WORDS = ("0", "false", "no", "off")
 
 
+class Bootstrap(StrEnum):
+    """Whether the first seed may create a cluster when all seeds are empty."""
+
+    AUTO = "auto"  # after the members of an existing cluster have had time to dial it
+    IMMEDIATE = "immediate"
+    NEVER = "never"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
     """How one node runs. Addresses are canonical `host:port`; what is not advertised otherwise is where it listens."""
@@ -42,6 +51,7 @@ class NodeOptions:
     advertise: str = ""
     peer_advertise: str = ""
     http_advertise: str = ""
+    bootstrap: Bootstrap = Bootstrap.AUTO
     partitions: int = 16
     replication_factor: int = 3
     labels: dict[str, str] = field(default_factory=dict)
@@ -154,6 +164,10 @@ def _one_of(words: tuple[str, ...]) -> Callable[[object], str]:
     return parse
 
 
+def _bootstrap(value: object) -> Bootstrap:
+    return Bootstrap(_one_of(tuple(Bootstrap))(value))
+
+
 def _switch(value: object) -> bool:
     if isinstance(value, str) and value.lower() in TRUE_WORDS + FALSE_WORDS:
         return value.lower() in TRUE_WORDS
@@ -202,6 +216,12 @@ OPTIONS = (
     ),
     _option("peer_advertise", _dialled, "HOST:PORT", "How other nodes reach it. [default: likewise]"),
     _option("http_advertise", _dialled, "HOST:PORT", "How HTTP reaches it. [default: likewise]"),
+    _option(
+        "bootstrap",
+        _bootstrap,
+        "WHEN",
+        "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate, or never.",
+    ),
     _option("partitions", _whole(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is founded now."),
     _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
     _option("label", _labels, "KEY=VALUE", "Where the node stands, for example zone=west; repeatable.", "labels"),

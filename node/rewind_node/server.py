@@ -12,6 +12,7 @@ import secrets
 import signal
 import time
 import uuid
+from dataclasses import replace
 from pathlib import Path
 
 import structlog
@@ -30,10 +31,11 @@ from rewind_node.health.group_report import measure_groups
 from rewind_node.log_writer import lines_lost
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
 from rewind_node.node import FOUNDING_KEY, Node
-from rewind_node.options import NodeOptions
+from rewind_node.options import Bootstrap, NodeOptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.copies import lift_note
 from rewind_node.peers.founding import Plan
+from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
@@ -47,6 +49,14 @@ GC_GENERATION = 50
 
 def serve(options: NodeOptions) -> int:
     """Run a node until SIGTERM or SIGINT and return the exit code; early ends are raised with their own."""
+    stopping = Stopping()
+    try:
+        return _serve(options, stopping)
+    except BootstrapRevoked:
+        return _serve(replace(options, bootstrap=Bootstrap.NEVER), stopping)
+
+
+def _serve(options: NodeOptions, stopping: Stopping) -> int:
     log = structlog.get_logger()
     descriptors = DescriptorReserve()
     key_file = KeyFile(options.key) if options.key else None
@@ -59,7 +69,6 @@ def serve(options: NodeOptions) -> int:
         transport = Transport(options.listen, options.peer_listen, descriptors.queue_max, keyring)
         admin = AdminProcess(*split(options.http_listen), http_options(options))
         node = _make_node(options, directory, keyring, log)
-        stopping = Stopping()
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: setattr(stopping, "requested", True))
         log.info(
@@ -87,6 +96,10 @@ def serve(options: NodeOptions) -> int:
 
         run(node, transport, directory, descriptors, stopping, lookups, now_and_then)
         log.info("stopped")
+    except BootstrapRevoked as revoked:
+        log.warning("discarding the empty cluster that this node has bootstrapped, to join", reason=str(revoked))
+        directory.set_aside()
+        raise
     finally:
         if transport is not None:
             transport.close()
@@ -113,7 +126,7 @@ def _make_node(
     source = random.SystemRandom()
     return Node(
         me,
-        Plan(tuple(options.seeds), options.partitions, options.replication_factor),
+        Plan(tuple(options.seeds), options.partitions, options.replication_factor, options.bootstrap),
         directory.store,
         RaftOptions(election_timeout_ms=options.election_timeout_ms, heartbeat_ms=options.heartbeat_ms),
         nonce=secrets.token_bytes(16),

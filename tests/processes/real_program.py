@@ -25,6 +25,7 @@ def flags_of(base: int, directory: Path, name: str = "n1", **more: str) -> list[
         "peer-listen": f"{HOST}:{base + 1}",
         "http-listen": f"{HOST}:{base + 2}",
         "partitions": "1",
+        "bootstrap": "immediate",
     } | {key.replace("_", "-"): value for key, value in more.items()}
     return [word for key, value in flags.items() for word in (f"--{key}", value)]
 

@@ -139,6 +139,7 @@ class LocalCluster:
         assert node.process is None or node.exit_code() is not None
         node.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
+        environment["REWIND_BOOTSTRAP"] = "immediate"  # not a flag, which a `program` of an older version would refuse
         with node.log_file.open("ab") as log:
             node.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
                 dying_with_this_process([*self._program, "run", *self._flags(node)]),

@@ -7,25 +7,35 @@ gets joins as new: it has forgotten nothing, for it has promised nothing.
 
 So two records need two founders. The founder is the same node as long as its data directory lives; if it is lost before
 any other seed had its record, nobody had; if after, that seed is no longer empty and nothing is founded again.
+
+That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
+Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
+away for longer, `other_clusters` limits the harm, and `--bootstrap never` rules it out.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from rewind_cluster.domains import Domains
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.founding import Founding, NodeInfo
-from rewind_node.options import DEFAULTS
+from rewind_cluster.founding import CONTROL_VOTERS_MAX, Founding, NodeInfo
+from rewind_cluster.settings import Settings
+from rewind_node.options import DEFAULTS, Bootstrap
 
+BOOTSTRAP_DELAY_US = 2_000_000  # members redial each 0.5 s, or within 1.5 s where the machine was unreachable
+AWAITING_MEMBERS = "this node bootstraps a new cluster in a moment, unless an existing one has it as a member"
+NEVER_BOOTSTRAPS = "--bootstrap is never, so this node only joins: name a running member in --seeds"
 NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a node was started with, that all seeds must agree on."""
+    """What a node was started with, that all seeds must agree on; `bootstrap` alone is this node's own."""
 
     seeds: tuple[str, ...]
     partitions: int
     replication_factor: int
+    bootstrap: Bootstrap = Bootstrap.IMMEDIATE
 
     @property
     def first_seed(self) -> str:
@@ -76,15 +86,30 @@ class Founder:
         twice = (claimed_twice(address, those) for address, those in claims.items() if len(those) > 1)
         return lines | dict.fromkeys(twice, True)
 
+    def restraint(self, running_us: int) -> dict[str, bool]:
+        """Return why `--bootstrap` holds back a node that has run for so long, in the form of `obstacles`."""
+        if self._plan.bootstrap is Bootstrap.NEVER:
+            return {NEVER_BOOTSTRAPS: False}
+        if self._plan.bootstrap is Bootstrap.AUTO and running_us < BOOTSTRAP_DELAY_US:
+            return {AWAITING_MEMBERS: False}
+        return {}
+
     def may_found(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
         """Return whether this node is the first seed and nothing stands in the way."""
         return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
 
     def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> Founding:
-        """Return the founding record of a new cluster. It must be durable before anyone hears of it."""
+        """Return the founding record of a new cluster. It must be durable before anyone hears of it.
+
+        Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over
+        failure domains without a change of that rule.
+        """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
-        order = sorted(nodes.values(), key=lambda node: (node.name, node.id))
-        return Founding(new_id(), self._plan.partitions, self._plan.replication_factor, tuple(order))
+        by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
+        domains = Domains(Settings().spread, {node.id: node.labels for node in nodes.values()})
+        order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
+        ordered = tuple(nodes[node] for node in order)
+        return Founding(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
 
 
 def _canonical(plan: Plan) -> tuple[list[str], int, int]:

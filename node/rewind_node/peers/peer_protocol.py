@@ -5,6 +5,7 @@ a node that finds, at its start, that it does not belong where it was sent: it e
 done anything.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -30,20 +31,22 @@ from rewind_cluster.peer_messages import (
 from rewind_cluster.raft.messages import Envelope, pack_envelope, unpack_envelope
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.clients.clients import DRAWN_ROUTE, Frames
-from rewind_node.exits import ForeignClusterError, RemovedNodeError, UsageError
+from rewind_node.exits import RemovedNodeError, UsageError
 from rewind_node.health.reports import receive
 from rewind_node.peers.admission import REMOVED, judge
 from rewind_node.peers.bulk_links import choose_link, send_bulk
 from rewind_node.peers.copies import Copies
 from rewind_node.peers.founding import NO_REPLICAS, Seed, check_record, contradiction
+from rewind_node.peers.joining import Joining
+from rewind_node.peers.other_clusters import OtherClusters
 from rewind_node.peers.peers import BulkLink, Link, Speaker, check_versions, plan_of, report_of
-from rewind_node.peers.whereabouts import seeds_told
+from rewind_node.peers.whereabouts import members_at, seeds_told
 from rewind_node.placement.arrivals import Arrivals
 from rewind_node.replicas import Replicas
 from rewind_node.state import State
 
 HEADER_BYTES_MAX = 2 * 1024 * 1024  # a founding record of 1,000 nodes with 2 KB each; other messages are smaller
-FOREIGN_GRACE_US = 3_000_000  # how long a node that starts looks for its own cluster where another one answers
+REFUSALS_LOGGED_MAX = 256  # remembered, so that a node that dials each second is logged once
 NAME_GRACE_US = 6_000_000  # others take this long to miss the node before it, where that one's machine has vanished
 
 
@@ -58,8 +61,9 @@ class PeerProtocol:
         self._arrivals = arrivals
         self._accept_founding = accept_founding
         self.copies = Copies(state, self)
-        self._met_own_cluster = False
-        self._foreign_since_us: int | None = None
+        self.joining = Joining(state)
+        self.other_clusters = OtherClusters(state)
+        self._logged: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
         self._nameless_since_us: int | None = None
         self._on_route: dict[type[Any], Callable[[bytes, Any, Iterator[bytes]], None]] = {
             PeerHello: self._hello,
@@ -82,17 +86,19 @@ class PeerProtocol:
     def hello(self, link: Link) -> None:
         """Introduce this node to whoever answers at a link's address."""
         link.hellos += 1
-        self._state.peers.send(link, self._introduce(PeerHello))
+        self._state.peers.send(link, self._hello_for(link))
 
     def repeat_hellos(self) -> None:
         """Introduce this node again where nobody has answered: the hello or its answer may have been lost.
 
         Until the map has it, it asks all: their answers say where the others are, and who leads may have moved.
+        Another cluster is asked again only at a member's address, which keeps up the claim to that member.
         """
         state = self._state
-        is_unknown = state.map is not None and state.me.id not in state.map.nodes
+        is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
         for link in state.peers.links.values():
-            if link.up and (link.node is None or is_unknown) and not link.self_link and not link.foreign:
+            is_due = members_at(state, link.address) if link.foreign else link.node is None or is_unknown
+            if link.up and is_due and not link.self_link:
                 self.hello(link)
 
     def hello_again(self) -> None:
@@ -128,6 +134,11 @@ class PeerProtocol:
             return
         for link in self._state.peers.carriers:
             self._state.peers.send(link, message)
+
+    def _hello_for(self, link: Link, rival: bytes = b"") -> PeerHello:
+        expected = [member.name for member in members_at(self._state, link.address)]
+        hello: PeerHello = replace(self._introduce(PeerHello), rival=rival, expected=expected)
+        return hello
 
     def _introduce(self, kind: type[Any]) -> Any:
         state = self._state
@@ -198,22 +209,42 @@ class PeerProtocol:
             state.peers.reply(route, self._introduce(PeerWelcome))
             return
         refusal = check_versions(message, state.cluster_id)
+        if refusal is not None and refusal.code == "cluster":
+            self.other_clusters.dialled_by(stranger, message)
         if refusal is None and stranger.id == state.me.id:
             refusal = self.copies.meet(stranger, message)
-        refusal = refusal or judge(state, stranger, message, plan)
+        refusal = refusal or judge(state, stranger, message, plan) or self._uninvited(message)
         if refusal is not None:
-            state.log.info("refused a node", name=stranger.name, address=stranger.peer_address, reason=refusal.text)
+            if self._is_news(stranger.id, refusal):
+                state.log.info("refused a node", name=stranger.name, address=stranger.peer_address, reason=refusal.text)
             self.refuse(route, refusal)
             return
-        if message.founding is not None:
-            _check_founding(message.founding, message.cluster_id)  # now: nobody is there to refuse it later
         if not self.copies.may_speak(route, message, stranger):
             return
         if message.founding is not None:
             self._learn_founding(message.founding, message.cluster_id)
         self._learn_clocks(stranger.id, message)
-        state.peers.admit(route, Speaker(message.nonce, stranger, message.member_us, state.now_us))
+        # An empty node may yet choose another cluster. If it joins this one, it says hello again.
+        if message.cluster_id or not state.cluster_id or self._is_in_map(stranger.id):
+            state.peers.admit(route, Speaker(message.nonce, stranger, message.member_us, state.now_us))
         state.peers.reply(route, self._introduce(PeerWelcome))
+
+    def _uninvited(self, message: PeerHello) -> PeerRefused | None:
+        """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
+        if message.founding is None:
+            return None
+        founding = _check_founding(message.founding, message.cluster_id)  # now: nobody is there to refuse it later
+        if self._state.founding is not None or self.joining.is_invited(founding, message):
+            return None
+        return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
+
+    def _is_news(self, peer: str, refusal: PeerRefused) -> bool:
+        """Return whether a refusal of or by a peer is not among those that were logged lately."""
+        key = peer, refusal.code[:CLUSTER_ID_SHOWN_MAX]
+        if key in self._logged:
+            return False
+        self._logged.append(key)
+        return True
 
     def refuse(self, route: bytes, refusal: PeerRefused) -> None:
         """Tell a node that has dialled us that it is not let in."""
@@ -257,15 +288,19 @@ class PeerProtocol:
             state.peers.met_self(link)
             return
         if state.cluster_id and message.cluster_id and message.cluster_id != state.cluster_id:
-            self._met_foreigner(link, message.cluster_id)
+            self.other_clusters.met_foreign(link, message.cluster_id)
             return
         if state.map is not None and other.id in state.map.removed:
             return
-        if message.founding is not None:
+        if message.founding is None:
+            self.joining.forget(link.address)
+        elif state.founding is not None or self._is_cluster_to_join(link, message.founding, message.cluster_id):
             self._learn_founding(message.founding, message.cluster_id)
+        else:
+            return
         self._learn_clocks(other.id, message)
         if message.cluster_id:
-            self._met_own_cluster = True
+            self.other_clusters.met_own()
             self.copies.joined()
         was_up = state.peers.is_up(other.id)
         state.peers.welcomed(link, other, message.nonce, Seed(other, plan_of(message), message.cluster_id))
@@ -274,6 +309,10 @@ class PeerProtocol:
             self._replicas.node_connected(other.id)
         self._check_own_name(other)
         self.copies.answered(link, message)
+
+    def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
+        founding = _check_founding(packed, cluster_id)
+        return self.joining.is_named_in(founding) or self.joining.seed_answered(link.address, cluster_id)
 
     def _check_own_name(self, other: NodeInfo) -> None:
         state = self._state
@@ -291,7 +330,11 @@ class PeerProtocol:
 
     def _refused(self, link: Link, message: PeerRefused, _frames: Iterator[bytes]) -> None:
         state = self._state
-        state.log.info("a node refused this one", address=link.address, reason=message.text)
+        if self._is_news(link.address, message):
+            state.log.info("a node refused this one", address=link.address, reason=message.text)
+        is_choosing = state.founding is None and message.cluster_id
+        if is_choosing and not self.joining.seed_answered(link.address, message.cluster_id):
+            return  # it may be the refusal of a cluster that this node is not meant for
         if message.code == "removed" and message.cluster_id == state.cluster_id:
             raise RemovedNodeError(message.text)
         if message.code == "name" and (state.founding is None or state.joining):
@@ -299,7 +342,7 @@ class PeerProtocol:
         if message.code == "partitions" and state.founding is None:
             raise UsageError(message.text)
         if message.code == "cluster":
-            self._met_foreigner(link, message.cluster_id)
+            self.other_clusters.met_foreign(link, message.cluster_id)
         if message.code == "copy":
             self.copies.refused(message)
 
@@ -312,36 +355,9 @@ class PeerProtocol:
         elif now_us - self._nameless_since_us >= NAME_GRACE_US:
             raise UsageError(why)
 
-    def _met_foreigner(self, link: Link, cluster_id: str) -> None:
-        state = self._state
-        if link.foreign != cluster_id:
-            link.foreign = cluster_id
-            state.log.warning(
-                "another cluster answers at an address of this one",
-                address=link.address,
-                cluster=cluster_id,
-                own_cluster=state.cluster_id,
-            )
-        if self._foreign_since_us is None:
-            self._foreign_since_us = state.now_us
-
-    def check_foreign(self) -> None:
-        """End a node that finds another cluster where it looks for its own, and nobody of its own."""
-        state = self._state
-        if self._met_own_cluster or self._foreign_since_us is None:
-            return
-        if state.now_us - self._foreign_since_us < FOREIGN_GRACE_US:
-            return
-        foreign = next((link for link in state.peers.links.values() if link.foreign), None)
-        if foreign is not None:
-            raise ForeignClusterError(
-                f"the data directory belongs to cluster {state.cluster_id}, but {foreign.address} to cluster "
-                f"{foreign.foreign}; check --data-dir and --seeds"
-            )
-
     def _hello_required(self, link: Link, message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
         if message.rival:  # the same hello once more: it has not been welcomed yet, so it is not counted again
-            self._state.peers.send(link, replace(self._introduce(PeerHello), rival=message.rival))
+            self._state.peers.send(link, self._hello_for(link, message.rival))
         else:
             self.hello(link)
 

@@ -3,6 +3,7 @@
 A node may come back under another address while the others know the old one. It dials them, for it knows theirs; who is
 told its new address dials that, and tells those who may look for it still (`PeerStatus.moved`). So all find each other
 as long as one node knows where each other is, from the map or as a seed. Where no one does, it takes new seeds.
+A member that reaches all others stops dialling seeds that lead to none of them: those may be removed nodes.
 
 The leader of partition 0 logs what a node says of itself on a connection that is up now, and its own record as well.
 Nothing older counts: a node that has moved twice, or back, is where it last was. Of a node that the map does not have
@@ -12,6 +13,7 @@ the leader goes by its hello.
 from collections.abc import Iterator
 
 from rewind_cluster import levels
+from rewind_cluster.control_records import NodeState
 from rewind_cluster.founding import ADDRESS, NodeInfo
 from rewind_node.state import State
 
@@ -20,10 +22,10 @@ ALIVE_US = 2_500_000  # since its last report, of which one comes each second
 
 def dialled_by(state: State) -> set[str]:
     """Return the addresses that a node should be connected to, its own among the seeds until there is a cluster."""
-    addresses = set(state.plan.seeds)
     if state.map is None:
-        return addresses
+        return set(state.plan.seeds)
     known = state.map.nodes
+    addresses = _seeds_needed(state)
     addresses |= {info.peer_address for info in known.values() if info.id != state.me.id}
     # Who leads partition 0 may have come while this node was away: it must be answered before the map can tell of it.
     leading = state.control.senders.values() if state.control is not None else ()
@@ -39,6 +41,24 @@ def dialled_by(state: State) -> set[str]:
             address for node_id, address in report.moved.items() if node_id in known and node_id != state.me.id
         }
     return addresses - {state.me.peer_address}
+
+
+def _seeds_needed(state: State) -> set[str]:
+    """Return all seeds while a member is missing, else those that lead to one. A sole node looks for its clone."""
+    assert state.map is not None
+    others = state.map.nodes.keys() - {state.me.id}
+    if state.me.id not in state.map.nodes or not others or not all(map(state.peers.is_up, others)):
+        return set(state.plan.seeds)
+    links = (link for seed in state.plan.seeds if (link := state.peers.links.get(seed)) is not None)
+    return {link.address for link in links if link.self_link or link.led_to in others}
+
+
+def members_at(state: State, address: str) -> list[NodeInfo]:
+    """Return the other members at a peer address that are to stay; none while the map is too old to have this node."""
+    if state.map is None or state.me.id not in state.map.nodes:
+        return []
+    there = (node for node in state.map.nodes.values() if node.peer_address == address and node.id != state.me.id)
+    return [node for node in there if state.map.state(node.id) is not NodeState.LEAVING]
 
 
 def _told_by_members(state: State) -> set[str]:

@@ -1,0 +1,166 @@
+"""Other clusters at this cluster's addresses: a second cluster bootstrapped by accident, or a reused machine.
+
+A seed with a new disk cannot tell a first start from a lost disk while the other members are away, so it may bootstrap
+again. Once they are back they dial it, and their hello names the member that they expect at its address. If that is
+this node's name, the other cluster *claims* it:
+
+| this cluster                               | then                                                          |
+|--------------------------------------------|---------------------------------------------------------------|
+| is this node alone, and was never written  | the node discards it and joins the other cluster              |
+| is this node alone, and has been written   | it refuses appends and is not ready; reads go on, for export  |
+| has more nodes                             | it warns; a stray node of an old cluster must not stop it     |
+
+A claim expires when it is no longer repeated, as after `rewind node remove` in the other cluster.
+
+Another cluster at a member's address is reported, and at any other address ignored. It ends this node only if the
+node was started with a seed that is new to its data directory, because then one of the two is a mistake.
+"""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import NodeInfo
+from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
+from rewind_cluster.peer_messages import PeerHello
+from rewind_node.exits import ForeignClusterError
+from rewind_node.peers.peers import Link
+from rewind_node.peers.whereabouts import members_at
+from rewind_node.state import State
+
+SEEDS_KEY = "seeds"  # in the store: the seeds with which this node last met its cluster
+FOREIGN_GRACE_US = 3_000_000  # how long a node that starts looks for its own cluster where another one answers
+CLAIM_US = 15_000_000  # claims are repeated each second; this outlasts a restart of the node that makes them
+WARNING_TOPIC = "other clusters"
+
+
+class BootstrapRevoked(Exception):  # noqa: N818 - no error: the node starts over
+    """This node has bootstrapped an empty cluster by accident. It must start again without it, and join its own."""
+
+
+class _Claim(NamedTuple):
+    cluster_id: str
+    node: NodeInfo  # who made it
+    heard_us: int
+
+
+class OtherClusters:
+    """The other clusters that a node has met. Maintains `State.conflict` and the warnings about them."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._met_own = False
+        self._foreign_since_us: int | None = None
+        self._claim: _Claim | None = None
+        self._warnings: list[str] = []
+
+    def met_own(self) -> None:
+        """Record that a node of this cluster has answered: the seeds and the data directory belong together."""
+        if not self._met_own:
+            self._met_own = True
+            if self._stored_seeds() != set(self._state.plan.seeds):
+                self._state.store.put_node_value(SEEDS_KEY, ",".join(self._state.plan.seeds).encode())
+
+    def met_foreign(self, link: Link, cluster_id: str) -> None:
+        """Record that another cluster answers at an address that this node dials."""
+        state, cluster_id = self._state, cluster_id[:CLUSTER_ID_SHOWN_MAX]
+        if link.foreign != cluster_id:
+            link.foreign = cluster_id
+            state.log.info("another cluster answers", address=link.address, cluster=cluster_id)
+        if self._foreign_since_us is None:
+            self._foreign_since_us = state.now_us
+
+    def dialled_by(self, stranger: NodeInfo, hello: PeerHello) -> None:
+        """Handle the hello of another cluster's node. Raises `BootstrapRevoked`."""
+        state = self._state
+        if state.me.name not in (hello.expected or ()):
+            return
+        if _is_alone(state) and _is_unwritten(state):
+            raise BootstrapRevoked(f"cluster {hello.cluster_id[:CLUSTER_ID_SHOWN_MAX]} has this node as a member")
+        self._claim = _Claim(hello.cluster_id[:CLUSTER_ID_SHOWN_MAX], stranger, state.now_us)
+        self._report()
+
+    def maintain(self) -> None:
+        """Expire a claim, update the warnings, and raise `ForeignClusterError` for seeds of the wrong cluster."""
+        if self._claim is not None and self._state.now_us - self._claim.heard_us >= CLAIM_US:
+            self._claim = None
+        if self._foreign_since_us is not None or self._warnings:
+            self._report()
+            self._check_seeds()
+
+    def _report(self) -> None:
+        state, claim = self._state, self._claim
+        is_fenced = claim is not None and _is_alone(state)
+        claimed = [] if claim is None else [_claimed(state, claim, is_fenced=is_fenced)]
+        displaced = [
+            _displaced(state, link, member)
+            for link in state.peers.links.values()
+            if link.up and link.foreign
+            for member in members_at(state, link.address)
+            if not state.peers.is_up(member.id)
+        ]
+        if len(claimed + displaced) > len(self._warnings):
+            state.log.warning("two clusters share an address", reason="; ".join(claimed + displaced))
+        self._warnings = claimed + displaced
+        state.conflict = claimed[0] if is_fenced else ""
+        state.warnings[WARNING_TOPIC] = displaced if is_fenced else self._warnings
+
+    def _check_seeds(self) -> None:
+        state = self._state
+        if self._met_own or self._foreign_since_us is None or state.map is None:
+            return
+        if state.now_us - self._foreign_since_us < FOREIGN_GRACE_US:
+            return
+        known = {node.peer_address for node in (*state.map.founding.nodes, *state.map.nodes.values())}
+        for seed in sorted(set(state.plan.seeds) - known):
+            link = state.peers.links.get(seed)
+            if link is not None and link.foreign and seed not in self._stored_seeds():
+                raise ForeignClusterError(
+                    f"the data directory belongs to cluster {state.cluster_id}, but {seed} to cluster "
+                    f"{link.foreign}; check --data-dir and --seeds"
+                )
+
+    def _stored_seeds(self) -> set[str]:
+        with suppress(DamagedError):  # they are stored again when the node meets its cluster
+            return set((self._state.store.node_value(SEEDS_KEY) or b"").decode().split(","))
+        return set()
+
+
+def _is_alone(state: State) -> bool:
+    """Return whether this node is the only one that its cluster has ever had."""
+    return state.map is not None and state.map.nodes.keys() == {state.me.id} and not state.map.removed
+
+
+def _is_unwritten(state: State) -> bool:
+    """Return whether no client has stored anything: a sole voter logs one empty entry in each term, and no other."""
+    assert state.map is not None
+    control = state.control
+    if control is None or state.repairs or control.applied < control.raft.log.last_index:
+        return False
+    if state.map.last_context > 1 or state.map.access.users or state.map.access.tokens:
+        return False
+    rafts = [replica.raft for partition, replica in state.replicas.items() if partition != CONTROL]
+    return all(raft.log.last_index <= raft.term for raft in rafts)
+
+
+def _claimed(state: State, claim: _Claim, *, is_fenced: bool) -> str:
+    name, other = state.me.name, claim.node
+    if is_fenced:
+        return (
+            f"appends are refused: cluster {claim.cluster_id} also has {name} as a member, so this one is probably an "
+            f"accident. Export its events, then restart {name} with an empty data directory and --seeds "
+            f"{other.peer_address}. Or, to keep both: rewind --servers {other.address} node remove {name}"
+        )
+    return (
+        f"cluster {claim.cluster_id} also has {name} as a member, says {other.name} at {other.peer_address}. If that "
+        "cluster is obsolete, stop its nodes. If this one was bootstrapped by accident, export its events and restart "
+        f"its nodes with empty data directories and --seeds {other.peer_address}"
+    )
+
+
+def _displaced(state: State, link: Link, member: NodeInfo) -> str:
+    return (
+        f"another cluster ({link.foreign}) answers at {link.address}, the address of {member.name}. If {member.name} "
+        "lost its disk and bootstrapped by accident, export its events, then restart it with an empty data directory "
+        f"and --seeds {state.me.peer_address}. If the machine was reused: rewind node remove {member.name}"
+    )

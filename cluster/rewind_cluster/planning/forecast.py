@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import listed, obstacles_of, shown_bytes, shown_partitions
+from rewind_cluster.planning.obstacles import listed, obstacles_of, partition_list, shown_bytes
 from rewind_cluster.planning.planner import plan
 
 MINUTE = 60
@@ -86,7 +86,7 @@ class Forecast:
         alike: dict[str, list[int]] = defaultdict(list)
         for partition, why in sorted(waits.items()):
             alike[why].append(partition)
-        lines += [f"{shown_partitions(each)} wait{'s' * (len(each) == 1)}: {why}" for why, each in alike.items()]
+        lines += [f"{partition_list(each)} wait{'s' * (len(each) == 1)}: {why}" for why, each in alike.items()]
         return lines or (["no data moves"] if self._is_about_placement else [])
 
     def _exposures(self) -> list[str]:
@@ -99,7 +99,7 @@ class Forecast:
             if label := next(lost, ""):
                 exposed[label].append(partition)
         return [
-            f"{shown_partitions(partitions)} will no longer survive the loss of one {label}"
+            f"{partition_list(partitions)} will no longer survive the loss of one {label}"
             for label, partitions in exposed.items()
         ]
 

@@ -158,6 +158,6 @@ def ranges(partitions: Iterable[int]) -> str:
     return ", ".join("-".join(map(str, run)) for run in runs)
 
 
-def shown_partitions(partitions: list[int]) -> str:
+def partition_list(partitions: list[int]) -> str:
     """Return "partition 3" or "partitions 1-3, 7"."""
     return f"partition{'' if len(partitions) == 1 else 's'} {ranges(partitions)}"

@@ -7,7 +7,7 @@ from rewind_cluster.founding import odd
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.forecast import begins_balancing
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import listed, shown_partitions
+from rewind_cluster.planning.obstacles import listed, partition_list
 from rewind_cluster.raft.quorum import majority
 
 
@@ -40,7 +40,7 @@ def _of_stopping(layout: Layout, node: str) -> Iterator[str]:
         < majority(len(layout.places[partition]))
     ]
     if needing and layout.is_connected(node):
-        yield f"do not stop {layout.nodes[node].name} yet: {shown_partitions(needing)} would have no majority"
+        yield f"do not stop {layout.nodes[node].name} yet: {partition_list(needing)} would have no majority"
 
 
 def _of_balancing(layout: Layout) -> Iterator[str]:

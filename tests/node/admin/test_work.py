@@ -4,8 +4,9 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import levels
+from rewind_cluster.planning.obstacles import ranges
 from rewind_cluster.planning.operations import changes_for
-from rewind_node.admin.work import Work, ranges, work_of
+from rewind_node.admin.work import Work, work_of
 
 GIGABYTE = 10**9
 HOUR_US = 3600 * 10**6

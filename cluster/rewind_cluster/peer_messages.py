@@ -20,7 +20,8 @@ class PeerHello:
 
     `nonce` is drawn at each start: who meets its own has dialled itself. `founding` is the founding record, if there is
     one. `member_us`: for how long this process has been a member of its cluster, 0 if it is none, nil from nodes that
-    do not say. `rival`: that of the `PeerHelloRequired` which this answers.
+    do not say. `rival`: that of the `PeerHelloRequired` which this answers. `expected`: the names of the members that
+    the sender's map has at the dialled address, nil from nodes that do not say.
     """
 
     versions: list[int]
@@ -35,6 +36,7 @@ class PeerHello:
     wall_us: int = 0
     member_us: int | None = None
     rival: bytes = b""
+    expected: list[Any] | None = None
 
 
 @message(PEER_CODEC, 2)
@@ -56,7 +58,7 @@ class PeerWelcome:
 
 @message(PEER_CODEC, 3)
 class PeerRefused:
-    """The node that was dialled refuses. `code`: cluster, version, name, partitions, copy, malformed.
+    """The node that was dialled refuses. `code`: cluster, version, name, partitions, copy, unrelated, malformed.
 
     A client that has dialled a node's address for nodes reads it as its `Refused`, so the text is in the same place.
     `member_us`, `nonce`: of the process that goes on, where the refused one runs on a copy of its data.

@@ -102,6 +102,7 @@ class Node:
         )
         self._new_id = new_id
         self._founder = Founder(me, plan)
+        self._started_us = now_us
         self._maintenance_us = now_us
         self._report_us = now_us
         self._sync_us: int | None = None
@@ -248,7 +249,7 @@ class Node:
         state.clocks.agree(state.now_us, state.clock.latest)
         self.client_protocol.expire()
         self.subscriptions.maintain()
-        self.peer_protocol.check_foreign()
+        self.peer_protocol.other_clusters.maintain()
         if state.founding is None:
             self._try_founding()
         else:
@@ -290,13 +291,15 @@ class Node:
     def _try_founding(self) -> None:
         state = self.state
         own, seeds = state.peers.own_addresses(), state.peers.seeds()
-        obstacles = self._founder.obstacles(own, seeds)
+        obstacles = self.peer_protocol.joining.obstacles() or self._founder.obstacles(own, seeds)
+        if not obstacles and own:
+            obstacles = self._founder.restraint(state.now_us - self._started_us)
         if obstacles != self._obstacles:
             self._obstacles = obstacles
             state.obstacles = list(obstacles) or [NO_SEED_YET]
             for line, is_mistake in obstacles.items():
                 (state.log.warning if is_mistake else state.log.info)("waiting to found a cluster", reason=line)
-        if self._founder.may_found(own, seeds):
+        if not obstacles and self._founder.may_found(own, seeds):
             founding = self._founder.found(seeds, self._new_id)
             self.accept_founding(founding.pack())
 

@@ -84,6 +84,7 @@ class State:
     obstacles: list[str] = field(default_factory=lambda: [NO_SEED_YET])  # what it waits for before there is a cluster
     # Problems that this node has found with itself and that do not keep it from serving, by topic. All nodes show them.
     warnings: dict[str, list[str]] = field(default_factory=dict)
+    conflict: str = ""  # why appends are refused, where another cluster has this node as a member
     draining: bool = False
     storage_full: bool = False
     storage_exhausted: bool = False

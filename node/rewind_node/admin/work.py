@@ -4,7 +4,7 @@ A leader's last report tells how much of a copy is there; all else follows from 
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from rewind_cluster import levels
@@ -13,7 +13,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, shown_bytes
+from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, partition_list, shown_bytes
 
 # Versions by feature level, for nodes that do not report theirs.
 RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.MARKS + 1), "0.2")
@@ -38,7 +38,8 @@ def work_of(situation: Situation, copied: Copied) -> Work:
     if cluster_map.level < levels.PLACES:
         return Work(_upgrade(cluster_map))
     leave = any(cluster_map.state(node) is NodeState.LEAVING for node in cluster_map.nodes)
-    if not (cluster_map.moving or leave or situation.silent_us or cluster_map.settings.balance):
+    grows = any(len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions)
+    if not (cluster_map.moving or leave or grows or situation.silent_us or cluster_map.settings.balance):
         return Work()
     return _Teller(Layout(situation), copied).tell()
 
@@ -62,22 +63,6 @@ def _upgrade(cluster_map: ClusterMap) -> list[str]:
             "go back then; to put that off: rewind settings hold-level yes"
         )
     ]
-
-
-def ranges(partitions: list[int]) -> str:
-    """Return numbers in order, those that follow each other as a range."""
-    runs: list[list[int]] = []
-    for partition in sorted(partitions):
-        if runs and runs[-1][-1] == partition - 1:
-            runs[-1][1:] = [partition]
-        else:
-            runs.append([partition])
-    return ", ".join("-".join(map(str, run)) for run in runs)
-
-
-def partition_list(partitions: list[int]) -> str:
-    """Return "partition 3" or "partitions 1-4, 7"."""
-    return f"partition{'s' if len(partitions) > 1 else ''} {ranges(partitions)}"
 
 
 def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
@@ -161,10 +146,10 @@ class _Teller:
         pace, time = self._layout.situation.pace, self._time([partition])
         return f"partition {partition} at {percent} %" + (f" ({shown_bytes(pace)}/s, {time})" if time else "")
 
-    def _time(self, partitions: Iterable[int]) -> str:
+    def _time(self, partitions: list[int]) -> str:
         """Return about how long it takes to copy what is missing of partitions, "" where nobody knows."""
         pace = self._layout.situation.pace
-        if not pace:
+        if not pace or not self._waits.keys().isdisjoint(partitions):
             return ""
         missing = 0
         for partition in partitions:

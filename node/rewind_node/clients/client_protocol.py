@@ -397,6 +397,8 @@ class ClientProtocol:
         replica = self._data_partition(batch.partition)
         if replica is None:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, "no replica of the partition is here")
+        elif state.conflict:
+            self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)
         elif self._past(batch.deadline_us):
             self._refuse_batch(client, batch, runs, Code.DEADLINE_PAST, "it arrived after its deadline")
         else:

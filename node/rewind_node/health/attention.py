@@ -16,9 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.founding import CONTROL_VOTERS_MAX, odd
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.obstacles import listed, shown_age
+from rewind_cluster.planning.obstacles import listed, partition_list, shown_age
 from rewind_cluster.status import NodeStatus, PartitionStatus
-from rewind_node.admin.work import partition_list
 from rewind_node.peers.founding import claimed_twice
 
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one

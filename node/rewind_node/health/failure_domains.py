@@ -8,9 +8,9 @@ from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.obstacles import partition_list
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import PartitionStatus
-from rewind_node.admin.work import partition_list
 
 
 class DomainRisks(NamedTuple):

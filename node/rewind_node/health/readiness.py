@@ -7,10 +7,11 @@ bad news, and it does not fail because another node is down.
 
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.obstacles import partition_list
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_node.access.overview import rebuff_lines
-from rewind_node.admin.work import partition_list, told_names
+from rewind_node.admin.work import told_names
 from rewind_node.health.sync import FRESH_US
 from rewind_node.state import State
 
@@ -21,7 +22,7 @@ def reasons_not_ready(state: State) -> list[str]:
     """Return why this node is not ready, a line each."""
     if state.founding is None:
         return rebuff_lines(state) + [f"waiting to found or join a cluster: {line}" for line in state.obstacles]
-    lines = [state.joining] if state.joining else []
+    lines = [line for line in (state.joining, state.conflict) if line]
     if state.draining:
         lines.append("this node is handing its leaderships over, to stop")
     if state.storage_full:

@@ -61,6 +61,7 @@ class Link:
     seed: Seed | None = None
     self_link: bool = False
     foreign: str = ""  # the ID of the other cluster that answers there
+    led_to: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
     hellos: int = 0  # sent since it is up
     welcomes: int = 0
     questions: list["Question"] = field(default_factory=list)
@@ -174,6 +175,7 @@ class Peers:
         if link.node is not None and link.node.id != node.id:
             self._forget(link)  # what is meant for the node that was behind it is not for this one
         link.node, link.nonce, link.seed, link.foreign = node, nonce, seed, ""
+        link.led_to = node.id
         self._choose_carrier(node.id)
 
     def _choose_carrier(self, node_id: str) -> None:

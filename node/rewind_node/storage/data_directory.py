@@ -36,6 +36,7 @@ FORMAT_VERSION = ENTRIES_IN_PIECES  # the newest that this program reads
 DIRECTORY_MODE = 0o700  # events are nobody else's to read
 SHARD = "shard-0"
 DRAFT = "shard-0.new"
+DISCARDED = "shard-0.discarded"
 LOCK = "lock"
 PID_BYTES_MAX = 32
 
@@ -119,6 +120,13 @@ class DataDirectory:
     def store_bytes(self) -> int:
         """Return the size of the database file and of its journal."""
         return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
+
+    def set_aside(self) -> None:
+        """Rename the data, so that the next `open` finds the directory empty. Only `close` may follow."""
+        with _creating(self.path):
+            shutil.rmtree(self.path / DISCARDED, ignore_errors=True)
+            (self.path / SHARD).rename(self.path / DISCARDED)
+            sync_directory(self.path)
 
     def close(self) -> None:
         """Close the store and let go of the lock. What was not committed is lost."""

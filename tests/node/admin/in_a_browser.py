@@ -65,6 +65,9 @@ def page(browser, nodes) -> Iterator[Page]:
 def test_the_cluster_is_shown_with_its_rate_its_room_and_its_groups(page):
     expect(page.locator(".node")).to_contain_text(["free"] * 4)
     expect(page.locator("#groups [data-column=parked]")).to_have_text("1")
+    expect(page.locator("#groups [data-column=members]")).to_have_text("0")
+    expect(page.locator(".node .pairs")).to_contain_text(["commit"] * 4)
+    expect(page.locator("#settings")).to_contain_text("open to everybody")
     expect(page.locator("#line")).not_to_have_attribute("d", "")
 
 
@@ -136,6 +139,7 @@ def test_a_dead_node_is_shown_and_the_page_says_when_its_own_is_gone(page, nodes
     nodes.kill(nodes.node("n3"))
     expect(page.locator(".node.down a")).to_have_text("n3")
     expect(page.locator("#attention")).to_contain_text("is down")
+    expect(page.locator("#history")).to_contain_text("n3 is down")
 
     nodes.kill(nodes.node("n1"))
     expect(page.locator("#silence")).to_contain_text("does not answer")

@@ -1,7 +1,16 @@
-// The cluster: what needs attention, what is under way, nodes, consumer groups and partitions.
+// The cluster view: health, work in progress, nodes, consumer groups, partitions, settings and recent changes.
 
 const INTERVAL_MS = 2000, STATUS_PATIENCE_MS = 5000;
 const TIGHT = 0.85; // of a node's room, used
+const CERTIFICATE_WARNING_S = 30 * 86400;
+const NOTICES = { // headings, by field of the status
+  attention: ["Needs attention", "Stop no node now. deploy/RUNBOOK.md explains each line."],
+  work: ["In progress", ""],
+  notes: ["Notes", ""],
+  security: ["Security", "See deploy/SECURITY.md."],
+};
+const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
+const isAway = node => node.state === "down" || node.state === "unresponsive";
 const seen = {status: null, throughput: null, pointer: null};
 
 // A node that serves HTTP on its own machine alone names an address that is another one for everybody else. Through a
@@ -29,16 +38,52 @@ function disk(node) {
   return [element("div", "disk", used), element("p", "ends", ...texts)];
 }
 
-function nodeCard(node, nodes) {
-  const name = element("a", "", element("span", `dot ${node.state}`), node.name);
-  if (isReached(node, nodes)) name.href = `${document.documentElement.dataset.scheme}://${node.http_address}/`;
+function duration(seconds) {
+  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= size) ?? [1, "s"];
+  return `${number(Math.floor(seconds / size))} ${unit}`;
+}
+
+const milliseconds = value => `${number(+value.toPrecision(2))} ms`;
+const pair = (name, value, className = "") =>
+  element("p", "ends", element("span", "quiet", name), element("span", className, value));
+
+// The last minute.
+function activity({activity}) {
+  if (!activity) return [];
+  const refusals = Object.entries(activity.refusals).map(([reason, count]) => `${number(count)} ${reason}`);
+  const isShedding = ["overloaded", "storage_full"].some(reason => reason in activity.refusals);
+  const commits = activity.commit_ms == null ? UNKNOWN
+    : `${milliseconds(activity.commit_ms)}, p99 < ${milliseconds(activity.commit_p99_ms)}`;
+  return [
+    pair("commit", commits),
+    pair("refused", visible(refusals.join(", ")) || "nothing", isShedding ? "bad" : ""),
+    pair("clients", number(activity.clients)),
+    pair("CPU, memory", `${number(Math.round(activity.cpu_percent))} %, ${bytes(activity.memory_bytes)}`)];
+}
+
+function keys({fingerprint, secret, certificate_expires_s: expires} = {}) {
+  const left = expires - Date.now() / 1000;
+  const until = left > 0 ? `expires in ${duration(left)}` : `expired ${duration(-left)} ago`;
+  return [
+    ...fingerprint ? [pair("key", secret ? `${fingerprint} (${secret})` : fingerprint)] : [],
+    ...expires ? [pair("certificate", until, left < CERTIFICATE_WARNING_S ? "bad" : "")] : []];
+}
+
+function nodeCard(node, status) {
+  const state = node.state === "up" && node.reasons?.length ? "unready" : node.state;
+  const name = element("a", "", element("span", `dot ${state}`), nodeName(node));
+  if (isReached(node, status.nodes)) name.href = `${document.documentElement.dataset.scheme}://${node.http_address}/`;
   else name.title = `serves HTTP at ${node.http_address}, on its own machine: see http-listen`;
+  const words = `${stateText(node)}${state === "unready" ? ", not ready" : ""} · ${duration(node.state_s)}`;
+  const labels = Object.entries(node.labels).map(([label, value]) => element("span", "role", named(`${label} ${value}`)));
   return element("div", `card node ${node.state}`,
-    element("div", "ends", name, element("span", node.state === "down" ? "quiet bad" : "quiet", stateText(node))),
+    element("div", "ends", name, element("span", isAway(node) ? "quiet bad" : "quiet", words)),
+    ...labels.length ? [element("p", "labels", ...labels)] : [],
     element("p", "", `leads ${node.leads}, holds ${counted(node.replicas, "partition")}`),
-    element("p", "quiet", node.address),
-    element("p", "quiet", [node.version && `v${node.version}`, node.pid && `pid ${node.pid}`].filter(Boolean).join(" · ")),
-    ...disk(node));
+    element("p", "quiet", [node.address, node.version && `v${node.version}`, node.pid && `pid ${node.pid}`]
+      .filter(Boolean).join(" · ")),
+    ...disk(node),
+    element("div", "pairs", ...activity(node), ...keys(status.keys.nodes[node.id])));
 }
 
 function cell(column, className, ...children) {
@@ -51,17 +96,20 @@ function groupRow(group) {
   return element("tr", "",
     cell("", "wide", group.group),
     cell("context", "left wide", link(addressOf({context: group.context}), "", group.context)),
+    cell("members", group.members ? "" : "bad", number(group.members)),
+    cell("idle partitions", group.idle ? "bad" : "", `${number(group.idle)} of ${number(group.partitions)}`),
     cell("lag", "", number(group.lag)),
     cell("parked", group.parked ? "bad" : "", number(group.parked)));
 }
 
 function replicaCell(partition, node) {
-  const replica = partition.replicas.find(candidate => candidate.node === node.name), made = cell(node.name, "left");
+  const replica = partition.replicas.find(candidate => candidate.node_id === node.id), made = cell(nodeName(node), "left");
   if (!replica) return made;
-  const role = node.state === "down" ? "down" : replica.role;
+  const role = isAway(node) ? "down" : replica.role;
   const behind = partition.commit != null && replica.match != null ? partition.commit - replica.match : 0;
   made.append(element("span", `role ${role}`, role));
-  if (behind > 0 && role !== "down") made.append(element("span", "behind", `${number(behind)} behind`));
+  const lag = behind > 0 ? `${number(behind)} behind` : partition.in_sync || replica.in_sync ? "" : "not in sync";
+  if (lag && role !== "down") made.append(element("span", replica.in_sync ? "behind quiet" : "behind", lag));
   return made;
 }
 
@@ -86,30 +134,56 @@ function health({error, partitions, attention, work}) {
   if (error) return ["down", "No news from this node"];
   if (!partitions.length) return ["down", "Not founded yet"];
   const leaderless = partitions.filter(partition => partition.leader == null).length;
-  if (leaderless) return ["down", `${counted(leaderless, "partition")} without a leader`];
+  if (leaderless && attention.length) return ["down", `${counted(leaderless, "partition")} without a leader`];
   if (attention.length) return ["attention", "Serving, and needs attention"];
-  return ["up", work.length ? "Serving, with work under way" : "All is well"];
+  return ["up", work.length ? "All is well, with work in progress" : "All is well"];
 }
 
 function showFigures() {
   if (!seen.status || !seen.throughput) return;
-  const {nodes, partitions, groups} = seen.status, up = nodes.filter(node => node.state !== "down").length;
+  const {partitions, groups} = seen.status, nodes = seen.status.nodes.filter(node => !node.former);
+  const up = nodes.filter(node => !isAway(node)).length;
+  const commits = nodes.map(node => node.activity?.commit_ms).filter(value => value != null);
   fill("figures", [
     drawChart(seen.throughput, seen.pointer),
     fact("nodes up", `${up} of ${nodes.length}`, up < nodes.length ? "bad" : ""),
+    fact("commit, slowest node", commits.length ? milliseconds(Math.max(...commits)) : UNKNOWN),
     fact("data, one copy", bytes(sum(partitions.map(partition => partition.bytes)))),
     fact("lag of all groups", groups.length ? number(sum(groups.map(group => group.lag))) : UNKNOWN)]);
 }
 
+function notice(lines, [heading, hint]) {
+  if (!lines.length) return [];
+  const title = element("div", "ends", element("h3", "", heading), element("span", "quiet", hint));
+  return [title, ...lines.map(line => element("p", "", visible(line)))];
+}
+
+function columnHead(node) {
+  const zone = node.labels.zone == null ? [] : [element("div", "quiet", named(node.labels.zone))];
+  return element("th", "left", nodeName(node), ...zone);
+}
+
+function showDetails({keys, level, settings, history}) {
+  fill("settings", [
+    fact("access", keys.secure ? "with keys only" : "open to everybody"),
+    ...keys.secure ? [fact("key rotation", keys.rotation ? `next step: ${keys.rotation}` : "none in progress")] : [],
+    fact("feature level", number(level)),
+    ...Object.entries(settings).map(([name, value]) => fact(name, visible(value) || UNKNOWN))]);
+  const changes = history.map(({text, ago_s}) =>
+    element("p", "ends", element("span", "", visible(text)), element("span", "quiet", `${duration(ago_s)} ago`)));
+  fill("history", changes.length ? changes : [element("p", "quiet", "None since this node started.")]);
+}
+
 function showStatus(status) {
-  for (const id of ["attention", "work", "security"]) fill(id, status[id].map(line => element("p", "", visible(line))));
-  fill("nodes", status.nodes.map(node => nodeCard(node, status.nodes)));
+  for (const [id, texts] of Object.entries(NOTICES)) fill(id, notice(status[id], texts));
+  fill("nodes", status.nodes.map(node => nodeCard(node, status)));
   find("consumers").hidden = !status.groups.length;
   fill("groups", status.groups.map(groupRow));
   fill("columns", [element("tr", "",
     ...["partition", "size", "term", "committed", "entries/s"].map(text => element("th", "", text)),
-    ...status.nodes.map(node => element("th", "left", node.name)))]);
+    ...status.nodes.map(columnHead))]);
   fill("partitions", status.partitions.map(partition => partitionRow(partition, status)));
+  showDetails(status);
   fill("source", [element("p", "", `Cluster ${status.cluster_id ?? UNKNOWN}, as ${status.node} sees it`)]);
   seen.status = status;
 }

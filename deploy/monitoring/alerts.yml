@@ -34,7 +34,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not serve: `rewind status` says why"
+          summary: "{{ $labels.instance }} is not ready: `rewind status` says why"
 
       - alert: RewindNeedsAttention
         # Too few copies, a replica far behind, a wrong clock: each node may be up and ready all the same.

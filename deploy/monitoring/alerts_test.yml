@@ -66,7 +66,7 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a does not serve: `rewind status` says why"}
+            exp_annotations: {summary: "a is not ready: `rewind status` says why"}
 
   - name: what needs attention for long is told once for the cluster
     interval: 1m

@@ -1,6 +1,7 @@
 """What `deploy/` has people copy fits what nodes take and tell."""
 
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -39,3 +40,19 @@ def test_alerts_and_the_guide_name_only_metrics_that_nodes_have() -> None:
 
     assert len(named) > 20
     assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= told
+
+
+@pytest.mark.parametrize(("well_times", "restarted"), [(0, ""), (2, "ab"), (4, "abc")])
+def test_the_rolling_restart_stops_no_node_unless_all_is_well(well_times, restarted) -> None:
+    (script,) = re.findall(
+        r"^```bash restart\n(.*?)^```", (DEPLOY / "README.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
+    )
+    stand_ins = f"""left={well_times}
+        rewind() {{ [ "$*" = "status --wait" ] && ((left-- > 0)); }}
+        ssh() {{ printf %.1s "$1"; }}
+    """
+
+    ended = subprocess.run(["/bin/bash", "-c", stand_ins + script], capture_output=True, text=True, check=False)
+
+    assert len(script.splitlines()) == 5
+    assert (ended.stdout, ended.returncode == 0) == (restarted, well_times == 4)

@@ -28,7 +28,7 @@ class SnapshotCollector(Collector):
         yield GaugeMetricFamily(PREFIX + "snapshot_age_seconds", age, age_s)
         if snapshot is None:
             return
-        ready = "1 while the node serves, as /readyz says."
+        ready = "1 while the node is ready, as /readyz says."
         yield GaugeMetricFamily(PREFIX + "ready", ready, float(bool(snapshot["ready"])))
         attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while all is well."
         yield GaugeMetricFamily(PREFIX + "attention_lines", attention, len(snapshot["status"].get("attention", ())))

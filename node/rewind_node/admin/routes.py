@@ -1,7 +1,7 @@
 """What HTTP answers, all of it read-only, so that no request is worth forging.
 
 GET /livez           200 while the node's loop turns: its last snapshot is younger than 5 s
-GET /readyz          200 while the node serves; else 503 with the reasons, one per line
+GET /readyz          200 while the node is ready; else 503 with the reasons, one per line
 GET /metrics         for Prometheus
 GET /api/status      the cluster as this node sees it
 GET /api/throughput  its events a second over the last hour

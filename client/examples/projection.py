@@ -3,8 +3,8 @@
 The table and its checkpoint change in the same transaction. So there is no moment at which one of them has an event
 and the other has not: each takes effect once, though this program may be killed at any instruction and run again.
 
-First it catches up, many events to a transaction; then it follows what comes, one event to a transaction, so that the
-table is never behind. Run it beside `bank.py`:
+First it catches up; then it follows what comes. `poll` returns the events that have arrived, so a transaction has one
+event while there are few, and many under load. Run it beside `bank.py`:
 
     python client/examples/projection.py accounts.sqlite
     sqlite3 accounts.sqlite "SELECT * FROM accounts"
@@ -23,7 +23,7 @@ from rewind import Event
 CONTEXT = "bank"
 PREFIX = "account-"
 SIGNS = {"Opened": 1, "Deposited": 1, "Withdrawn": -1}
-TRANSACTION_EVENTS_MAX = 1000  # while catching up: each transaction waits for the disk, whatever its size
+TRANSACTION_EVENTS_MAX = 1000  # each transaction waits for the disk, whatever its size
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS accounts (name TEXT PRIMARY KEY, cents INTEGER NOT NULL, events INTEGER NOT NULL);
@@ -73,9 +73,13 @@ def catch_up(accounts: Accounts, store: rewind.Store) -> int:
 def follow(accounts: Accounts, store: rewind.Store) -> None:
     """Take in what comes, without end."""
     with store.subscribe(after=accounts.checkpoint, types=SIGNS, prefix=PREFIX) as subscription:
-        for event in subscription:
-            accounts.take([event], subscription.checkpoint)
-            print(f"{event.stream} version {event.version}: {event.type}", flush=True)
+        while True:
+            events = subscription.poll(max_events=TRANSACTION_EVENTS_MAX, timeout=1.0)
+            checkpoint = subscription.checkpoint  # it also moves past the events that the filter leaves out
+            if checkpoint != accounts.checkpoint:
+                accounts.take(events, checkpoint)
+            for event in events:
+                print(f"{event.stream} version {event.version}: {event.type}", flush=True)
 
 
 def main(arguments: list[str] | None = None) -> None:

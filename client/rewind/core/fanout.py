@@ -61,6 +61,27 @@ def _size(events: Sequence[Event]) -> int:
     return MESSAGE_BYTES + sum([EVENT_BYTES + len(event.data) + len(event.packed_metadata or b"") for event in events])
 
 
+class ReadBudget:
+    """The bytes that the followers of one subscription hold from catching up, or have reserved for reads in flight.
+
+    A read returns whole batches of appends, however small the window is. Without a common budget, a stalled
+    subscription would hold one of them for each partition.
+    """
+
+    __slots__ = ("used", "waiting")
+
+    def __init__(self) -> None:
+        self.used = 0
+        self.waiting: list[Follower] = []
+
+    def release(self, size: int) -> None:
+        """Give bytes back, and let the waiting followers try again."""
+        self.used -= size
+        waiting, self.waiting = self.waiting, []
+        for follower in waiting:
+            follower.shared.schedule(follower)
+
+
 class Follower:
     """One partition of a subscription that a shared feed serves.
 
@@ -68,9 +89,10 @@ class Follower:
     `head`: the partition's newest position when the subscription began, None until that is known.
     """
 
-    __slots__ = ("busy", "head", "held", "is_first", "partition", "shared", "tail", "through", "version")
+    __slots__ = ("budget", "busy", "head", "held", "is_first", "partition", "shared", "tail", "through", "version")
 
-    def __init__(self, tail: Tail, partition: int, shared: "SharedFeed") -> None:
+    def __init__(self, tail: Tail, partition: int, shared: "SharedFeed", budget: ReadBudget) -> None:
+        self.budget = budget
         self.tail = tail
         self.partition = partition
         self.shared = shared
@@ -102,6 +124,8 @@ class Follower:
     def consumed(self, batch: Batch) -> None:
         """Free the window of a batch, and resume if the follower waited for that."""
         self.held -= batch.size
+        if batch.progress is None:
+            self.budget.release(batch.size)
         if not self.busy:
             self.shared.schedule(self)
 
@@ -250,6 +274,8 @@ class SharedFeed:
         follower.through = max(follower.through, through)
         size = size if rows.count else 0
         follower.held += size
+        if not attached:
+            follower.budget.used += size
         head = follower.head if follower.is_first else None
         follower.is_first = False
         self._host.deliver(Batch(follower, rows, follower.through, size, head, self if attached else None))
@@ -327,7 +353,12 @@ class SharedFeed:
         tail, partition = follower.tail, follower.partition
         view = View(fresh=False, at_least=self._oldest)
         where = tail.origin, partition
-        size = min(READ_BYTES_MAX, self._fanout.window(follower) // 2)
+        budget_bytes = self._fanout.window(follower) * len(tail.positions)
+        if follower.budget.used >= budget_bytes:
+            follower.budget.waiting.append(follower)
+            return
+        size = min(READ_BYTES_MAX, budget_bytes // 2)
+        follower.budget.used += size
         accept: Callable[[Any], None]
         if tail.stream:
             after = follower.version
@@ -340,9 +371,9 @@ class SharedFeed:
             ask = partial(read_range, *where, view, READ_TIMEOUT_US, tail.wanted, count_max=RANGE_EVENTS_MAX)
         self._reads += 1
         request = ask(after=after, bytes_max=size, reverse=False)
-        self._fanout.ask(request, partial(self._read_answered, follower, accept), now_us)
+        self._fanout.ask(request, partial(self._read_answered, follower, accept, size), now_us)
 
-    def _read_answered(self, follower: Follower, accept: Callable[[Any], None], request: Request) -> None:
+    def _read_answered(self, follower: Follower, accept: Callable[[Any], None], size: int, request: Request) -> None:
         self._reads -= 1
         self._fanout.due[self] = None
         error = request.error
@@ -351,6 +382,7 @@ class SharedFeed:
                 accept(request.result)
             except ProtocolError as wrong:
                 error = wrong
+        follower.budget.release(size)
         self._resume(follower, error)
 
     def _accept_range(self, follower: Follower, found: Range) -> None:
@@ -390,10 +422,11 @@ class Fanout:
     def add(self, tail: Tail, prefix: str) -> None:
         """Serve a subscription from the shared feeds that have this prefix as their filter."""
         followers = self._followers[tail] = []
+        budget = ReadBudget()
         for partition in tail.positions:
             source = Source(tail.origin, partition, tail.from_leaders, prefix)
             shared = self.feeds.get(source) or self.feeds.setdefault(source, SharedFeed(source, self, self._host))
-            follower = Follower(tail, partition, shared)
+            follower = Follower(tail, partition, shared, budget)
             followers.append(follower)
             self._count += 1
             shared.followers[follower] = None

@@ -168,8 +168,8 @@ class Feed:
 
     @property
     def is_starved(self) -> bool:
-        """Whether a node must send what it has."""
-        return self.connection is not None and self._held < self._window // 2
+        """Whether a node must send what it has. While something is held it need not: its window may be smaller."""
+        return self.connection is not None and not self._held
 
     # ── to the replica ──────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -340,6 +340,7 @@ def read_range(
         accept,
         place=view.place,
         partition=partition,
+        level=wanted.level,
     )
 
 

@@ -12,13 +12,18 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice, repeat
 
+import msgpack
+
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
+from rewind_cluster import levels
 from rewind_cluster.columns import ID_BYTES, Events, unpack_events
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.fast import shortcut
 from rewind_cluster.ranges import EventRow, unpack_rows
 from rewind_cluster.wire import Frame
+
+OLD_FILTER_BYTES_MAX = 64 * 1024 - 64  # nodes before 0.3.0 take headers of 64 KiB, other fields included
 
 _EVENT = partial(tuple.__new__, Event)  # what `Event._make` does, without a function of Python's
 
@@ -34,6 +39,12 @@ class Filter:
     def takes_all(self) -> bool:
         """Whether every event is wanted."""
         return self.types is None and not self.prefix
+
+    @property
+    def level(self) -> int:
+        """The feature level that a node must know to accept a request with this filter."""
+        is_large = self.types is not None and len(msgpack.packb((self.types, self.prefix))) > OLD_FILTER_BYTES_MAX
+        return levels.V0_3 if is_large else levels.FIRST
 
     def wire_types(self) -> list[str] | None:
         """Return the types as messages have them."""

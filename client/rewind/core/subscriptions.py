@@ -25,7 +25,7 @@ from rewind.core.request_types import View, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
-from rewind.errors import Overloaded, RewindError
+from rewind.errors import Overloaded, RewindError, TooLarge
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
@@ -166,6 +166,7 @@ class Feeds:
         if not self._idle:
             return
         waiting, self._idle = self._idle, []
+        too_large: dict[Tail, str] = {}
         for feed in waiting:
             if feed.not_before_us > now_us or not feed.has_room:
                 self._idle.append(feed)
@@ -174,9 +175,17 @@ class Feeds:
             if connection is None:
                 self.replicaless = True
                 self._idle.append(feed)
+            elif connection.level < feed.tail.wanted.level:
+                self._idle.append(feed)
+                too_large[feed.tail] = connection.name
             else:
                 feed.begin(connection, now_us)
                 self._served[connection.address, feed.number] = feed
+        for tail, name in too_large.items():
+            text = (
+                f"node {name} runs a release that takes no filter over 64 KiB: upgrade all nodes, or give fewer types"
+            )
+            self.fail(tail, TooLarge(f"subscription: {text}"))
 
     def _choose(self, feed: Feed, now_us: int) -> Connection | None:
         replicas = self._routing.replicas.get(feed.partition, ())

@@ -67,7 +67,7 @@ from rewind_node.partition.selection import Selection
 from rewind_node.state import State
 from rewind_node.status import status
 
-REQUEST_BYTES_MAX = 64 * 1024  # of a header: its largest texts are a few names of 4,096 characters, less than 20 KB
+REQUEST_BYTES_MAX = 72 * 1024  # of a header: the largest has a filter of 256 types and a prefix, 257 bytes each
 CLIENTS_MAX = 4096  # connections with a state; a process of an application needs one
 SILENT_US = 2 * PING_INTERVAL_US  # who has been silent for longer is asked after, with each further interval
 SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s

@@ -32,8 +32,8 @@ from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
 from rewind_node.state import State
 
-SUBSCRIPTIONS_MAX = 4096  # at one node: as many as clients
-CLIENT_SUBSCRIPTIONS_MAX = 256  # on one connection: a share of its windows is then 32 KiB
+SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a sign of life a second
+CLIENT_SUBSCRIPTIONS_MAX = 4096  # on one connection: four for each partition of the largest cluster
 PUSH_BYTES_MAX = (
     128 * 1024
 )  # of rows in one message, a larger first one excepted: what a subscriber gets before it is the next one's turn
@@ -51,6 +51,7 @@ class Subscriptions:
         self._state = state
         self._by_client: dict[bytes, dict[int, Subscription]] = {}
         self._by_partition: dict[int, dict[Subscription, None]] = {}
+        self._count = 0
         self._new: list[Subscription] = []  # wait until their replicas know what was committed before
         self._live: deque[Subscription] = deque()  # were caught up, and have news
         self._past: deque[Subscription] = deque()
@@ -58,7 +59,7 @@ class Subscriptions:
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
 
     def __len__(self) -> int:
-        return sum(map(len, self._by_partition.values()))
+        return self._count
 
     @property
     def waiting(self) -> bool:
@@ -84,6 +85,7 @@ class Subscriptions:
             return
         self._by_client.setdefault(client.route, {})[message.subscription] = subscription
         self._by_partition.setdefault(message.partition, {})[subscription] = None
+        self._count += 1
         subscription.queued = True
         self._new.append(subscription)
         self._listen(message.partition)
@@ -144,6 +146,7 @@ class Subscriptions:
 
     def _remove(self, subscription: Subscription) -> None:
         subscription.ended = True  # it may still stand in line
+        self._count -= 1
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
         if not own:
@@ -181,8 +184,11 @@ class Subscriptions:
             replica = self._state.replicas.get(partition)
             if replica is not None and self._applied.get(partition) != replica.applied:
                 self._applied[partition] = replica.applied
+                positions: dict[int, int] = {}  # by context
                 for subscription in subscriptions:
-                    if subscription.through < self._position(subscription):
+                    if subscription.context not in positions:
+                        positions[subscription.context] = self._position(subscription)
+                    if subscription.through < positions[subscription.context]:
                         self._queue(self._live, subscription)
 
     def _queue(self, line: deque[Subscription], subscription: Subscription) -> None:

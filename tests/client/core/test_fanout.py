@@ -6,15 +6,18 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from rewind import has_reached
 from rewind.core import fanout
 from rewind.core.feed import NOW
 from rewind.core.retrying import PATIENCE_US
-from rewind.errors import Closed, ContextNotFound, Overloaded
+from rewind.core.subscriptions import DOUBT_US
+from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
 from rewind.events import ANY, Event, NewEvent
 from rewind.tokens import read_token
-from rewind_cluster.client_messages import Code, ReadStream
+from rewind_cluster import levels
+from rewind_cluster.client_messages import CLIENT_CODEC, Code, ReadStream
 from rewind_cluster.ranges import ReadAll, Subscribe, SubscriptionEnded
 
 SECOND_US = 1_000_000
@@ -111,6 +114,41 @@ def test_a_slow_follower_holds_one_window_and_slows_nobody(crowded: Any, monkeyp
     assert heard(crowded, ReadAll)  # the history did not reach back so far
     assert versions(fast) == list(range(1, 42))
     assert slow.events == fast.events
+
+
+def test_a_stalled_subscription_does_not_hold_a_large_event_for_each_partition(
+    lab: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fanout, "WINDOWS_BYTES", 0)
+    monkeypatch.setattr(fanout, "NEAR_EVENTS", 0)
+    lab.core.feeds.dedicated_max = 0
+    lab.subscribe(prefix="nothing")
+    for stream in {lab.calls.partition_of(f"s{number}"): f"s{number}" for number in range(50)}.values():
+        add(lab, stream, data=bytes(100_000))
+
+    watcher = lab.subscribe(eager=False)
+    lab.settle()
+    reads = len(heard(lab, ReadAll))
+    watcher.eager = True
+    watcher.take()
+    lab.settle()
+
+    assert reads == 2
+    assert len(watcher.events) == 4
+
+
+def test_a_node_that_grants_a_smaller_window_is_not_taken_for_stuck(one: Any) -> None:
+    one.subscribe(eager=False)
+    one.settle()
+    for node in one.cluster.nodes:
+        for each in node.feeds.served.values():
+            each.wanted = replace(each.wanted, window_bytes=1)
+
+    add(one)
+    add(one)
+    one.advance(2 * DOUBT_US)
+
+    assert len(heard(one, Subscribe)) == 1
 
 
 def test_the_past_of_a_stream_is_read_by_its_index(lab: Any) -> None:
@@ -212,6 +250,20 @@ def test_a_running_subscription_waits_longer_for_room(one: Any, seconds: int, er
     one.advance(seconds * SECOND_US)
 
     assert type(watcher.inbox.error) is error
+
+
+@pytest.mark.parametrize(("count", "errors"), [(254, [type(None)] * 2), (255, [TooLarge, InvalidArgument])])
+def test_a_filter_that_an_old_node_would_hang_up_on_is_refused(one: Any, count: int, errors: list[type]) -> None:
+    types = [str(number).zfill(255) for number in range(count)]
+    for connection in one.core._connections:
+        connection.level = levels.MARKS
+
+    watcher = one.subscribe(types=types)
+    _, request = one.calls.read_all(None, None, types, "", False, "any", None, None).next_request()
+    one.ask(request)
+
+    assert [type(watcher.inbox.error), type(request.error)] == errors
+    assert all(len(CLIENT_CODEC.encode(each)) <= 64 * 1024 for each in heard(one, Subscribe) + heard(one, ReadAll))
 
 
 def test_many_feeds_that_fail_together_make_few_lines(lab: Any, caplog: pytest.LogCaptureFixture) -> None:

@@ -25,6 +25,7 @@ from eventsourcing.sqlite import SQLiteFactory, SQLiteTrackingRecorder
 from eventsourcing.utils import Environment
 
 import rewind
+from rewind.core.reads import ContextRead
 from rewind.eventsourcing import RewindFactory
 from rewind_node.testing import MemoryCluster
 
@@ -83,6 +84,40 @@ def test_notifications_are_numbered_and_selected_as_by_sqlite(factory: Factories
         assert ours.select_notifications(*asked) == theirs.select_notifications(*asked), asked
     with ours.subscribe(1, MANY_TOPICS) as subscription:
         assert [next(subscription).id, next(subscription).id] == [4, 5]
+
+
+@pytest.mark.parametrize(("stop", "scanned_max"), [(10, 50), (150, 150), (900, 1000)])
+def test_a_selection_by_topics_reads_little_beyond_its_stop(
+    factory: Factories, monkeypatch: pytest.MonkeyPatch, stop: int, scanned_max: int
+) -> None:
+    recorder = factory().application_recorder()
+    topics = ["rare" if number in (7, 120, 950) else "common" for number in range(1, 1001)]
+    stored = [StoredEvent(DOG, number, topic, b"") for number, topic in enumerate(topics, 1)]
+    for start in range(0, 1000, 50):  # nodes send whole appends
+        recorder.insert_events(stored[start : start + 50])
+    scanned, accept = [], ContextRead.accept
+
+    def counting(read: ContextRead, partition: int, chunk) -> None:
+        scanned.append(max(0, chunk.through - chunk.after))
+        accept(read, partition, chunk)
+
+    monkeypatch.setattr(ContextRead, "accept", counting)
+
+    found = recorder.select_notifications(1, 10, stop=stop, topics=["rare"])
+
+    assert [each.id for each in found] == [number for number in (7, 120) if number <= stop]
+    assert stop <= sum(scanned) <= scanned_max
+
+
+@pytest.mark.parametrize("refused", [events(DOG, 3, 2), events(DOG, 3, 3), events(CAT, 1) + events(DOG, 2)])
+def test_a_call_with_a_duplicate_snapshot_records_none(factory: Factories, refused: list[StoredEvent]) -> None:
+    recorder = factory().aggregate_recorder("snapshots")
+    recorder.insert_events(events(DOG, 2))
+
+    with pytest.raises(IntegrityError):
+        recorder.insert_events(refused)
+
+    assert [recorder.select_events(each) for each in (DOG, CAT)] == [events(DOG, 2), []]
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -228,3 +263,23 @@ def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> No
     source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
 
     assert output_of(source, env) == source.rpartition("# ")[2]
+
+
+def test_the_fixture_of_the_guide_gives_each_test_an_empty_store(tmp_path: Path) -> None:
+    guide = (Path(__file__).parents[2] / "client" / "EVENTSOURCING.md").read_text("utf-8")
+    fixtures = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[1]
+    tests = """
+from eventsourcing.application import Application
+from eventsourcing.domain import Aggregate
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_it(number):
+    with Application() as first, Application() as second:
+        first.save(Aggregate())
+        assert second.recorder.max_notification_id() == 1
+"""
+    (tmp_path / "test_it.py").write_text(fixtures + tests)
+
+    source = f"import pytest; pytest.main(['-q', {str(tmp_path)!r}])"
+
+    assert "2 passed" in output_of(source, {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"})

@@ -28,6 +28,8 @@ from rewind_cluster.names import TYPES_MAX
 
 AHEAD_MAX = 10_000  # streams remembered to be ahead, a megabyte; one that is forgotten costs a save two more trips
 UUIDS_MAX = 1024  # parsed ones that are kept: an aggregate's events tend to stand near each other
+SHORT_RANGE_MAX = 100  # notifications that cost less to fetch than it does to ask where the context ends
+FILTER_SPEEDUP = 2  # a node skips events at least this many times as fast as the client fetches and skips them
 
 
 class RewindRecorder:
@@ -131,13 +133,21 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
         if stop is not None:
             limit = max(0, min(limit, stop - after))
         types = _types(topics)
+        if types and stop is not None and not self._is_filter_cheaper(after, stop):
+            types = None
+        scanned_max = None if stop is None else max(0, stop - after)
         with self.datastore as store:
             events: Iterable[Event] = store.read_all(
-                after=after, limit=limit if types or not topics else None, types=types
+                after=after, limit=limit if types or not topics else scanned_max, types=types
             )
             if stop is not None:
                 events = takewhile(lambda event: event.position <= stop, events)
             return list(islice(_notifications(events, topics, text_ids=self.text_ids), limit))
+
+    def _is_filter_cheaper(self, after: int, stop: int) -> bool:
+        """Return whether the node should filter a range. It knows no `stop`, so it may scan to the context's end."""
+        count = stop - after
+        return count > SHORT_RANGE_MAX and (self.max_notification_id() or 0) - after <= count * FILTER_SPEEDUP
 
     def max_notification_id(self) -> int | None:
         """Return the newest notification's ID."""

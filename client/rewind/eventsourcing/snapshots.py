@@ -5,7 +5,6 @@ higher one is marked as late. Any other is higher than all before it: a search f
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
@@ -15,7 +14,7 @@ from rewind.blocking.store import Store
 from rewind.errors import WrongExpectedVersion
 from rewind.events import NO_STREAM, Event, NewEvent
 from rewind.eventsourcing.recorders import RewindRecorder
-from rewind.eventsourcing.versions import VERSION_KEY, originator_version
+from rewind.eventsourcing.versions import VERSION_KEY, Part, originator_version
 
 LATE_KEY = "late"
 
@@ -24,13 +23,17 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
     """Keeps snapshots, and finds an aggregate's highest with one read unless a late one came after it."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
-        """Record snapshots, each by itself. Raises `IntegrityError` at one whose version has a snapshot."""
+        """Record snapshots, or raise `IntegrityError` and record none if the version of one has a snapshot.
+
+        Aggregates live in different partitions, so each has an append of its own. All are checked before the first.
+        """
+        by_stream: dict[str, list[StoredEvent]] = {}
+        for snapshot in stored_events:
+            by_stream.setdefault(str(snapshot.originator_id), []).append(snapshot)
         with self.datastore as store:
-            for snapshot in stored_events:
-                while True:
-                    with suppress(WrongExpectedVersion):  # another one came between, perhaps of another version
-                        _insert(store, snapshot)
-                        break
+            appends = [_prepare(store, stream, snapshots) for stream, snapshots in by_stream.items()]
+            for append, snapshots in zip(appends, by_stream.values(), strict=True):
+                _insert(store, append, snapshots)
         return None
 
     def select_events(
@@ -56,20 +59,34 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         return sorted(found, key=lambda snapshot: snapshot.originator_version, reverse=desc)[:limit]
 
 
-def _insert(store: Store, snapshot: StoredEvent) -> None:
-    stream, version = str(snapshot.originator_id), snapshot.originator_version
-    expected, late = NO_STREAM, False
+def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
+    while True:
+        try:
+            store.append(*append)
+        except WrongExpectedVersion:  # another snapshot came between, perhaps of another version
+            append = _prepare(store, append[0], snapshots)
+        else:
+            return
+
+
+def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
+    """Return the append of one aggregate's snapshots, or raise `IntegrityError`."""
+    lowest = min(snapshot.originator_version for snapshot in snapshots)
+    expected, taken = NO_STREAM, set()
     for event in _newest_first(store, stream):
         expected = max(expected, event.version)
-        other = originator_version(event)
-        if other == version:
-            raise IntegrityError(f"aggregate {stream!r} has a snapshot of version {version} already")
-        if other > version:
-            late = True
-        elif not event.metadata[LATE_KEY]:
+        taken.add(originator_version(event))
+        if originator_version(event) < lowest and not event.metadata[LATE_KEY]:
             break
-    metadata = {VERSION_KEY: version, LATE_KEY: late}
-    store.append(stream, NewEvent(snapshot.topic, snapshot.state, None, metadata), expected)
+    events = []
+    for snapshot in snapshots:
+        version = snapshot.originator_version
+        if version in taken:
+            raise IntegrityError(f"aggregate {stream!r} has a snapshot of version {version} already")
+        taken.add(version)
+        metadata = {VERSION_KEY: version, LATE_KEY: version < max(taken)}
+        events.append(NewEvent(snapshot.topic, snapshot.state, None, metadata))
+    return stream, events, expected
 
 
 def _newest_first(store: Store, stream: str) -> Iterator[Event]:

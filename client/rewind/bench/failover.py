@@ -28,7 +28,7 @@ from rewind.bench.trickle import Trickle
 from rewind.bench.workloads import Bench
 from rewind.errors import RewindError
 
-SIGNALS = {"kill9": signal.SIGKILL, "sigstop": signal.SIGSTOP, "sigterm": signal.SIGTERM}
+SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}  # by name, because Windows lacks two
 GAP = "write gap"
 AFTERMATH_S = 1.5  # a gap that comes after the first append went through is one too
 RETURN_PATIENCE_S = 60.0  # for a node to be started again, and for replicas to be level
@@ -119,7 +119,7 @@ async def _strike(bench: Bench, store: AsyncStore, trickle: Trickle, plan: Failo
     victim = local[SystemRandom().choice(candidates)]
     led = [partition for partition in trickle.partitions if leaders[partition] == victim.name]
     struck_s = time.monotonic()
-    victim.send(SIGNALS[plan.signal])
+    victim.send(signal.Signals[SIGNALS[plan.signal]])
     try:
         await _until_felt(trickle, led, struck_s, f"{plan.signal} of {victim.name}")
         gaps_s = {partition: gap_s for partition in led if (gap_s := trickle.gap_s(partition, struck_s)) is not None}

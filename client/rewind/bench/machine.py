@@ -69,7 +69,7 @@ def look_at_machine(measured: Collection[psutil.Process], sample_s: float = SAMP
     busy.sort(key=lambda each: -each.percent)
     return MachineLoad(
         cores=os.cpu_count() or 1,
-        load_average=os.getloadavg(),
+        load_average=psutil.getloadavg(),
         busy_percent=round(sum(each.percent for each in busy), 1),
         busiest=tuple(each for each in busy if each.percent >= BUSY_PERCENT)[:BUSIEST_MAX],
     )
@@ -105,7 +105,7 @@ def _name(process: psutil.Process) -> str:
 def anonymous_bytes(pid: int | None = None) -> int:
     """Return the memory of a process, this one by default, that is no mapped file."""
     memory = psutil.Process(pid).memory_info()
-    return int(memory.rss - memory.shared)
+    return int(memory.rss - getattr(memory, "shared", 0))  # only Linux counts mapped files apart
 
 
 def cpu_seconds(processes: Iterable[psutil.Process]) -> float:

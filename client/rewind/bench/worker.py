@@ -24,7 +24,7 @@ def main() -> None:
     """Run until standard input ends."""
     client = Client(**json.loads(first_line()))
     calm_collector()
-    with asyncio.Runner(loop_factory=paced_loop if client.paced else None) as runner:
+    with asyncio.Runner(loop_factory=paced_loop if client.paced else asyncio.SelectorEventLoop) as runner:
         runner.run(serve(partial(_work, client.target)))
 
 

@@ -146,7 +146,7 @@ def check_events(packed: bytes, count: int) -> Events:
         raise TooLargeError(f"an event's data of {largest} bytes is over the limit of {DATA_BYTES_MAX}")
     for metadata in events.metadatas or ():
         if metadata is not None:
-            _check_metadata(metadata)
+            check_metadata(metadata)
     return events
 
 
@@ -171,7 +171,8 @@ def _forget(*_: object) -> None:
     return None
 
 
-def _check_metadata(packed: bytes) -> None:
+def check_metadata(packed: bytes) -> None:
+    """Raise `InvalidArgumentError` or `TooLargeError` unless nodes store this as an event's metadata."""
     if len(packed) > METADATA_BYTES_MAX:
         raise TooLargeError(f"an event's metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}")
     try:

@@ -1,9 +1,7 @@
 """`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: one event, one stream, one name at a time."""
 
-import json
 import sys
 from contextlib import suppress
-from datetime import datetime
 from typing import IO, Any
 from uuid import UUID
 
@@ -11,17 +9,19 @@ import click
 
 from rewind.arguments import Consistency
 from rewind.blocking.subscription import Subscription
-from rewind.cli.lines import time_text
+from rewind.cli.json_values import load
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import event_fields, iso, notes, shown
 from rewind.cli.terminal import print_name
+from rewind.cli.times import parse_time
 from rewind.core.feed import NOW, Now
 from rewind.engine.calls import After
 from rewind.errors import InvalidArgument
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
-from rewind_cluster.names import DATA_BYTES_MAX
+from rewind_cluster import names
 from rewind_cluster.wire import UINT_MAX
 
+POLL_S = 0.5  # on Windows Ctrl-C does not end a wait for a lock, so none is long
 AFTER_FORMS = "now, start, a checkpoint, a time like 2025-03-01T12:00 (UTC), or a position in an ordered context"
 
 
@@ -36,7 +36,7 @@ class ExpectedType(click.ParamType):  # type: ignore[type-arg] # older releases 
         if named is not None:
             return named
         if not (str(value).isascii() and str(value).isdigit() and len(str(value)) <= len(str(UINT_MAX))):
-            self.fail(f"{value!r} is neither a version nor any nor none", param, ctx)
+            self.fail(f"{names.shown(value)} is neither a version nor any nor none", param, ctx)
         return int(value)
 
 
@@ -48,11 +48,11 @@ class MetadataType(click.ParamType):  # type: ignore[type-arg] # older releases 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> dict[str, Any]:
         """Return the metadata."""
         try:
-            metadata = json.loads(value)
-        except (ValueError, RecursionError) as error:
-            self.fail(f"{value!r} is not JSON: {error}", param, ctx)
+            metadata = load(value.encode("utf-8", "surrogatepass"))
+        except InvalidArgument as error:
+            self.fail(f"{names.shown(value)}: {error}", param, ctx)
         if not isinstance(metadata, dict):
-            self.fail(f"{value!r} is not a JSON object", param, ctx)
+            self.fail(f"{names.shown(value)} is not a JSON object", param, ctx)
         return metadata
 
 
@@ -102,7 +102,7 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
     if text is not None and file is None:
         return text.encode("utf-8", "surrogateescape")
     if file is not None and text is None:
-        return file.read(DATA_BYTES_MAX + 1)  # one byte more is refused already
+        return file.read(names.DATA_BYTES_MAX + 1)  # one byte more is refused already
     raise click.UsageError("give the event's data with --data, or with --data-file")
 
 
@@ -239,8 +239,9 @@ def tail(options: Options, after: str, types: str | None, prefix: str) -> None:
     wanted = None if types is None else types.split(",")
     with options.store() as store, store.subscribe(after=start, types=wanted, prefix=prefix) as subscription:
         try:
-            for event in subscription:
-                _print_live(options, event, subscription)
+            while True:
+                for event in subscription.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
+                    _print_live(options, event, subscription)
         except KeyboardInterrupt:
             click.echo(f"rewind: to go on from here: --after {subscription.checkpoint}", err=True)
             raise
@@ -253,9 +254,9 @@ def parse_after(given: str) -> After | Now:
     if given.isascii() and given.isdigit() and len(given) <= len(str(UINT_MAX)):
         return int(given)
     with suppress(InvalidArgument):
-        return datetime.fromisoformat(time_text(given))
+        return parse_time(given)
     if "/" not in given:
-        raise InvalidArgument(f"{given!r} cannot be read; give {AFTER_FORMS}")
+        raise InvalidArgument(f"{names.shown(given)} cannot be read; give {AFTER_FORMS}")
     return given
 
 

@@ -8,13 +8,16 @@ import asyncio
 import codecs
 import os
 import stat
+import threading
 import zlib
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import Future
 from json import detect_encoding
 
 from rewind.cli.json_objects import BadLineError
 
 READ_BYTES = 256 * 1024
+RETRY_S = 0.005  # for a non-blocking pipe that is empty: it holds 64 KiB, which take about as long to import
 KNOWN_BY_BYTES = 4  # UTF-32 shows itself in four bytes, all else in fewer
 GZIP = b"\x1f\x8b"
 GZIP_WINDOW = 16 + zlib.MAX_WBITS  # as zlib is told to expect the headers of gzip
@@ -38,31 +41,37 @@ async def read_text(descriptor: int) -> AsyncIterator[bytes]:
 
 async def _chunks(descriptor: int) -> AsyncIterator[bytes]:
     """Yield what is there to be read. A pipe that is slow does not hold up the loop."""
-    may_wait = not stat.S_ISREG(os.fstat(descriptor).st_mode)
+    is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
     while True:
-        if may_wait:
-            may_wait = await _readable(descriptor)
-        else:
-            await asyncio.sleep(0)  # so that others get their turn while a large file is read
-        chunk = os.read(descriptor, READ_BYTES)
+        await asyncio.sleep(0)  # so that others get their turn while a large file is read
+        try:
+            chunk = os.read(descriptor, READ_BYTES) if is_file else await _read_in_thread(descriptor)
+        except BlockingIOError:  # the parent process has made the pipe non-blocking
+            await asyncio.sleep(RETRY_S)
+            continue
         if not chunk:
             return
         yield chunk
 
 
-async def _readable(descriptor: int) -> bool:
-    """Wait until something can be read; return False where that is always so, as with /dev/null."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    try:
-        loop.add_reader(descriptor, readable.set)
-    except PermissionError:
-        return False
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(descriptor)
-    return True
+async def _read_in_thread(descriptor: int) -> bytes:
+    """Read from a pipe or a terminal, which event loops cannot watch on Windows, and not always on macOS.
+
+    The thread is a daemon and has a descriptor of its own, so that an interrupted import does not wait for it.
+    """
+    result: Future[bytes] = Future()
+    result.set_running_or_notify_cancel()
+
+    def read(own: int) -> None:
+        try:
+            result.set_result(os.read(own, READ_BYTES))
+        except OSError as error:
+            result.set_exception(error)
+        finally:
+            os.close(own)
+
+    threading.Thread(target=read, args=(os.dup(descriptor),), daemon=True).start()
+    return await asyncio.wrap_future(result)
 
 
 class _Text:

@@ -8,19 +8,21 @@ strings and comments alone; whether an object is JSON is for those who read it.
 import re
 from collections.abc import Iterator
 
+from rewind.cli.json_values import IMPORTED_NESTING_MAX, ITEMS_MAX
 from rewind.errors import RewindError
+from rewind_cluster.names import DATA_BYTES_MAX
 
 OBJECT_BYTES_MAX = 16 * 1024 * 1024  # the largest data, escaped, and the largest metadata fit
+TOKENS_MAX = 2 * ITEMS_MAX  # brackets and comments of one object: each costs a step in Python
 SHOWN_BYTES = 30  # of what is no event, for people to find it
+MANY = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
 
 # Only characters are repeated possessively: with groups Python before 3.11.5 finds wrong ends.
-_COMMENT = re.compile(rb"(?://|#)[^\n]*+\n|/\*.*?\*/", re.DOTALL)
-_OPEN_COMMENT = re.compile(rb"/\Z|(?://|#)[^\n]*+\Z|/\*(?!.*?\*/)", re.DOTALL)
 _BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # the end of a DOS file or a padded one counts as space
 _MARK_PARTS = (b"\xef", b"\xef\xbb")  # of a byte-order mark: whoever puts files together has them anywhere
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
 _IN_OBJECT = re.compile(rb'(?:[^"{}\[\]/#]++|"(?:[^"\\\n]++|\\[^\n])*")*')
-_BEFORE_VALUE = re.compile(rb"[\[{,:]\s*\Z")
+_COMMENT_ENDS = {b"#": b"\n", b"//": b"\n", b"/*": b"*/"}
 
 
 class BadLineError(RewindError):
@@ -36,6 +38,7 @@ class JsonObjects:
         self._start = 0  # of the object that is being looked at, or of what comes before the next
         self._at = 0  # up to here the text was looked at
         self._depth = 0
+        self._tokens = 0
         self._array_line = 0  # where the array begins that holds the objects, 0 for none
         self._in_string = False  # a string that is looked at began in an earlier chunk
         self._has_comments = False
@@ -53,8 +56,7 @@ class JsonObjects:
             self._pass(self._at)
         if len(self._text) - self._start > OBJECT_BYTES_MAX:
             raise BadLineError(
-                f"line {self.line}: what begins here is longer than {OBJECT_BYTES_MAX} bytes, and no event is; if it "
-                "holds many, import what `jq -c '.events[]' FILE` prints, with its name for them"
+                f"line {self.line}: what begins here is longer than {OBJECT_BYTES_MAX} bytes, and no event is; {MANY}"
             )
 
     def finish(self) -> None:
@@ -78,11 +80,13 @@ class JsonObjects:
             found = self._text[self._start : self._start + 1]
             if found == b"{":
                 self._has_comments = False
+                self._tokens = 0
                 return True
-            if not found or self._text[self._start :] in _MARK_PARTS or _OPEN_COMMENT.match(self._text, self._start):
+            end = self._comment_end()
+            if not found or end is None or self._text[self._start : self._start + 3] in _MARK_PARTS:
                 return False
-            if comment := _COMMENT.match(self._text, self._start):
-                self._pass(comment.end())
+            if end > self._at:
+                self._pass(end)
             elif found == b"[" and not self._array_line:
                 self._array_line = self.line
                 self._pass(self._start + 1)
@@ -91,6 +95,14 @@ class JsonObjects:
                 self._pass(self._start + 1)
             else:
                 raise BadLineError(f"line {self.line}: {self._shown()} is no event, which is a JSON object: {{…}}")
+
+    def _comment_end(self) -> int | None:
+        """Return where the comment ends that begins here: here if none does, None where more text is needed."""
+        for beginning, ending in _COMMENT_ENDS.items():
+            if self._text.startswith(beginning, self._at):
+                found = self._text.find(ending, self._at + len(beginning))
+                return None if found < 0 else found + len(ending)
+        return None if self._text[self._at : self._at + 2] == b"/" else self._at
 
     def _shown(self) -> str:
         line = self._text[self._start : self._start + SHOWN_BYTES].partition(b"\n")[0]
@@ -106,18 +118,23 @@ class JsonObjects:
             self._at = inside.end()
             found = self._text[self._at : self._at + 1]
             if found in (b"{", b"["):
-                self._check_place()
+                self._check_opening()
                 self._depth += 1
             elif found in (b"}", b"]"):
                 self._depth -= 1
             elif found == b'"':  # it does not end in this chunk, or never
                 self._in_string = True
-            elif not found or _OPEN_COMMENT.match(self._text, self._at):
+            elif not found or (end := self._comment_end()) is None:
                 return False
-            elif comment := _COMMENT.match(self._text, self._at):
+            elif end == self._at:
+                raise BadLineError(f"line {self.line}: it is not JSON: it has a / that is in no text and no comment")
+            else:
                 self._has_comments = True
-                self._at = comment.end() - 1
+                self._at = end - 1
             self._at += 1
+            self._tokens += 1
+            if self._tokens > TOKENS_MAX:
+                raise BadLineError(f"line {self.line}: its data is over the limit of {DATA_BYTES_MAX} bytes; {MANY}")
             if not self._depth:
                 return True
 
@@ -138,9 +155,14 @@ class JsonObjects:
         self._at += 1
         return True
 
-    def _check_place(self) -> None:
-        """Raise `BadLineError` where something begins that cannot: else a missing bracket takes all that follows."""
-        if self._depth and not self._has_comments:
-            before = self._text[max(self._start, self._at - SHOWN_BYTES) : self._at]
-            if before.strip() and not _BEFORE_VALUE.search(before):
+    def _check_opening(self) -> None:
+        """Raise `BadLineError` for a bracket that is too deep, or misplaced: else a missing one takes all the rest."""
+        if self._depth > IMPORTED_NESTING_MAX:
+            raise BadLineError(
+                f"line {self.line}: its nesting is over the limit of {IMPORTED_NESTING_MAX} levels; give deeper data "
+                "as data_base64"
+            )
+        if self._depth and not self._has_comments and self._text[self._at - 1] not in b"[{,:":
+            before = self._text[max(self._start, self._at - SHOWN_BYTES) : self._at].rstrip()
+            if before and before[-1] not in b"[{,:":
                 raise BadLineError(f"line {self.line}: the event that begins here does not end before the next begins")

@@ -1,26 +1,43 @@
 """JSON values that keep their meaning: what is read loses nothing, and has one compact encoding.
 
-A number that a double cannot hold, or a key that comes twice, is refused.
+A number that a double cannot hold, or a key that comes twice, is refused. So is nesting beyond a fixed depth: Python's
+parsers fail at a depth that differs by caller and by version, so one of them cannot tell what another will read.
 """
 
 import json
 import re
+import sys
+from array import array
 from decimal import Decimal, InvalidOperation
+from itertools import accumulate
 from typing import Any
 
 import msgspec
 
 from rewind.errors import InvalidArgument
+from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
 
 DOUBLE_DIGITS_MAX = 767  # significant decimal digits of a double, written out in full
+# Of `data` in an imported line. Exports stay within `NESTING_MAX`, but those of earlier releases go on to almost 1,000.
+IMPORTED_NESTING_MAX = 1024
+# In one event: with its comma or bracket, an item has two bytes of compact data, or one of packed metadata.
+ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
+QUOTES_MAX = 4 * ITEMS_MAX  # more than data, `data_text` and metadata have bytes: tidying would be slow, and in vain
 
+_DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes
+_NO_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
+_MAY_NEED_TIDYING = re.compile(rb"[/#]|,\s*+[}\]]")
 _VISIBLE = re.compile(rb"[^\n]")
 _COMMENT = re.compile(rb'("(?:[^"\\]++|\\.)*")|//[^\n]*+|#[^\n]*+|/\*.*?\*/', re.DOTALL)
 _LAST_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
 
 
-def load(text: bytes) -> Any:
+def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
     """Return a JSON value, or raise an `InvalidArgument` that says why it is none, or would lose something."""
+    if _is_deeper(text, nesting_max):
+        raise InvalidArgument(f"it is nested more than {nesting_max} levels deep")
+    if len(text) > DATA_BYTES_MAX and _outside_strings(text).count(b",") > ITEMS_MAX:  # slow to parse, and in vain
+        raise InvalidArgument(f"its data is over the limit of {DATA_BYTES_MAX} bytes")
     try:
         decoded = text.decode()
     except UnicodeDecodeError as error:
@@ -33,19 +50,26 @@ def load(text: bytes) -> Any:
     except json.JSONDecodeError as error:
         place = f"column {error.colno}" if error.lineno == 1 else f"its line {error.lineno}, column {error.colno}"
         raise InvalidArgument(f"it is not JSON: {error.msg} at {place}") from None
-    except (ValueError, RecursionError) as error:
-        raise InvalidArgument(f"it is not JSON: {error}") from None
+    except InvalidArgument:
+        raise
+    except ValueError:  # from `int`
+        raise InvalidArgument(
+            f"it has a number of more than {sys.get_int_max_str_digits()} digits: give it as a text, or the data as "
+            "data_base64"
+        ) from None
+    except RecursionError:
+        raise InvalidArgument("it is nested too deeply for this version of Python") from None
 
 
 def load_typed(text: bytes) -> Any:
     """Return a JSON value as people write it, with comments and with commas before closing brackets; else as `load`."""
+    nesting_max = IMPORTED_NESTING_MAX + 1  # the line's own object is a level, too
     try:
-        return load(text)
+        return load(text, nesting_max)
     except InvalidArgument:
-        tidied = _LAST_COMMA.sub(_blank, _COMMENT.sub(_blank, text))
-        if tidied == text:
+        if not _MAY_NEED_TIDYING.search(text) or text.count(b'"') > QUOTES_MAX:
             raise
-    return load(tidied)
+    return load(_LAST_COMMA.sub(_blank, _COMMENT.sub(_blank, text)), nesting_max)
 
 
 def compact(value: object) -> bytes:
@@ -54,7 +78,9 @@ def compact(value: object) -> bytes:
 
 
 def is_compact(data: bytes) -> bool:
-    """Return whether bytes are the compact encoding of the JSON value that they hold."""
+    """Return whether bytes are the compact encoding of the JSON value that they hold, within `NESTING_MAX`."""
+    if len(data) > NESTING_MAX and _is_deeper(data, NESTING_MAX):
+        return False
     try:
         # As `compact(load(data)) == data`, but ten times as fast: an export asks it of every event.
         return _rewrite(_read_back(data)) == data
@@ -64,11 +90,27 @@ def is_compact(data: bytes) -> bool:
 
 def is_same(one: Any, other: Any) -> bool:
     """Return whether two JSON values mean the same, however they are written."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(is_same(value, other[key]) for key, value in one.items())
-    if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(is_same, one, other))
-    return bool(one == other) and isinstance(one, bool) == isinstance(other, bool)
+    pairs = [(one, other)]
+    while pairs:  # no recursion, because Python's stack is not deep enough for all values
+        one, other = pairs.pop()
+        if isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys():
+            pairs += [(value, other[key]) for key, value in one.items()]
+        elif isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
+            pairs += zip(one, other, strict=True)
+        elif isinstance(one, dict | list) or one != other or isinstance(one, bool) != isinstance(other, bool):
+            return False
+    return True
+
+
+def _is_deeper(text: bytes, nesting_max: int) -> bool:
+    if text.count(b"[") + text.count(b"{") <= nesting_max:
+        return False
+    steps = array("b", _outside_strings(text).translate(_DEPTH_STEPS, _NO_BRACKETS))
+    return nesting_max + 1 in accumulate(steps)
+
+
+def _outside_strings(text: bytes) -> bytes:
+    return b"".join(text.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
 
 
 def _blank(found: re.Match[bytes]) -> bytes:
@@ -76,10 +118,11 @@ def _blank(found: re.Match[bytes]) -> bytes:
     return found[1] or _VISIBLE.sub(b" ", found[0])
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the pairs of an object as a dict, or raise `InvalidArgument` if a key comes twice."""
     fields = dict(pairs)
     if len(fields) != len(pairs):
-        raise InvalidArgument(f"the key {_repeated(pairs)!r} comes twice in one object")
+        raise InvalidArgument(f"the key {shown(_repeated(pairs))} comes twice in one object")
     return fields
 
 
@@ -91,7 +134,9 @@ def _repeated(pairs: list[tuple[str, Any]]) -> str:
 def _exact_float(text: str) -> float:
     number = float(text)
     if repr(number) != text and not _is_written_so(number, text):
-        raise InvalidArgument(f"the number {text} would lose digits: give it as a text, or the data as data_base64")
+        raise InvalidArgument(
+            f"the number {shown(text)[1:-1]} would lose digits: give it as a text, or the data as data_base64"
+        )
     return number
 
 
@@ -117,7 +162,7 @@ def _no_constant(text: str) -> float:
 
 
 # Made once: `json.loads` and `json.dumps` would make them for each value.
-_decode = json.JSONDecoder(object_pairs_hook=_unique, parse_float=_exact_float, parse_constant=_no_constant).decode
+_decode = json.JSONDecoder(object_pairs_hook=unique_keys, parse_float=_exact_float, parse_constant=_no_constant).decode
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _read_back = msgspec.json.Decoder(float_hook=_shortest_float).decode
 _rewrite = msgspec.json.Encoder().encode

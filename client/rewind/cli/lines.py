@@ -1,10 +1,11 @@
 """Events as JSON objects, for import, export and `rewind read`: the format, and what keeps its meaning through it.
 
-    {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata"?}
+    {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata" or "metadata_base64"?}
 
 `data` is a JSON value, stored as its compact encoding in UTF-8. What is stored otherwise travels as `data_base64`, with
 `data` beside it where it is JSON, for people and their tools: the bytes count, and the two must agree. So what was
 exported is imported again to the same bytes. Nothing is stored that would mean something else than the line.
+Metadata that JSON would change travels as `metadata_base64` alone, which holds its msgpack.
 
 `time` is kept in the metadata, under `time`: as it was given where it has an offset, else in ISO with `Z`, since no
 offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is derived
@@ -17,27 +18,29 @@ A line `{"mark", "value"}` is no event, but a tracking mark.
 import base64
 import binascii
 import json
-from collections.abc import Mapping
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 import msgpack
 
 from rewind.arguments import check_mark, check_marks, check_stream, check_type
-from rewind.cli.json_values import compact, is_compact, is_same, load, load_typed
-from rewind.errors import InvalidArgument
+from rewind.cli.json_values import IMPORTED_NESTING_MAX, compact, is_compact, is_same, load, load_typed, unique_keys
+from rewind.cli.times import cut_to_microseconds, is_stored_unchanged, time_text
+from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event, NewEvent
-from rewind.packing import pack_metadata
+from rewind.packing import PackedMetadata, pack_metadata
 from rewind_cluster.clock import microseconds
-from rewind_cluster.columns import ID_BYTES
-from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX
+from rewind_cluster.columns import ID_BYTES, check_metadata
+from rewind_cluster.errors import ClusterError
+from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
 
-FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata")
+FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64")
 PLACE_FIELDS = frozenset(("version", "timestamp", "position", "partition"))  # what `rewind read` prints has all of them
 PRINTED_FIELDS = PLACE_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
 TIME = "time"
@@ -49,23 +52,30 @@ NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, a
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line's event. `id` is None where the line has none, `version` unless `rewind read` or `tail` printed it."""
+    """One line's event. `id` is None where the line has none, `version` unless `rewind read` or `tail` printed it.
+
+    `has_local_time`: its time has no offset, so its derived ID takes no digit below the microsecond into account.
+    """
 
     stream: str
     type: str
     data: bytes
     id: UUID | None
-    metadata: Mapping[str, Any] | None
+    metadata: dict[str, Any] | PackedMetadata | None
     version: int | None = None
+    has_local_time: bool = False
 
     def event(self, ordinal: int) -> NewEvent:
         """Return the event to append; `ordinal` is its place among its stream's lines, from 1."""
         given = self.id if self.id is not None else self._derived_id(ordinal)
-        return NewEvent(self.type, self.data, given, self.metadata)
+        return NewEvent(self.type, self.data, given, cast("dict[str, Any] | None", self.metadata))
 
     def _derived_id(self, ordinal: int) -> UUID:
-        metadata = pack_metadata(self.metadata) if self.metadata else None
-        content = msgpack.packb((self.stream, ordinal, self.type, self.data, metadata))
+        metadata = self.metadata
+        if self.has_local_time and isinstance(metadata, dict):  # as all releases derive it
+            metadata = {**metadata, TIME: cut_to_microseconds(metadata[TIME])}
+        packed = pack_metadata(metadata) if metadata else None
+        content = msgpack.packb((self.stream, ordinal, self.type, self.data, packed))
         raw = bytearray(blake2b(content, digest_size=ID_BYTES).digest())
         raw[6] = raw[6] & 0x0F | UUID_VERSION_CUSTOM << 4
         raw[8] = raw[8] & 0x3F | 0x80
@@ -77,6 +87,17 @@ class Line:
 
 def parse_line(text: bytes) -> Line | dict[str, int]:
     """Return the event or the mark in one line, or raise a `RewindError` that says what is wrong with it."""
+    if len(text) <= NESTING_MAX:
+        return _parse_line(text)
+    recursion_limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(recursion_limit + IMPORTED_NESTING_MAX)  # on Python 3.11 each level of JSON counts
+    try:
+        return _parse_line(text)
+    finally:
+        sys.setrecursionlimit(recursion_limit)
+
+
+def _parse_line(text: bytes) -> Line | dict[str, int]:
     fields = load_typed(text)
     if not isinstance(fields, dict):
         raise InvalidArgument("it is not a JSON object")
@@ -86,14 +107,17 @@ def parse_line(text: bytes) -> Line | dict[str, int]:
     is_printed = fields.keys() >= PLACE_FIELDS
     _check_fields(fields, PRINTED_FIELDS if is_printed else frozenset(FIELDS))
     if is_printed and type(fields["version"]) is not int:
-        raise InvalidArgument(f"its version {fields['version']!r} is not a number")
+        raise InvalidArgument(f"its version {shown(fields['version'])} is not a number")
+    metadata = _metadata(fields, is_printed=is_printed)
+    is_time_stored = isinstance(metadata, dict) and TIME in metadata and TIME not in fields.get("metadata", ())
     return Line(
         check_stream(fields["stream"]),
         check_type(fields["type"]),
         _data(fields),
         _id(fields.get("id")),
-        _metadata(fields, is_printed=is_printed),
+        metadata,
         fields["version"] if is_printed else None,
+        is_time_stored and time_text(fields[TIME]) != fields[TIME],
     )
 
 
@@ -105,8 +129,8 @@ def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:
         )
     if unknown := fields.keys() - known:
         raise InvalidArgument(
-            f"it has the unknown field {min(unknown)!r}: an event has {', '.join(FIELDS)}; what else belongs to it "
-            "goes into data or metadata"
+            f"it has the unknown field {shown(min(unknown))}: an event has {', '.join(FIELDS)}; what else belongs "
+            "to it goes into data or metadata"
         )
     for name in ("stream", "type"):
         if name not in fields:
@@ -119,8 +143,10 @@ def _data(fields: dict[str, Any]) -> bytes:
     elif "data" in fields:
         try:
             data = compact(fields["data"])
-        except (ValueError, RecursionError) as error:
-            raise InvalidArgument(f"its data cannot be encoded: {error}") from None
+        except UnicodeEncodeError:
+            raise InvalidArgument(
+                "its data has half of a surrogate pair, which UTF-8 cannot hold: give the data as data_base64"
+            ) from None
     else:
         raise InvalidArgument("it has neither 'data' nor 'data_base64'")
     if len(data) > DATA_BYTES_MAX:
@@ -130,10 +156,7 @@ def _data(fields: dict[str, Any]) -> bytes:
 
 def _decoded(fields: dict[str, Any]) -> bytes:
     """Return the bytes that `data_base64` has, which what stands beside it must agree with."""
-    try:
-        data = base64.b64decode(fields["data_base64"], validate=True)
-    except (binascii.Error, ValueError, TypeError) as error:
-        raise InvalidArgument(f"its data_base64 cannot be decoded: {error}") from None
+    data = _from_base64(fields, "data_base64")
     for name in ("data", "data_text"):
         # A null is what tools make of a field that is not there, but also JSON's null, whose bytes would then say so.
         if fields.get(name) is not None and not _agrees(name, fields[name], data):
@@ -144,43 +167,59 @@ def _decoded(fields: dict[str, Any]) -> bytes:
     return data
 
 
-def _agrees(name: str, shown: Any, data: bytes) -> bool:
+def _from_base64(fields: dict[str, Any], name: str) -> bytes:
     try:
-        return is_same(load(data), shown) if name == "data" else data.decode() == shown
-    except (InvalidArgument, UnicodeDecodeError, RecursionError):
+        return base64.b64decode(fields[name], validate=True)
+    except (binascii.Error, ValueError, TypeError) as error:
+        raise InvalidArgument(f"its {name} cannot be decoded: {error}") from None
+
+
+def _agrees(name: str, value: Any, data: bytes) -> bool:
+    try:
+        return is_same(load(data, IMPORTED_NESTING_MAX), value) if name == "data" else data.decode() == value
+    except (InvalidArgument, UnicodeDecodeError):
         return False
 
 
 def _id(given: object) -> UUID | None:
     if given is None:
         return None
-    try:
-        return UUID(given)  # type: ignore[arg-type] # anything but a text raises
-    except (ValueError, TypeError, AttributeError):
-        raise InvalidArgument(f"its id {given!r} is no UUID") from None
+    with suppress(ValueError):
+        # `UUID` alone also takes what `int` does, such as "0x", "+" and "_", and makes another ID of it.
+        if isinstance(given, str) and (found := UUID(given)).hex in given.replace("-", "").lower():
+            return found
+    raise InvalidArgument(f"its id {shown(given)} is no UUID")
 
 
-def _metadata(fields: dict[str, Any], *, is_printed: bool) -> dict[str, Any] | None:
+def _metadata(fields: dict[str, Any], *, is_printed: bool) -> dict[str, Any] | PackedMetadata | None:
+    if "metadata_base64" in fields:
+        return _packed_metadata(fields, is_printed=is_printed)
     metadata = fields.get("metadata", {})
     if not isinstance(metadata, dict):
         raise InvalidArgument("its metadata is not a JSON object")
-    if TIME in fields and not (is_printed and TIME in metadata):  # printed events have the time of their append, too
+    if metadata:
+        pack_metadata(metadata)
+    if TIME in fields and (not is_printed or _has_room_for_time(metadata)):  # a printed time is that of the append
         if TIME in metadata:
             raise InvalidArgument("it has a time, and another in its metadata")
         metadata = {**metadata, TIME: time_text(fields[TIME])}
-    if metadata:
         pack_metadata(metadata)
     return metadata or None
 
 
-def time_text(given: object) -> str:
-    """Return a time as it is kept: as given where it has an offset, else in ISO with `Z`. Raises `InvalidArgument`."""
+def _packed_metadata(fields: dict[str, Any], *, is_printed: bool) -> PackedMetadata:
+    if "metadata" in fields or (TIME in fields and not is_printed):
+        raise InvalidArgument("its metadata_base64 is all of its metadata: remove it, or remove metadata and time")
+    packed = PackedMetadata(_from_base64(fields, "metadata_base64"))
     try:
-        time = datetime.fromisoformat(given)  # type: ignore[arg-type] # anything but a text raises
-    except (ValueError, TypeError):
-        raise InvalidArgument(f"its time {given!r} is no ISO time such as 2024-05-01T12:00:00+02:00") from None
-    assert isinstance(given, str)
-    return given if time.tzinfo is not None else time.isoformat() + "Z"
+        check_metadata(packed)
+    except ClusterError as error:
+        raise InvalidArgument(f"its metadata_base64 is wrong: {error}") from None
+    return packed
+
+
+def _has_room_for_time(metadata: dict[str, Any]) -> bool:
+    return TIME not in metadata and len(msgpack.packb(metadata)) <= METADATA_BYTES_MAX - TIME_BYTES
 
 
 def is_stored(new: NewEvent, event: Event) -> bool:
@@ -190,11 +229,15 @@ def is_stored(new: NewEvent, event: Event) -> bool:
     """
     if (new.type, new.data) != (event.type, event.data):
         return False
-    wanted, metadata = dict(new.metadata or {}), event.metadata
-    if TIME not in wanted or TIME not in metadata:
+    metadata = json_metadata(event.packed_metadata)
+    if metadata is None or isinstance(new.metadata, PackedMetadata):
+        return bool(new.metadata) and pack_metadata(new.metadata) == event.packed_metadata
+    wanted = dict(new.metadata or {})
+    is_cut = isinstance(wanted.get(TIME), str) and cut_to_microseconds(wanted[TIME]) == metadata.get(TIME)
+    if is_cut or TIME not in wanted or TIME not in metadata:
         wanted.pop(TIME, None)
         metadata.pop(TIME, None)
-    return wanted == metadata and is_same(wanted, metadata)
+    return is_same(wanted, metadata)
 
 
 # ── out ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -205,7 +248,7 @@ def data_fields(data: bytes) -> dict[str, Any]:
     if is_compact(data):
         return {"data": json.loads(data)}
     fields: dict[str, Any] = {}
-    with suppress(InvalidArgument, ValueError, RecursionError):
+    with suppress(InvalidArgument, ValueError):
         value = load(data)
         compact(value)
         fields["data"] = value
@@ -226,21 +269,35 @@ def export_line(event: Event) -> bytes:
 
 
 def _time_and_metadata(event: Event, packed: bytes) -> tuple[bytes, bytes]:
-    metadata = event.metadata
-    if _is_kept_time(metadata.get(TIME)):
+    metadata = json_metadata(packed)
+    if metadata is None:
+        return b"", b',"metadata_base64":"%b"' % base64.b64encode(packed)
+    if is_stored_unchanged(metadata.get(TIME)):
         time = b',"time":' + dump(metadata.pop(TIME))
-    elif TIME in metadata or len(packed) > METADATA_BYTES_MAX - TIME_BYTES:
-        time = b""  # there is no place where an import could keep it
     else:
-        time = _time_text(event.timestamp)
+        time = _time_text(event.timestamp) if _has_room_for_time(metadata) else b""
     return time, b',"metadata":' + dump(metadata) if metadata else b""
 
 
-def _is_kept_time(value: object) -> bool:
+def metadata_fields(packed: bytes | None) -> dict[str, Any]:
+    """Return `metadata`, or `metadata_base64` where JSON would change it."""
+    metadata = json_metadata(packed)
+    return {"metadata_base64": base64.b64encode(packed or b"").decode()} if metadata is None else {"metadata": metadata}
+
+
+def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
+    """Return stored metadata if an import would take it as JSON, else None.
+
+    Nodes store more than this client sends: bytes, NaN, extension types, repeated keys, and deeper nesting.
+    """
+    if packed is None:
+        return {}
     try:
-        return value is not None and time_text(value) == value
-    except InvalidArgument:
-        return False
+        metadata: dict[str, Any] = msgpack.unpackb(packed, object_pairs_hook=unique_keys)
+        pack_metadata(metadata)
+    except (ValueError, RewindError):
+        return None
+    return metadata
 
 
 @lru_cache(NAMES_CACHED_MAX)

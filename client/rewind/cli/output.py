@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from rewind.cli.json_values import compact, load
-from rewind.cli.lines import data_fields
+from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
 from rewind.events import Event
@@ -40,7 +40,7 @@ def event_fields(event: Event) -> dict[str, Any]:
         "type": event.type,
         **_data_fields(event.data),
         "id": str(event.id),
-        "metadata": event.metadata,
+        **metadata_fields(event.packed_metadata),
         "timestamp": str(event.timestamp),
         "time": iso(event),
         "position": event.position,
@@ -70,12 +70,14 @@ def shown(data: bytes) -> str:
         return f"<{len(data)} bytes>"
     if shown_text(text) == text:
         return text
-    with suppress(InvalidArgument, ValueError, RecursionError):
+    with suppress(InvalidArgument, ValueError):
         return shown_text(compact(load(data)).decode())  # JSON of several lines
     return "'" + shown_text(text.replace("\\", "\\\\")) + "'"
 
 
 def notes(event: Event) -> str:
     """Return metadata for people, where there is any."""
-    metadata = event.metadata
+    metadata = json_metadata(event.packed_metadata)
+    if metadata is None:
+        return f"  <{len(event.packed_metadata or ())} bytes of metadata>"
     return f"  {shown_text(json.dumps(metadata, ensure_ascii=False))}" if metadata else ""

@@ -4,6 +4,7 @@ Results go to stdout, everything else to stderr. Exit codes: 0; 1 with one line 
 130 interrupted.
 """
 
+import errno
 import gc
 import os
 import sys
@@ -129,14 +130,19 @@ def _run(arguments: Sequence[str]) -> int:
     except (KeyboardInterrupt, click.Abort):
         click.echo("rewind: interrupted", err=True)
         return EXIT_INTERRUPTED
-    except BrokenPipeError:
-        # Whoever read our output has gone. Python would complain about it once more at the end.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return EXIT_ERROR
     except (RewindError, OSError) as error:
-        click.echo("rewind: " + shown_error(_explained(error)), err=True)
+        if _is_broken_pipe(error):
+            # Whoever read our output has gone. Python would complain about it once more at the end.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        else:
+            click.echo("rewind: " + shown_error(_explained(error)), err=True)
         return EXIT_ERROR
     return result if isinstance(result, int) else 0
+
+
+def _is_broken_pipe(error: Exception) -> bool:
+    is_invalid_write = isinstance(error, OSError) and error.errno == errno.EINVAL and not error.filename
+    return isinstance(error, BrokenPipeError) or (is_invalid_write and sys.platform == "win32")
 
 
 def _explained(error: RewindError | OSError) -> str:

@@ -43,7 +43,8 @@ def import_events(options: Options, files: Sequence[str], in_order: bool, rate: 
     --json read` print them; it may be packed with gzip. Importing the same again changes nothing, so an import that was
     interrupted is simply started again. Files that go on where others end are named together, in order.
     """
-    return asyncio.run(_import(options, files, rate, in_order=in_order))
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default cannot watch sockets
+        return runner.run(_import(options, files, rate, in_order=in_order))
 
 
 @contextmanager

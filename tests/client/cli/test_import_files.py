@@ -79,6 +79,8 @@ def test_what_is_in_texts_never_cuts_an_object(objects: list[object], size: int)
         ('{"a":1}\n\n{"a":"b}\n{"a":1}\n', r"line 3: .* without its closing quote .* written \\n"),
         ('{"a":1}\n{"a":', "line 2: what begins here has no end: is the file cut off"),
         ('\n[{"a":1},\n{"a":1}\n', "line 2: the array that begins here has no end: is the file cut off"),
+        ('{"a":1/2}', "line 1: it is not JSON"),
+        pytest.param('{"a":' + "[" * 1025, "line 1: its nesting is over the limit of 1024 levels", id="deep"),
         ("/* [", "line 1: what begins here has no end"),
     ],
 )
@@ -96,6 +98,14 @@ def test_an_object_without_end_is_refused_before_it_fills_the_memory() -> None:
 
     with pytest.raises(BadLineError, match="line 1: what begins here is longer than"):
         list(objects.accept(b"x" * READ_BYTES))
+
+
+def test_an_object_with_more_brackets_than_fit_into_an_event_is_refused_before_its_end(monkeypatch) -> None:
+    monkeypatch.setattr("rewind.cli.json_objects.TOKENS_MAX", 100)
+
+    assert len(list(cut(b'{"a":[%b1]}' % (b"[]," * 48) * 3))) == 3
+    with pytest.raises(BadLineError, match="line 1: its data is over the limit"):
+        list(cut(b'{"a":[' + b"[]," * 50))
 
 
 @pytest.mark.parametrize(

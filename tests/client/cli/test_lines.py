@@ -10,11 +10,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rewind.cli.json_values import compact, is_compact
-from rewind.cli.lines import data_fields, export_line, parse_line, time_text
+from rewind.cli.json_values import IMPORTED_NESTING_MAX, compact, is_compact
+from rewind.cli.lines import data_fields, export_line, is_stored, parse_line
+from rewind.cli.times import time_text
 from rewind.errors import RewindError
 from rewind.events import Event
-from rewind_cluster.names import METADATA_BYTES_MAX
+from rewind_cluster.names import METADATA_BYTES_MAX, NESTING_MAX
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 json_values = st.recursive(
@@ -88,6 +89,12 @@ def test_data_is_shown_as_json_and_its_bytes_where_they_would_be_lost(data: byte
         ("2015-08-25T14:35:29", "2015-08-25T14:35:29Z"),
         ("2015-08-25 14:35:29.5", "2015-08-25T14:35:29.500000Z"),
         ("2015-08-25", "2015-08-25T00:00:00Z"),
+        ("20150825T143529", "2015-08-25T14:35:29Z"),
+        ("2015-08-25-14:35:29", "2015-08-25T14:35:29Z"),
+        ("2015-08-25T14:35:29.123456789-03:30", "2015-08-25T14:35:29.123456789-03:30"),
+        ("2015-08-25T14:35:29.123456789", "2015-08-25T14:35:29.123456789Z"),
+        ("2015-08-25T14:35:29.0000001", "2015-08-25T14:35:29.0000001Z"),
+        ("2015-08-25T14:35:29.1234560", "2015-08-25T14:35:29.123456Z"),
     ],
 )
 def test_a_time_is_kept_as_given_and_without_an_offset_means_utc(given_time: str, kept: str) -> None:
@@ -95,6 +102,60 @@ def test_a_time_is_kept_as_given_and_without_an_offset_means_utc(given_time: str
 
     assert parsed.metadata == {"user": "7", "time": kept}
     assert time_text(kept) == kept
+
+
+@pytest.mark.parametrize(
+    "given_time", ["1711011200000", "2024-05-01+02:00", "2024-05-01-02:00", "2024-05-01T12:30.5", "20240501120"]
+)
+def test_a_time_that_would_become_another_is_refused(given_time: str) -> None:
+    with pytest.raises(RewindError, match="is no ISO time"):
+        parse_line(line(time=given_time))
+
+
+@pytest.mark.parametrize(("given_time", "cut"), [("29.1234567", "29.123456"), ("29.0000001", "29")])
+def test_an_event_whose_time_an_earlier_release_has_cut_is_recognised(given_time: str, cut: str) -> None:
+    new, old = (parse_line(line(time=f"2015-08-25T14:35:{seconds}")).event(1) for seconds in (given_time, cut))
+
+    assert new.id == old.id
+    assert is_stored(new, event(metadata=dict(old.metadata)))
+    assert not is_stored(new, event(metadata={"time": "2015-08-25T14:35:30Z"}))
+
+
+@pytest.mark.parametrize("depth", [NESTING_MAX + 1, 988, IMPORTED_NESTING_MAX])
+def test_deep_data_as_earlier_releases_exported_it_is_imported(depth: int) -> None:
+    compacted, spaced = (b"[" * depth + inner + b"]" * depth for inner in (b"", b" "))
+    text = b'{"stream":"s","type":"T","data":%b' % compacted
+
+    assert parse_line(text + b"}").data == compacted
+    assert parse_line(text + b',"data_base64":"%b"}' % b64encode(spaced)).data == spaced
+
+
+def test_data_is_exported_as_json_up_to_the_nesting_limit_and_brackets_in_texts_do_not_count() -> None:
+    inner = json.dumps("[" * 2000 + '\\"' + "{" * 2000 + "\\").encode()
+    at_limit, beyond = (b"[" * depth + inner + b"]" * depth for depth in (NESTING_MAX, NESTING_MAX + 1))
+
+    assert list(data_fields(at_limit)) == ["data"]
+    assert list(data_fields(beyond)) == ["data_base64"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        line(id="x" * 9999),
+        line(time="x" * 9999),
+        line(**{"x" * 9999: 1}),
+        printed().replace(b"3,", b"[%b1]," % (b"1," * 9999), 1),
+        b'{"data":0.%b}' % (b"1" * 9999),
+        b'{"data":%b}' % (b"1" * 9999),
+        b'{"%b":1,"%b":1}' % (b"x" * 9999, b"x" * 9999),
+    ],
+    ids=len,
+)
+def test_a_refusal_does_not_repeat_a_long_value(text: bytes) -> None:
+    with pytest.raises(RewindError) as refusal:
+        parse_line(text)
+
+    assert len(str(refusal.value)) < 300
 
 
 def test_a_kept_time_is_exported_as_the_time() -> None:
@@ -276,6 +337,10 @@ def test_data_that_python_would_write_otherwise_is_not_compact(data: bytes) -> N
         line(type="a\nb"),
         line(id="x"),
         line(id=5),
+        line(id="0x" + "1" * 30),
+        line(metadata_base64="kA=="),  # an array
+        line(metadata_base64="gA==", metadata={"a": 1}),
+        line(metadata_base64="gA==", time="2015-08-25"),
         line(time="yesterday"),
         line(time=5),
         line(metadata=[]),

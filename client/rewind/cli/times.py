@@ -1,0 +1,73 @@
+"""Times in imported files and in `--after`: ISO 8601, where no offset means UTC.
+
+`datetime.fromisoformat` alone would misread some: it takes any character between date and time, so "1711011200000" is
+a day of the year 1711, and it takes a fraction of a minute for one of a second. So the form is checked first.
+"""
+
+import re
+from datetime import UTC, datetime
+
+from rewind.errors import InvalidArgument
+from rewind_cluster.names import shown
+
+_ISO_TIME = re.compile(
+    r"""
+    \d{4} (?: -\d\d-\d\d | \d{4} | -W\d\d(?:-\d)? | W\d\d\d? )
+    (?:
+        (?: [^-+.\d] | -(?=\d\d:\d\d:) )  # behind a date, "-02:00" is an offset
+        (?: [01]\d | 2[0-3] ) (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
+        (?: [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
+    )?
+    """,
+    re.ASCII | re.VERBOSE,
+)
+_BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
+
+
+def parse_time(given: str) -> datetime:
+    """Return the time that a text names, to the microsecond. Raises `InvalidArgument`."""
+    if not _ISO_TIME.fullmatch(given):
+        raise _no_time(given)
+    time = _read(given)
+    return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def time_text(given: object) -> str:
+    """Return a time as it is stored: unchanged if it has an offset, else in ISO with `Z`. Raises `InvalidArgument`."""
+    if not isinstance(given, str):
+        raise _no_time(given)
+    time = _read(given)
+    if time.tzinfo is not None:
+        return given
+    found = _ISO_TIME.fullmatch(given)
+    if not found:
+        raise _no_time(given)
+    digits = (found["below_microseconds"] or "").rstrip("0")
+    return f"{time.isoformat(timespec='microseconds' if digits else 'auto')}{digits}Z"
+
+
+def is_stored_unchanged(value: object) -> bool:
+    """Return whether a value is a well-formed time that `time_text` returns as it is."""
+    try:
+        return isinstance(value, str) and bool(_ISO_TIME.fullmatch(value)) and _read(value).tzinfo is not None
+    except InvalidArgument:
+        return False
+
+
+def cut_to_microseconds(text: str) -> str:
+    """Return what releases before 0.3.0 stored of a time without an offset, given the result of `time_text`."""
+    return _BELOW_MICROSECONDS.sub(r"\1Z", text)
+
+
+def _read(given: str) -> datetime:
+    try:
+        return datetime.fromisoformat(given)
+    except ValueError:
+        raise _no_time(given) from None
+
+
+def _no_time(given: object) -> InvalidArgument:
+    return InvalidArgument(
+        f"its time {shown(given)} is no ISO time such as 2024-05-01T12:00:00+02:00; convert it, or move it into "
+        "the metadata, where any value is kept"
+    )

@@ -208,8 +208,14 @@ def _metadata(metadata: Mapping[str, Any] | None) -> bytes | None:
     return pack_metadata(metadata)
 
 
+class PackedMetadata(bytes):
+    """Metadata as a node has stored it, which `rewind import` sends unchanged: it may hold more than JSON values."""
+
+
 def pack_metadata(metadata: object) -> bytes:
     """Return metadata, packed. Raises `InvalidArgument` or `TooLarge`."""
+    if type(metadata) is PackedMetadata:
+        return bytes(metadata)
     if not isinstance(metadata, Mapping):
         raise InvalidArgument(f"an event's metadata {metadata!r} is not a mapping; nothing was sent")
     try:

@@ -6,6 +6,7 @@ Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and t
 never stands in a URL, for those get into logs; and no error repeats a URL, for somebody may have put one there.
 """
 
+import os  # noqa: TID251 - it reads a variable
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.names import DEFAULT_CONTEXT
 
 SCHEME = "rewind"
+SERVERS_VARIABLE = "REWIND_SERVERS"
 TIMEOUT_DEFAULT_S = 10.0
 ADDRESSES_MAX = 100  # a client needs one that is up; a hundred is a mistake
 PORT_MAX = 65_535
@@ -47,14 +49,21 @@ def parse_target(
 ) -> Target:
     """Return the target in a URL or list of addresses; the other arguments override the URL's.
 
-    Without `where` it is the credentials' servers, and without these `otherwise`.
+    Without `where` the first of these counts: the servers of the `credentials` given, `REWIND_SERVERS`, the servers of
+    `REWIND_CREDENTIALS`, `otherwise`.
     """
+    loaded = None if credentials is None else load_credentials(credentials)
+    if where is None and not (loaded and loaded.servers):
+        where = os.environ.get(SERVERS_VARIABLE, "").strip() or None
     url_context, url_timeout, url_credentials = DEFAULT_CONTEXT, TIMEOUT_DEFAULT_S, None
     if isinstance(where, str) and "://" in where:
         where, url_context, url_timeout, url_credentials = _parse_url(where)
-    loaded = load_credentials(url_credentials if credentials is None else credentials)
+    if credentials is None:
+        loaded = load_credentials(url_credentials)
     if where is None:
         where = loaded.servers if loaded and loaded.servers else otherwise
+    if where is None:
+        raise InvalidArgument(f"no servers to connect to: give rewind://HOST:PORT, or set {SERVERS_VARIABLE}")
     return Target(
         parse_addresses(where),
         check_context(url_context if context is None else context),

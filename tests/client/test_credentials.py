@@ -74,3 +74,15 @@ def test_the_administrator_believes_a_plain_node_only_if_it_proves_the_key_to_th
     core.received("a:1", [CLIENT_CODEC.encode(welcome)], 2)
 
     assert core.cluster_id == believed
+
+
+def test_the_variable_names_the_servers_unless_an_argument_does(monkeypatch):
+    with pytest.raises(InvalidArgument, match="set REWIND_SERVERS"):
+        parse_target(None)
+    monkeypatch.setenv("REWIND_SERVERS", "rewind://c:1/orders")
+    monkeypatch.setenv("REWIND_CREDENTIALS", TEXT)
+
+    targets = [parse_target(None), parse_target("d:1"), parse_target(None, credentials=TEXT)]
+
+    assert [each.addresses for each in targets] == [("c:1",), ("d:1",), ("a:1", "b:1")]
+    assert [each.context for each in targets] == ["orders", "default", "default"]

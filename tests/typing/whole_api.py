@@ -200,6 +200,7 @@ def administering_groups(store: Store) -> None:
 
 def the_cluster(store: Store) -> None:
     assert_type(store.create_context("ledger", ordered=True, timeout=1), Context)
+    assert_type(store.with_context("ledger", timeout=1), Store)
     store.delete_context("ledger", timeout=1)
     assert_type(store.contexts(timeout=1), list[Context])
     assert_type(store.status(timeout=1), dict[str, Any])
@@ -287,6 +288,9 @@ async def administering_groups_async(store: AsyncStore) -> None:
 
 async def the_cluster_async(store: AsyncStore) -> None:
     assert_type(await store.create_context("ledger", ordered=True, timeout=1), Context)
+    assert_type(await store.with_context("ledger", timeout=1), AsyncStore)
+    async with store.with_context("ledger") as ledger:
+        assert_type(ledger, AsyncStore)
     await store.delete_context("ledger", timeout=1)
     assert_type(await store.contexts(timeout=1), list[Context])
     assert_type(await store.status(timeout=1), dict[str, Any])

@@ -2,14 +2,15 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from dataclasses import replace
 from os import PathLike
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 from rewind.aio.group import AsyncGroup
 from rewind.aio.readers import AsyncContextReader, AsyncEventReader, AsyncNameReader
 from rewind.aio.subscription import AsyncSubscription
-from rewind.arguments import Consistency, check_stream, check_timeout, check_tracing
+from rewind.arguments import Consistency, check_context, check_stream, check_timeout, check_tracing
 from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
@@ -18,6 +19,7 @@ from rewind.core.requests import Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.group_admin import Chosen, GroupAdmin, run_async
 from rewind.engine.loop import LoopEngine
+from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, now_us
 from rewind.errors import RewindError
 from rewind.events import ANY, AppendResult, Context
@@ -49,9 +51,17 @@ def connect_async(
 class Connecting:
     """A connection to be made: await it, or enter it."""
 
-    def __init__(self, target: Target, tracing: Tracing | None = None) -> None:
+    def __init__(
+        self,
+        target: Target,
+        tracing: Tracing | None = None,
+        lender: Ownership[LoopEngine] | None = None,
+        timeout_us: int | None = None,
+    ) -> None:
         self._target = target
         self._tracing = tracing
+        self._lender = lender
+        self._timeout_us = timeout_us
         self._store: AsyncStore | None = None
 
     def __await__(self) -> "Generator[Any, None, AsyncStore]":
@@ -68,9 +78,9 @@ class Connecting:
             await self._store.close()
 
     async def _connect(self) -> "AsyncStore":
-        store = AsyncStore(self._target, self._tracing)
+        store = AsyncStore(self._target, self._tracing, self._lender)
         try:
-            await store.open_context()
+            await store.open_context(self._timeout_us)
         except BaseException:
             await store.close()
             raise
@@ -82,21 +92,46 @@ class AsyncStore:
 
     Every call takes `timeout`, seconds in total whatever is retried meanwhile. Cancelling a task that waits for an
     append does not call the append back: it may still take effect. Another event loop and another thread are refused
-    with `InvalidArgument`, a forked child with `Closed`.
+    with `InvalidArgument`, a forked child with `Closed`. A store that nobody holds, nor any of its readers,
+    subscriptions or groups, is closed with a `ResourceWarning`.
     """
 
-    def __init__(self, target: Target, tracing: Tracing | None = None) -> None:
+    def __init__(
+        self, target: Target, tracing: Tracing | None = None, lender: Ownership[LoopEngine] | None = None
+    ) -> None:
         self._target = target
-        self._engine = LoopEngine(target.addresses, PROGRAM, Keychain(target.credentials))
+        self._tracing = tracing
+        self._engine = lender.engine if lender else LoopEngine(target.addresses, PROGRAM, Keychain(target.credentials))
+        self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
-    async def open_context(self) -> None:
+    async def open_context(self, timeout_us: int | None = None) -> None:
         """Find the cluster and the context; `connect_async` has done so."""
-        deadline_us = now_us() + self._target.timeout_us
-        await self._engine.start(request_types.get_map(self._target.timeout_us))
-        left_us = max(1, deadline_us - now_us())
+        left_us = timeout_us or self._target.timeout_us
+        if self._ownership.owner is None:
+            deadline_us = now_us() + left_us
+            await self._engine.start(request_types.get_map(left_us))
+            left_us = max(1, deadline_us - now_us())
         found: Context = await self._engine.start(request_types.find_context(self._target.context, left_us))
         self._calls.open_context(found, self._engine.core.cluster_id)
+
+    def with_context(self, name: str, *, timeout: float | None = None) -> Connecting:
+        """Return a store for another context, over the same connections. Await it, or enter it; it costs one request.
+
+        It has this store's timeout and tracing. Closing it ends its own subscriptions and groups, and need not be done;
+        closing the store from `connect_async` closes all. Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
+
+        >>> context = await store.create_context("tenant-7")
+        >>> tenant = await store.with_context("tenant-7")
+        >>> (await tenant.append("order-1", NewEvent("OrderPlaced", b"{}"))).version, await store.version("order-1")
+        (1, 0)
+        """
+        self._engine.check_open()
+        target = replace(self._target, context=check_context(name))
+        return Connecting(target, self._tracing, self._ownership, self._calls.timeout(timeout))
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     async def __aenter__(self) -> Self:
         return self
@@ -114,7 +149,16 @@ class AsyncStore:
 
         What is still being written then fails with what is known of it; reads and subscriptions end with `Closed`.
         """
-        await self._engine.close(self._target.timeout_us if timeout is None else check_timeout(timeout))
+        timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
+        if self._ownership.owner is None:
+            await self._engine.close(timeout_us)
+            return
+        self._calls.is_closed = True
+        if self._engine.is_open:
+            consumers = list(self._ownership.consumers)
+            await asyncio.gather(
+                *(each.close(timeout_us / 1e6) if isinstance(each, AsyncGroup) else each.close() for each in consumers)
+            )
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -255,9 +299,8 @@ class AsyncStore:
         2
         """
         self._engine.check_open()
-        return AsyncEventReader(
-            self._engine, self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
-        )
+        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
+        return self._ownership.share(AsyncEventReader(self._engine, read))
 
     def read_all(
         self,
@@ -291,7 +334,7 @@ class AsyncStore:
         """
         self._engine.check_open()
         read = self._calls.read_all(after, limit, types, prefix, reverse, consistency, at_least, timeout)
-        return AsyncContextReader(self._engine, read)
+        return self._ownership.share(AsyncContextReader(self._engine, read))
 
     def subscribe(
         self,
@@ -327,7 +370,7 @@ class AsyncStore:
         """
         self._engine.check_open()
         beginning = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
-        return AsyncSubscription(self._engine, beginning, self._calls.timeout_us)
+        return self._ownership.adopt(AsyncSubscription(self._engine, beginning, self._calls.timeout_us))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -348,7 +391,7 @@ class AsyncStore:
         """
         self._engine.check_open()
         beginning = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
-        return AsyncSubscription(self._engine, beginning, self._calls.timeout_us)
+        return self._ownership.adopt(AsyncSubscription(self._engine, beginning, self._calls.timeout_us))
 
     def group(
         self,
@@ -376,7 +419,7 @@ class AsyncStore:
         """
         self._engine.check_open()
         joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
-        return AsyncGroup(self._engine, joining, self._target.timeout_us)
+        return self._ownership.adopt(AsyncGroup(self._engine, joining, self._target.timeout_us))
 
     async def version(
         self,
@@ -430,7 +473,7 @@ class AsyncStore:
         ['order-6', 'order-7']
         """
         self._engine.check_open()
-        return AsyncNameReader(self._engine, self._calls.streams(prefix, timeout))
+        return self._ownership.share(AsyncNameReader(self._engine, self._calls.streams(prefix, timeout)))
 
     def partition_of(self, stream: str) -> int:
         """Return the partition that a stream lives in: streams of one may be appended to atomically.

@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from dataclasses import replace
 from os import PathLike
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
-from rewind.arguments import Consistency, check_stream, check_timeout, check_tracing
+from rewind.arguments import Consistency, check_context, check_stream, check_timeout, check_tracing
 from rewind.blocking.group import Group
 from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
@@ -15,6 +16,7 @@ from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.group_admin import Chosen, GroupAdmin, run
+from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.repeats import this_caller
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
@@ -37,8 +39,9 @@ def connect(
     """Connect to a cluster and return a store for one of its contexts.
 
     `where`: a URL `rewind://HOST:PORT,…/CONTEXT?timeout=SECONDS`, or addresses `HOST:PORT`. One node that is up is
-    enough: it tells of the others. `timeout`: seconds in total for connecting, and for each call that names none; 10
-    by default. `tracing`: who traces the appends, such as a `rewind.otel.Tracing`.
+    enough: it tells of the others. By default it is what the variable `REWIND_SERVERS` says. `timeout`: seconds in
+    total for connecting, and for each call that names none; 10 by default. `tracing`: who traces the appends, such as a
+    `rewind.otel.Tracing`.
 
     `credentials`: the path or the text of the file that `rewind user add` has written; by default what the URL's option
     `credentials=PATH` or the variable `REWIND_CREDENTIALS` says. The file names the nodes, so `where` may be left out.
@@ -63,21 +66,44 @@ class Store:
     """A context of a cluster, from `connect`. Use it as a context manager, or `close` it.
 
     Every call takes `timeout`, seconds in total whatever is retried meanwhile, and may be made from any thread. A store
-    does not survive a fork: the child gets `Closed`, and connects for itself.
+    does not survive a fork: the child gets `Closed`, and connects for itself. A store that nobody holds, nor any of
+    its readers, subscriptions or groups, is closed with a `ResourceWarning`.
     """
 
-    def __init__(self, target: Target, tracing: Tracing | None = None) -> None:
+    def __init__(self, target: Target, tracing: Tracing | None = None, lender: Ownership[Engine] | None = None) -> None:
         self._target = target
-        self._engine = Engine(target.addresses, PROGRAM, Keychain(target.credentials))
+        self._tracing = tracing
+        self._engine = lender.engine if lender else Engine(target.addresses, PROGRAM, Keychain(target.credentials))
+        self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
-    def open_context(self) -> None:
+    def open_context(self, timeout_us: int | None = None) -> None:
         """Find the cluster and the context; `connect` has done so."""
-        deadline_us = now_us() + self._target.timeout_us
-        self._engine.ask(request_types.get_map(self._target.timeout_us))
-        left_us = max(1, deadline_us - now_us())
+        left_us = timeout_us or self._target.timeout_us
+        if self._ownership.owner is None:
+            deadline_us = now_us() + left_us
+            self._engine.ask(request_types.get_map(left_us))
+            left_us = max(1, deadline_us - now_us())
         found: Context = self._engine.ask(request_types.find_context(self._target.context, left_us))
         self._calls.open_context(found, self._engine.core.cluster_id)
+
+    def with_context(self, name: str, *, timeout: float | None = None) -> "Store":
+        """Return a store for another context, over the same connections and thread. It costs one request.
+
+        It has this store's timeout and tracing. Closing it ends its own subscriptions and groups, and need not be done;
+        closing the store from `connect` closes all. Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
+
+        >>> context = store.create_context("tenant-7")
+        >>> tenant = store.with_context("tenant-7")
+        >>> tenant.append("order-1", NewEvent("OrderPlaced", b"{}")).version, store.version("order-1")
+        (1, 0)
+        """
+        store = Store(replace(self._target, context=check_context(name)), self._tracing, self._ownership)
+        store.open_context(self._calls.timeout(timeout))
+        return store
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def __enter__(self) -> Self:
         return self
@@ -96,7 +122,17 @@ class Store:
         What is still being written then fails with what is known of it; reads and subscriptions end with `Closed`.
         Without a `timeout`: the store's own, and a second where Ctrl-C has ended a `with` block.
         """
-        self._engine.close(self._target.timeout_us if timeout is None else check_timeout(timeout))
+        timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
+        if self._ownership.owner is None:
+            self._engine.close(timeout_us)
+            return
+        self._calls.is_closed = True
+        deadline_us = now_us() + timeout_us
+        for consumer in list(self._ownership.consumers):
+            if isinstance(consumer, Group):
+                consumer.close(max(1, deadline_us - now_us()) / 1e6)
+            else:
+                consumer.close()
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -220,9 +256,8 @@ class Store:
         2
         """
         self._engine.check_open()
-        return EventReader(
-            self._engine, self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
-        )
+        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
+        return self._ownership.share(EventReader(self._engine, read))
 
     def read_all(
         self,
@@ -256,7 +291,7 @@ class Store:
         """
         self._engine.check_open()
         read = self._calls.read_all(after, limit, types, prefix, reverse, consistency, at_least, timeout)
-        return ContextReader(self._engine, read)
+        return self._ownership.share(ContextReader(self._engine, read))
 
     def subscribe(
         self,
@@ -293,7 +328,7 @@ class Store:
         beginning = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
         for partition, newest in self._engine.ask_all(beginning.wanted()):
             beginning.accept(partition, newest)
-        return Subscription(self._engine, beginning.tail(), self._calls.timeout_us)
+        return self._ownership.adopt(Subscription(self._engine, beginning.tail(), self._calls.timeout_us))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -316,7 +351,7 @@ class Store:
         beginning = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
         for partition, version in self._engine.ask_all(beginning.wanted()):
             beginning.accept(partition, version)
-        return Subscription(self._engine, beginning.tail(), self._calls.timeout_us)
+        return self._ownership.adopt(Subscription(self._engine, beginning.tail(), self._calls.timeout_us))
 
     def group(
         self,
@@ -348,7 +383,7 @@ class Store:
         joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
         for partition, newest in self._engine.ask_all(joining.beginning.wanted()):
             joining.beginning.accept(partition, newest)
-        return Group(self._engine, joining.membership(), self._target.timeout_us)
+        return self._ownership.adopt(Group(self._engine, joining.membership(), self._target.timeout_us))
 
     def version(
         self,
@@ -402,7 +437,7 @@ class Store:
         ['order-6', 'order-7']
         """
         self._engine.check_open()
-        return NameReader(self._engine, self._calls.streams(prefix, timeout))
+        return self._ownership.share(NameReader(self._engine, self._calls.streams(prefix, timeout)))
 
     def partition_of(self, stream: str) -> int:
         """Return the partition that a stream lives in: streams of one may be appended to atomically.

@@ -17,7 +17,7 @@ from rewind.core.group_member import Groups
 from rewind.core.idempotency import IdempotentAppends
 from rewind.core.keychain import Keychain
 from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
-from rewind.core.requests import Request
+from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
 from rewind.core.subscriptions import Feeds
@@ -116,6 +116,13 @@ class Core:
         request.deadline_us = now_us + request.timeout_us
         self._deadline_us = min(request.deadline_us, self._deadline_us or request.deadline_us)
         self._requests.add(request)
+
+    def withdraw(self, call: Call, now_us: int) -> None:
+        """Expire a call whose caller has given up waiting, so that it is not sent late and may be repeated."""
+        if call.result is None:
+            call.deadline_us = self._deadline_us = self.wake_us = now_us
+        elif isinstance(call, Append) and not call.idempotent:
+            self._writers.by_place[call.origin.context, call.partition].doubts.remember(call, now_us)
 
     @property
     def writing(self) -> bool:

@@ -66,6 +66,12 @@ class Question(Append):
         self.counts = [events.event_count for _, _, events in append.parts]
 
 
+def _versions_before(append: Append, counts: list[int]) -> list[int]:
+    """Return the version that each part of an append has found, from its result."""
+    results = append.result if append.many else [append.result]
+    return [result.version - count for result, count in zip(results, counts, strict=True)]
+
+
 class Doubts:
     """The appends of one writer that are asked about, and those of them that have taken effect, by what they are."""
 
@@ -101,10 +107,14 @@ class Doubts:
             if self.asked.get(call.subject) is call:
                 del self.asked[call.subject]
             if call.error is None:
-                results = call.result if call.many else [call.result]
-                found = [result.version - count for result, count in zip(results, call.counts, strict=True)]
-                self.written[call.subject] = found, call.deadline_us + KNOWN_US
+                self.written[call.subject] = _versions_before(call, call.counts), call.deadline_us + KNOWN_US
         return others
+
+    def remember(self, append: Append, now_us: int) -> None:
+        """Record an append that has taken effect, though its caller got `OutcomeUnknown`."""
+        if not append.is_conditional:
+            counts = [events.event_count for _, _, events in append.parts]
+            self.written[append.key] = _versions_before(append, counts), now_us + 2 * KNOWN_US
 
     def ready(self, waiting: deque[Append], now_us: int) -> int:
         """Return how many of those who wait for a number may have one: the others are behind one that is asked about.

@@ -69,7 +69,7 @@ class Writer:
         self.refusal: tuple[int, str] | None = None  # code and text of the last, till one is taken or none waits
         self.session_lost = False  # the node has forgotten it; its last answers are awaited
         self._orphans: list[Append] = []  # refused by a lost session, in order
-        self._doubts = Doubts()  # its questions are among the unsettled
+        self.doubts = Doubts()  # its questions are among the unsettled
 
     @property
     def busy(self) -> bool:
@@ -158,7 +158,7 @@ class Writer:
         assert self.session is not None
         assert self.target is not None
         batches: list[tuple[Frame, ...]] = []
-        doubts = self._doubts
+        doubts = self.doubts
         while (self._unsent or self.waiting) and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
             low = next(iter(self.unsettled), self._next_sequence)  # they are in order
             end = low + SESSION_WINDOW
@@ -220,7 +220,7 @@ class Writer:
         """Take in how appends ended. Returns a rejection if the current burst is over. Raises `ProtocolError`."""
         unsettled = self.unsettled
         rejection = None
-        ended = [] if self._doubts.asked else completed
+        ended = [] if self.doubts.asked else completed
         try:
             for answer in answers:
                 sequence, code = answer[0], answer[1]
@@ -240,7 +240,7 @@ class Writer:
             raise ProtocolError(f"an append's answer cannot be read: {error}") from error
         finally:
             if ended is not completed:
-                completed.extend(self._doubts.learn(ended))
+                completed.extend(self.doubts.learn(ended))
         return rejection
 
     def _done(self, answer: list[Any], completed: list[Call]) -> None:
@@ -307,7 +307,7 @@ class Writer:
 
     def _is_in_doubt(self, append: Append) -> bool:
         """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
-        return bool(append.open or append.repeats or _is_question(append) or self._doubts.concern(append))
+        return bool(append.open or append.repeats or _is_question(append) or self.doubts.concern(append))
 
     @staticmethod
     def _close_copy(append: Append, epoch: int) -> None:
@@ -331,7 +331,7 @@ class Writer:
 
         Waiting keeps the order: none of its appends may be overtaken by one under a new number.
         """
-        in_vain = [append for append in self.waiting if append.key in self._doubts.asked]
+        in_vain = [append for append in self.waiting if append.key in self.doubts.asked]
         for append in in_vain:
             append.error = outcome_unknown(append, "the node has forgotten the session of the attempt before")
             self.waiting.remove(append)
@@ -352,7 +352,7 @@ class Writer:
 
     def _drop_questions(self) -> None:
         self.unsettled = {number: each for number, each in self.unsettled.items() if not _is_question(each)}
-        self._doubts.asked.clear()
+        self.doubts.asked.clear()
 
     # ── the end of time ─────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -360,8 +360,8 @@ class Writer:
         """End the appends whose deadline has passed and return the earliest deadline left."""
         earliest = None
         past = []
-        if self._doubts.asked:
-            self._doubts.renew(self.waiting)
+        if self.doubts.asked:
+            self.doubts.renew(self.waiting)
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             if append.deadline_us <= now_us:
                 # Where its connection broke in this very turn, that is told already, and once is enough.
@@ -371,7 +371,7 @@ class Writer:
                 earliest = append.deadline_us
         if past:
             self._forget(past, now_us)
-            completed.extend(self._doubts.learn(past))
+            completed.extend(self.doubts.learn(past))
             if not self.busy:
                 self.refusal = None  # of nobody who waits: who comes later may fail for another reason
         return earliest
@@ -402,7 +402,7 @@ class Writer:
         self._orphans = [append for append in self._orphans if id(append) not in gone]
         questions = []
         for append in past:
-            question = None if self.session_lost else self._doubts.ask(append, now_us)
+            question = None if self.session_lost else self.doubts.ask(append, now_us)
             if question is not None:
                 self.unsettled[append.sequence] = question  # in its place: they are in order
                 questions.append(question)

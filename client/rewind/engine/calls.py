@@ -23,7 +23,15 @@ from rewind.core.routing import Routing
 from rewind.core.rows import Filter
 from rewind.core.starts import Seek, seek_position, seek_time
 from rewind.engine.repeats import Repeats, this_caller
-from rewind.errors import ContextNotFound, CrossPartition, InvalidArgument, OutcomeUnknown, RewindError, TooLarge
+from rewind.errors import (
+    Closed,
+    ContextNotFound,
+    CrossPartition,
+    InvalidArgument,
+    OutcomeUnknown,
+    RewindError,
+    TooLarge,
+)
 from rewind.events import Context, NewEvent
 from rewind.packing import (
     EVENT_BYTES,
@@ -43,6 +51,7 @@ from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
 MARK_BYTES = 12  # what it adds to a mark's name, the value included
 CLOCKS_APART_MAX = timedelta(minutes=1)  # a time that is further ahead is not another machine's present
+CLOSED = "the store is closed; call with_context again"
 
 EventsArgument = NewEvent | Iterable[NewEvent]
 PartArgument = tuple[str, EventsArgument, int]
@@ -62,6 +71,7 @@ class Calls:
         self._own_partition: int | None = None  # an ordered context's
         self._ids = RandomIds()
         self.repeats = Repeats()
+        self.is_closed = False  # this store alone: its engine may serve others
 
     def open_context(self, context: Context, cluster_id: str) -> None:
         """Bind the store to its context."""
@@ -71,12 +81,16 @@ class Calls:
 
     def timeout(self, timeout: float | None) -> int:
         """Return a call's timeout in microseconds, the store's own where it has none."""
+        if self.is_closed:
+            raise Closed(CLOSED)
         return self.timeout_us if timeout is None else arguments.check_timeout(timeout)
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def partition_of(self, stream: str) -> int:
         """Return the partition that a stream lives in."""
+        if self.is_closed:
+            raise Closed(CLOSED)
         if self._own_partition is not None:
             return self._own_partition
         slots = self._routing.slots

@@ -1,23 +1,12 @@
-"""Which process this is, for stores that must not be used in a forked child.
+"""A store belongs to the process that has connected it: its thread and its sockets do not survive a fork.
 
-Asking the system at each append costs more than the rest of the check, so the answer is kept and renewed after a fork.
+Callers compare `os.getpid()` at each call. A cached ID would be wrong under servers that fork in C, such as uWSGI,
+because Python's at-fork hooks do not run there.
 """
 
-import os
-
 from rewind.errors import Closed
-
-process_id = os.getpid()
-
-
-def _renew() -> None:
-    global process_id  # noqa: PLW0603 - it is the one thing this module keeps
-    process_id = os.getpid()
 
 
 def belongs_to(owner: int) -> Closed:
     """Return the error of a store that belongs to another process."""
     return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
-
-
-os.register_at_fork(after_in_child=_renew)

@@ -6,12 +6,13 @@ looked up again and again, for what a name leads to changes.
 
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
 from weakref import WeakMethod
+
+from rewind.engine.clock import now_us
 
 AGAIN_S = 2.5  # longer than an attempt to connect may take
 ENDPOINTS_MAX = 8  # dialled at once; of a name that has more others have their turn the next time
@@ -41,12 +42,12 @@ class Lookups:
         try:
             threading.Thread(target=_keep_looking, args=given, name="rewind-lookup", daemon=True).start()
         except RuntimeError as error:  # the system gives this program no more threads, for the moment
-            self.put_off[address] = time.monotonic() + AGAIN_S
+            self.put_off[address] = now_us() / 1e6 + AGAIN_S
             self.found.append((address, over, Found(frozenset(), f"its name cannot be looked up: {error}")))
 
     def begin_put_off(self) -> None:
         """Begin again where there was no thread, if that is some time ago."""
-        now_s = time.monotonic()
+        now_s = now_us() / 1e6
         for address in [address for address, due_s in self.put_off.items() if due_s <= now_s]:
             del self.put_off[address]
             self.begin(address)

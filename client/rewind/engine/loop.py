@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from os import getpid
 from typing import Any
 from uuid import uuid4
 
@@ -28,8 +29,9 @@ from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AGAIN_US
 from rewind.engine import forks
+from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
 from rewind.engine.sockets import Link, Sockets
-from rewind.engine.thread import Engine, hand_on, now_us
+from rewind.engine.thread import Engine, hand_on
 from rewind.engine.waiting import Callers, Consumer, Room
 from rewind.errors import Closed, InvalidArgument, RewindError
 
@@ -46,14 +48,15 @@ class LoopEngine:
         self._thread = threading.get_ident()
         _check_watches(self._loop)
         self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
-        self._pid = forks.process_id
+        self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
         self._callers = Callers()
         self.room = Room()
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._drained: asyncio.Future[None] | None = None  # told when no append is under way any more
+        self._is_forgotten = False
         self._turn_due = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
         self._timer_us = now_us()  # when a turn was to come at the latest
         self._warn_us = 0  # when to complain of a loop that is held up (again)
         self._addresses = addresses
@@ -72,11 +75,16 @@ class LoopEngine:
     @property
     def is_ours(self) -> bool:
         """Whether the store belongs to this process."""
-        return self._pid == forks.process_id
+        return self._pid == getpid()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the store takes calls in this process."""
+        return not self._closed and self.is_ours
 
     def check_here(self) -> None:
         """Raise `Closed` in another process, and `InvalidArgument` on another event loop."""
-        if self._pid != forks.process_id:
+        if self._pid != getpid():
             raise forks.belongs_to(self._pid)
         # Loops do not nest: ours runs here if it runs and this is its thread. To ask which one does is a system call.
         if threading.get_ident() != self._thread or not self._loop.is_running():
@@ -140,7 +148,7 @@ class LoopEngine:
         """Return once an append has found room. Raises `Overloaded` if there is none in time, `Closed` if it ends."""
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         try:
-            async with asyncio.timeout(append.timeout_us / 1e6):
+            async with time_limit(append.timeout_us):
                 while not self.room.enter(append):
                     room = self._loop.create_future()
                     self._waiting_for_room.append(room)
@@ -168,18 +176,26 @@ class LoopEngine:
         try:
             if self.core.writing:
                 self._drained = self._loop.create_future()
-                async with asyncio.timeout(timeout_us / 1e6):
+                async with time_limit(timeout_us):
                     await self._drained
         except TimeoutError:
             pass  # each append is told below what is known of it
         finally:
-            if not self._sockets.closed:
-                self._stop()
+            self._stop()
+
+    def forget(self) -> None:
+        """Stop once nothing is being written, in a turn of the loop's own: a garbage collector may run anywhere."""
+        self.tell_soon(self._stop_when_drained)
+
+    def _stop_when_drained(self, _: int) -> None:
+        self._closed = "nobody held the store any more; connect again"
+        self._is_forgotten = True
 
     def _stop(self) -> None:
+        if self._sockets.closed:
+            return
         self._do(self._abandon)
-        if not self._sockets.closed:
-            self._end_all()
+        self._end_all()
 
     def _abandon(self) -> None:
         self.core.abandon()
@@ -192,11 +208,12 @@ class LoopEngine:
         except Exception:
             logger.exception("the client broke down; its store is closed")
             self._closed = "the store broke down, see the log; connect again"
-            if not self._sockets.closed:
-                self._end_all()
+            self._end_all()
 
     def _end_all(self) -> None:
         """Leave nobody waiting and nothing open, whatever the core is worth by now."""
+        if self._sockets.closed:
+            return
         try:
             self._callers.end_all(self._closed)
             self._wake_waiting()
@@ -230,6 +247,8 @@ class LoopEngine:
         if self._sockets.closed:
             return
         self._do(self._step)
+        if self._is_forgotten and not self.core.writing:
+            self._stop()
 
     def _step(self) -> None:
         time_us = now_us()
@@ -269,12 +288,12 @@ class LoopEngine:
     def _set_timer(self, time_us: int) -> None:
         """See to it that a turn comes when the core wants one; an earlier one does no harm."""
         wake_us = self.core.wake_us
-        if self._timer is not None and self._timer_us <= wake_us:
+        if self._timer is not None and self._timer_us <= wake_us and (type(self._timer) is ThreadTimer) is is_patched():
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_us = wake_us
-        self._timer = self._loop.call_later(max(0, wake_us - time_us) / 1e6, self._timed)
+        self._timer = call_later(self._loop, wake_us - time_us, self._timed)
 
     def _timed(self) -> None:
         self._timer = None

@@ -9,13 +9,13 @@ An attempt is written down when its outcome has become unknown. Until then all t
 """
 
 import threading
-import time
 from asyncio import _get_running_loop, current_task
 from collections import deque
 from contextlib import suppress
 from weakref import ref
 
 from rewind.core.append import Append, Attempt, Same
+from rewind.engine.clock import now_us
 from rewind.events import NewEvent
 
 KNOWN_S = 60.0  # more than programs wait between two attempts; who uses a constant may mean another event by then
@@ -54,7 +54,7 @@ class Repeats:
 
     def told(self, append: Append, caller: object) -> None:
         """Take in that a caller is told that an append's outcome is unknown. Any thread may say so."""
-        last, told = append.repeats, (ref(caller), time.monotonic())
+        last, told = append.repeats, (ref(caller), now_us() / 1e6)
         if last is not None:  # a repetition may expect another version by now than its caller did
             attempt = Attempt(*told, last.same, last.given, last.single, last.parts, last.size)
         elif _has_drawn_ids(append):
@@ -89,7 +89,7 @@ class Repeats:
                 attempt = self._news.popleft()
                 self._attempts[attempt] = None
                 self._known.setdefault(attempt.same, []).append(attempt)
-        since_s = time.monotonic() - KNOWN_S
+        since_s = now_us() / 1e6 - KNOWN_S
         while self._attempts:
             oldest = next(iter(self._attempts))
             if oldest.told_s > since_s and len(self._attempts) <= ATTEMPTS_MAX:

@@ -15,25 +15,31 @@ import selectors
 import socket
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from functools import partial
+from os import getpid
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+from rewind.arguments import TIMEOUT_MAX_S
 from rewind.core.append import Append
 from rewind.core.connections import Work
 from rewind.core.core import Core
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine import forks
+from rewind.engine.clock import now_us
+from rewind.engine.deadlines import STUCK, Outcome, Watchdog
 from rewind.engine.orders import Loops, Order
 from rewind.engine.relay import RELAY_US
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.waiting import Callers, Consumer, Room
-from rewind.errors import Closed, InvalidArgument
+from rewind.errors import Closed, InvalidArgument, OutcomeUnknown
+
+__all__ = ["PROGRAM", "Engine", "hand_on", "now_us"]
 
 logger = logging.getLogger("rewind.client")
 
@@ -42,24 +48,8 @@ PROGRAM = (
     re.sub(r"[^\w.-]", "", Path("".join(sys.argv[:1]).removesuffix("__main__.py")).stem, flags=re.ASCII) or "rewind"
 )
 WAITS_FOR_ITSELF = "a callback of a future must not wait for its store: use submit, or another thread"
+CLOSE_GRACE_US = 1_000_000  # for the thread to close its sockets, once what was being written has ended
 NEWS_RETRY_US = 1_000  # until those who wait for room are told again, where their lock was held
-
-
-def now_us() -> int:
-    """Return the time of the monotonic clock."""
-    return time.monotonic_ns() // 1000
-
-
-class Outcome(Future[Any]):
-    """The future of a call. It cannot be cancelled: what may have been sent cannot be called back."""
-
-    def cancel(self) -> bool:
-        """Return False."""
-        return False
-
-    def running(self) -> bool:
-        """Return whether the call is still under way."""
-        return not self.done()
 
 
 def hand_on(work: Work) -> None:
@@ -86,11 +76,12 @@ class Engine:
         self._callers = Callers()
         self._relay = self._callers.relay
         self._loops = Loops()
+        self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
         self._changed = threading.Condition(self._lock)  # there is room, or the store takes no more calls
         self._crowd = 0  # how many threads wait for room
         self._has_left = False  # an append, and those who wait for room have not been told
-        self._pid = forks.process_id
+        self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
         self._stop_us: int | None = None  # when to stop even if something is being written
         self._selector = selectors.DefaultSelector()
@@ -107,25 +98,32 @@ class Engine:
         """Raise `Closed` if the store cannot be used (here)."""
         if self._closed:
             raise Closed(self._closed)
-        if self._pid != forks.process_id:
+        if self._pid != getpid():
             raise forks.belongs_to(self._pid)
 
     @property
     def is_ours(self) -> bool:
         """Whether the store belongs to this process."""
-        return self._pid == forks.process_id
+        return self._pid == getpid()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the store takes calls in this process."""
+        return not self._closed and self.is_ours
 
     def check_process(self) -> None:
         """Raise `Closed` if the store belongs to another process."""
-        if self._pid != forks.process_id:
+        if self._pid != getpid():
             raise forks.belongs_to(self._pid)
 
     def ask(self, call: Call) -> Any:
         """Hand a call to the thread and return its result, in any thread but the engine's own."""
         call.told = told = threading.Lock()
         told.acquire()
-        self._hand_over(call)
-        told.acquire()  # until the thread releases it; what a signal handler raises ends this wait, and not the call
+        left_us = self._hand_over(call)
+        # Until the thread releases it; what a signal handler raises ends this wait, and not the call.
+        if not (told.acquire(True, left_us / 1e6) or told.acquire(True, self._watchdog.grace_s())):
+            return self._watchdog.give_up(call)
         if not self._relay.pass_on() and self._inbox and not self._woken:
             self._wake()
         if call.error is None:
@@ -135,10 +133,10 @@ class Engine:
         finally:
             del call  # which the error's traceback would keep, and it the error
 
-    def order(self, make: Callable[[Any], Append], source: object) -> Any:
+    def order(self, timeout_us: int, make: Callable[[Any], Append], source: object) -> Any:
         """Do as `ask(make(source))`, but leave the making to the thread. No room is waited for: a caller has one."""
         thread, told, relay = threading.get_ident(), threading.Lock(), self._relay
-        if thread == self._thread_id or self._pid != forks.process_id:
+        if thread == self._thread_id or self._pid != getpid():
             return self.ask(make(source))  # which says why not
         order = Order(make, source, thread, told)
         told.acquire()
@@ -152,16 +150,20 @@ class Engine:
             is_last = not relay.locks and len(self._inbox) >= min(self._missing.values(), default=0)
         if is_last and not self._woken:
             self._wake()
-        told.acquire()
+        if not (told.acquire(True, timeout_us / 1e6) or told.acquire(True, self._watchdog.grace_s())):
+            self.tell(lambda time_us: self.core.withdraw(order.made, time_us) if type(order.made) is Append else None)
+            raise OutcomeUnknown(f"append: no answer within {timeout_us / 1e6:g} s ({STUCK}); it may have been written")
         if not (self._loops.are_tight or relay.pass_on()) and self._inbox and not self._woken:
             self._wake()
         if type(order.made) is Append and order.made.error is None:
             return order.made.result
         raise order.take_error()
 
-    def start(self, call: Call) -> "Future[Any]":
+    def start(self, call: Call) -> Future[Any]:
         """Hand a call to the thread and return its future."""
         call.future = future = Outcome()
+        future.call, future.watchdog = call, self._watchdog
+        future.deadline_us = now_us() + call.timeout_us
         self._hand_over(call)
         return future
 
@@ -170,9 +172,11 @@ class Engine:
         asked = [(number, self.start(request)) for number, request in requests]
         return [(number, self.wait(future)) for number, future in asked]
 
-    def _hand_over(self, call: Call) -> None:
+    def _hand_over(self, call: Call) -> int:
+        """Queue a call for the thread, and return how many microseconds are left of its timeout."""
+        left_us = call.timeout_us
         try:
-            if self._pid != forks.process_id:  # first: in a fork nobody may be left to give the lock back
+            if self._pid != getpid():  # first: in a fork nobody may be left to give the lock back
                 raise forks.belongs_to(self._pid)
             if call.told is not None and threading.get_ident() == self._thread_id:
                 raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
@@ -181,15 +185,17 @@ class Engine:
                     raise Closed(self._closed)
                 if type(call) is Append and not self._room.enter(call):
                     self._wait_for_room(call)
+                    left_us = max(0, call.deadline_us - now_us())
                 self._inbox.append(call)
         except BaseException as error:
             call.end_trace(error)
             raise
         # A turn would take the interpreter from the threads that are about to bring more: the last of them wakes it.
         if self._woken or self._relay.locks:
-            return
+            return left_us
         if type(call) is not Append or len(self._inbox) >= self._missing.get((call.origin.context, call.partition), 0):
             self._wake()
+        return left_us
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
         """Have the thread call `begin` with the time for a consumer, who is told when the store ends."""
@@ -208,7 +214,7 @@ class Engine:
     def _have_turn(self) -> None:
         self.tell(lambda _: None)
 
-    def wait(self, future: "Future[Any]") -> Any:
+    def wait(self, future: Future[Any]) -> Any:
         """Return a future's result, in any thread but the engine's own, and in no other process: nobody comes there."""
         self.check_thread()
         self.check_process()
@@ -232,16 +238,20 @@ class Engine:
             self._accept_no_more("the store is closed; connect again")
             self._stop_us = now_us() + timeout_us
         self._wake()
-        if not self.is_current:
-            self._thread.join()
+        if self.is_current:
+            return
+        self._thread.join(timeout_us / 1e6)
+        self._thread.join(CLOSE_GRACE_US / 1e6)
+        if self._thread.is_alive():  # it is stuck, and closes the sockets when it runs again
+            self._callers.end_consumers(self._closed)
 
     def forget(self) -> None:
-        """Have the thread stop, and wait for nothing: whoever collects garbage may hold any lock."""
+        """Have the thread stop once nothing is being written. No waiting: a garbage collector may hold any lock."""
         self.tell(self._stop)
 
     def _stop(self, time_us: int) -> None:
         self._accept_no_more("nobody held the store any more; connect again")
-        self._stop_us = time_us
+        self._stop_us = time_us + int(TIMEOUT_MAX_S * 1e6)  # each write ends by its own deadline
 
     def _accept_no_more(self, why: str) -> None:
         with self._changed:
@@ -313,6 +323,7 @@ class Engine:
             else:
                 unheard.add(key.data)
         time_us = now_us()
+        self._watchdog.grace_until_us = 0
         for link in list(unheard):
             if not self._sockets.hear(link, time_us):
                 unheard.discard(link)

@@ -111,6 +111,10 @@ class Callers:
                 self.tell([call])
             except Exception:
                 logger.exception("%s: could not be told its end in good order", call.what())
+        self.end_consumers(why)
+
+    def end_consumers(self, why: str) -> None:
+        """End all subscriptions and groups with `Closed`."""
         for consumer in list(self._consumers):
             try:
                 consumer.end(Closed(why))

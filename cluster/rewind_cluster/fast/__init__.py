@@ -5,6 +5,7 @@ results, sooner. Limits and classes are handed to the twin, so that each is defi
 one of these decorators changes its twin, in a `.pxi` file here; `tests/fast` holds the two equal.
 """
 
+import sysconfig
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from importlib import import_module
@@ -35,6 +36,8 @@ def sources_checksum() -> int:
 
 def _load() -> ModuleType | None:
     """Return the native module, unless there is none, or a checkout has changed its sources since it was built."""
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # loading it would turn the GIL on for the whole program
+        return None
     try:
         native = import_module(f"{__name__}._fast")
     except ImportError:

@@ -105,11 +105,11 @@ def test_an_asyncio_group_that_could_not_start_starts_when_it_is_asked_again(
 
 
 def test_a_forgotten_asyncio_store_is_collected_though_its_groups_thread_wants_a_lock(server: Any) -> None:
-    async def run() -> Engine:
+    async def run() -> tuple[rewind.AsyncStore, Engine]:
         store = await rewind.connect_async(server.addresses)
-        return store._engine.for_groups()
+        return store, store._engine.for_groups()
 
-    thread = asyncio.run(run())
+    store, thread = asyncio.run(run())
     wanted, waits = threading.Lock(), threading.Event()
 
     def log(_: int) -> None:
@@ -120,6 +120,8 @@ def test_a_forgotten_asyncio_store_is_collected_though_its_groups_thread_wants_a
     with wanted:
         thread.tell(log)
         assert waits.wait(PATIENCE_S)
+        with pytest.warns(ResourceWarning):
+            del store
         collecting, ends = in_a_thread(gc.collect)
         collecting.join(PATIENCE_S)
         collected = len(ends)

@@ -22,7 +22,9 @@ def store(server):
 
 
 def order(store, stream, expected=0):
-    return store._engine.order(lambda name: store._calls.bare_append(name, "T", b"", expected), stream)
+    return store._engine.order(
+        PATIENCE_S * 10**6, lambda name: store._calls.bare_append(name, "T", b"", expected), stream
+    )
 
 
 @pytest.mark.parametrize("rounds", [-1, 1000], ids=["tight", "loose"])

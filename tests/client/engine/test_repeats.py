@@ -271,7 +271,7 @@ def test_the_error_goes_with_who_was_told(cluster: Cluster, store: rewind.Store)
 
 def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 1000.0
-    monkeypatch.setattr("rewind.engine.repeats.time.monotonic", lambda: now_s)
+    monkeypatch.setattr("rewind.engine.repeats.now_us", lambda: now_s * 1e6)
     monkeypatch.setattr("rewind.engine.repeats.ATTEMPTS_MAX", 2)
     events = [NewEvent("T", b"") for _ in range(4)]
 

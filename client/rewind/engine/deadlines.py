@@ -1,0 +1,136 @@
+"""The deadlines of threads that wait for a blocking store.
+
+The I/O thread ends each call by its deadline, and knows best how. But it can be stuck: in a callback, or in a log
+handler whose lock the caller holds. So each caller watches its deadline too, and shortly after it gives up by itself,
+with an error that claims nothing: a write then has an unknown outcome.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from os import getpid
+from typing import Any
+
+from rewind.core.append import Append
+from rewind.core.requests import Call, Kind, Request
+from rewind.engine import forks
+from rewind.engine.clock import now_us
+from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
+
+GRACE_US = 750_000  # after a deadline: the I/O thread of a busy machine is late by tenths of a second at times
+STUCK = "the store's I/O thread does not respond: does a callback or a log handler block it?"
+
+
+class Watchdog:
+    """Gives up calls that the I/O thread has not ended. `withdraw` has that thread drop a call, once it runs again."""
+
+    __slots__ = ("grace_until_us", "pid", "withdraw")
+
+    def __init__(self, withdraw: Callable[[Call], None]) -> None:
+        self.withdraw = withdraw
+        self.pid = getpid()
+        self.grace_until_us = 0  # the I/O thread clears it in each iteration
+
+    def grace_s(self) -> float:
+        """Return how much longer to wait for a call whose deadline has passed.
+
+        The grace period begins when the first caller notices, because the whole process may have been suspended.
+        """
+        time_us = now_us()
+        until_us = self.grace_until_us = self.grace_until_us or time_us + GRACE_US
+        return max(0, until_us - time_us) / 1e6
+
+    def give_up(self, call: Call) -> Any:
+        """Return the result of an overdue call if it has one by now; else raise its error, or withdraw it."""
+        if call.error is not None:
+            raise call.error
+        if call.result is not None:
+            return call.result
+        self.withdraw(call)
+        raise _overdue(call)
+
+
+def _overdue(call: Call) -> RewindError:
+    text = f"{call.what()}: no answer within {call.timeout_us / 1e6:g} s ({STUCK})"
+    if isinstance(call, Append):
+        return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
+    assert isinstance(call, Request)
+    if call.kind is Kind.WRITE:
+        return OutcomeUnknown(f"{text}; it may have taken effect: look, then try again")
+    return DeadlineExceeded(text) if call.kind is Kind.READ else Unavailable(text)
+
+
+class Outcome(Future[Any]):
+    """The future of a call. It cannot be cancelled: what may have been sent cannot be called back.
+
+    `result` and `exception` return by the call's deadline, whatever the I/O thread does.
+    """
+
+    call: Call | None  # until it has ended
+    deadline_us: int
+    watchdog: Watchdog
+
+    def cancel(self) -> bool:
+        """Return False."""
+        return False
+
+    def running(self) -> bool:
+        """Return whether the call is still under way."""
+        return not self.done()
+
+    def set_result(self, result: Any) -> None:
+        """Complete the future."""
+        self.call = None
+        Future.set_result(self, result)
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        """Complete the future with an error."""
+        self.call = None
+        Future.set_exception(self, exception)
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return the call's result, or raise its error."""
+        try:
+            return Future.result(self, timeout if self.call is None else self._wait(timeout))
+        finally:
+            del self  # which the error's traceback would keep, and it the error
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Return the call's error, None if it has succeeded."""
+        return Future.exception(self, timeout if self.call is None else self._wait(timeout))
+
+    def _wait(self, timeout_s: float | None) -> float | None:
+        """Wait until the future is complete, unless `timeout_s` ends first; return how long is left to wait."""
+        if self.watchdog.pid != getpid():
+            raise forks.belongs_to(self.watchdog.pid)
+        left_s = max(0, self.deadline_us - now_us()) / 1e6
+        if timeout_s is not None and timeout_s <= left_s:
+            return timeout_s
+        if self._completes_within(left_s):
+            return 0
+        grace_s = self.watchdog.grace_s()
+        if timeout_s is not None and timeout_s - left_s < grace_s:
+            return timeout_s - left_s
+        if not self._completes_within(grace_s) and (call := self.call) is not None:
+            self._give_up(call)
+        return None
+
+    def _completes_within(self, timeout_s: float) -> bool:
+        try:
+            Future.exception(self, timeout_s)
+        except TimeoutError:
+            return False
+        return True
+
+    def _give_up(self, call: Call) -> None:
+        asker = None
+        if isinstance(call, Append) and call.error is None:
+            asker, call.asker = call.asker, None  # else the I/O thread would record this attempt a second time
+        with suppress(InvalidStateError):  # the I/O thread has come after all
+            try:
+                self.set_result(self.watchdog.give_up(call))
+            except RewindError as error:
+                self.set_exception(error)
+        if asker is not None and isinstance(call, Append) and isinstance(Future.exception(self), OutcomeUnknown):
+            repeats, caller = asker
+            repeats.told(call, caller)

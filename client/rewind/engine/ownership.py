@@ -1,0 +1,56 @@
+"""The lifetime of a store: its connections stay open while anybody holds it, or something that it has returned.
+
+A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
+`with_context` borrows them, and closes only its own subscriptions and groups.
+"""
+
+import warnings
+import weakref
+from typing import Any, Generic, Protocol, TypeVar
+
+T = TypeVar("T")
+
+NOT_PICKLED = "a store cannot be pickled or sent to another process: call rewind.connect in the worker"
+
+
+class Connections(Protocol):
+    """The engine of a store."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it takes calls in this process."""
+        ...
+
+    def forget(self) -> None:
+        """Close once what is being written has ended, without waiting for that."""
+
+
+E = TypeVar("E", bound=Connections)
+
+
+class Ownership(Generic[E]):
+    """One store's share in an engine. `lender`: that of the store whose engine it borrows."""
+
+    def __init__(self, engine: E, name: str, lender: "Ownership[E] | None") -> None:
+        self.engine = engine
+        self.owner: Ownership[E] | None = None if lender is None else lender.owner or lender
+        self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()  # subscriptions and groups, where it is borrowed
+        if lender is None:
+            weakref.finalize(self, _close_unclosed, engine, name).atexit = False
+
+    def share(self, holder: T) -> T:
+        """Return a reader that keeps the connections open for as long as it lives."""
+        vars(holder)["_ownership"] = self
+        return holder
+
+    def adopt(self, consumer: T) -> T:
+        """Do as `share` for a subscription or group, which is to be closed with a store that borrows."""
+        if self.owner is not None:
+            self.consumers.add(consumer)
+        return self.share(consumer)
+
+
+def _close_unclosed(engine: Connections, name: str) -> None:
+    if engine.is_open:
+        engine.forget()
+        warnings.warn(f"unclosed {name}: use `with`, or call close()", ResourceWarning, stacklevel=3)

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from uuid import UUID
 
 import pytest
 from freezegun import freeze_time
@@ -21,6 +22,7 @@ from rewind_node.testing import MemoryCluster
 pytestmark = pytest.mark.timeout(60)  # a failure here is a hang
 
 EVENT = NewEvent("T", b"")
+NAMED = NewEvent("T", b"", UUID(int=1))
 SOON = 0.05
 
 CALLS: dict[str, tuple[Callable[[rewind.Store], object], type[Exception]]] = {
@@ -39,6 +41,9 @@ CALLS: dict[str, tuple[Callable[[rewind.Store], object], type[Exception]]] = {
     "marks": (lambda store: store.marks(timeout=SOON), rewind.DeadlineExceeded),
     "subscribe": (lambda store: store.subscribe(after=rewind.NOW, timeout=SOON), rewind.DeadlineExceeded),
     "group": (lambda store: store.group("g", after=rewind.NOW, timeout=SOON), rewind.DeadlineExceeded),
+    "subscribe_stream": (lambda store: store.subscribe_stream("s", rewind.NOW, timeout=SOON), rewind.DeadlineExceeded),
+    "group_status": (lambda store: store.group_status("g", timeout=SOON), rewind.DeadlineExceeded),
+    "idempotent": (lambda store: store.append("s", NAMED, timeout=SOON, idempotent=True), rewind.OutcomeUnknown),
     "create_context": (lambda store: store.create_context("c", timeout=SOON), rewind.OutcomeUnknown),
     "with_context": (lambda store: store.with_context("default", timeout=SOON), rewind.Unavailable),
 }
@@ -119,10 +124,11 @@ def test_a_log_handler_whose_lock_the_caller_holds_cannot_hang_it(server: Any, c
         rewind.connect(server.addresses, timeout=SOON)
 
 
-def test_closing_returns_and_ends_consumers_while_the_thread_is_stuck(store: rewind.Store) -> None:
+def test_polls_and_closing_return_and_consumers_end_while_the_thread_is_stuck(store: rewind.Store) -> None:
     subscription, group = store.subscribe(), store.group("g")
 
     with stuck(store):
+        assert subscription.poll(timeout=SOON) == group.poll(timeout=SOON) == []
         store.close(timeout=SOON)
         for consumer in (subscription, group):
             with pytest.raises(rewind.Closed):
@@ -156,6 +162,8 @@ def test_an_asyncio_store_works_and_times_out_while_the_timers_of_its_loop_stand
             await store.append("s", EVENT)
             with freeze_time("1970-01-01"):
                 await store.append("s", EVENT)
+                async with store.subscribe(prefix="none") as subscription, store.group("g", prefix="none") as group:
+                    assert await subscription.poll(timeout=SOON) == await group.poll(timeout=SOON) == []
                 server.cluster.leading(store.partition_of("s")).paused = True
                 with pytest.raises(rewind.DeadlineExceeded):
                     await store.version("s", timeout=SOON)

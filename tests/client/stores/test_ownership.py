@@ -20,6 +20,7 @@ HOLDERS = {
     "read_all": lambda store: store.read_all(),
     "streams": lambda store: store.streams(),
     "subscribe": lambda store: store.subscribe(),
+    "subscribe_stream": lambda store: store.subscribe_stream("s"),
     "group": lambda store: store.group("g"),
     "with_context": lambda store: store.with_context("default").read("s"),
 }

@@ -23,8 +23,8 @@ from rewind.core.group_deliveries import Deliveries
 from rewind.core.group_failures import check_reason
 from rewind.core.group_requests import Joining
 from rewind.core.inbox import check_poll
+from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
-from rewind.engine.thread import now_us
 
 WITHOUT_WAITING_US = 100_000  # that a consumer goes on while there are events: then other tasks have their turn
 
@@ -228,7 +228,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         if not self._joined:
             await self._begin()
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_us / 1e6):
+            async with time_limit(wait_us):
                 while not self._deliveries.ended:
                     with self._deliveries.lock:
                         batch = self._deliveries.take_batch(max_events)
@@ -273,7 +273,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         groups = thread.core.groups
         thread.tell(partial(groups.leave, self._deliveries))
         try:
-            async with asyncio.timeout(timeout_us / 1e6):
+            async with time_limit(timeout_us):
                 while not self._deliveries.left:
                     self._changed.clear()
                     await self._changed.wait()

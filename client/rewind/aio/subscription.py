@@ -10,8 +10,8 @@ from typing import Any, Self
 
 from rewind.core.feed import Batch, Beginning, Tail
 from rewind.core.inbox import Inbox, check_poll
+from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
-from rewind.engine.thread import now_us
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 
@@ -184,7 +184,7 @@ class _Waiting:
         if wait_us is None:
             return await self._changed.wait()
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_us / 1e6):
+            async with time_limit(wait_us):
                 return await self._changed.wait()
         return False
 

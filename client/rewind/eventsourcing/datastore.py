@@ -3,6 +3,7 @@
 import weakref
 from collections.abc import Callable
 from functools import partial
+from os import getpid  # noqa: TID251 - no part of the core
 
 from eventsourcing.persistence import (
     DataError,
@@ -17,7 +18,6 @@ from eventsourcing.persistence import (
 from rewind import errors
 from rewind.blocking.store import Store
 from rewind.core.append import Append
-from rewind.engine import forks
 from rewind.engine.calls import Calls
 from rewind.events import AppendResult
 from rewind.urls import Target
@@ -46,7 +46,7 @@ class RecorderStore(Store):
     def __init__(self, target: Target) -> None:
         super().__init__(target)
         make = partial(_append_of, self._calls)
-        self.append_stored = partial(self._engine.order, make)
+        self.append_stored = partial(self._engine.order, target.timeout_us, make)
 
 
 def _append_of(calls: Calls, stored: StoredEvent) -> Append:
@@ -70,7 +70,7 @@ class RewindDatastore:
 
     def store(self) -> RecorderStore:
         """Return this process's store. Outside `with`, its errors are its own."""
-        return self._stores.get(forks.process_id) or self._open(create=False)
+        return self._stores.get(getpid()) or self._open(create=False)
 
     __enter__ = store
 
@@ -89,11 +89,11 @@ class RewindDatastore:
         try:
             self._find_context(store, create=create)
             # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
-            return self._stores.setdefault(forks.process_id, store)
+            return self._stores.setdefault(getpid(), store)
         except errors.RewindError as error:
             raise translated(error) from error
         finally:
-            if self._stores.get(forks.process_id) is not store:
+            if self._stores.get(getpid()) is not store:
                 store.close()
 
     def _find_context(self, store: Store, *, create: bool) -> None:

@@ -122,10 +122,11 @@ def test_a_member_whose_loop_has_ended_leaves(server: Any) -> None:
         (await anext(group)).ack()
         return store, group
 
-    _, group = asyncio.run(run())  # held, and not closed
+    store, group = asyncio.run(run())  # held, and not closed
 
     hold_up_until(lambda: not any(each.owner for each in server.cluster.groups.by_place.values()))
     assert group.name == "mailer"
+    asyncio.run(store.close())
 
 
 def test_what_is_written_because_of_an_event_is_stamped_after_it(server: Any) -> None:

@@ -13,7 +13,7 @@ from itertools import count
 from rewind.core.connection import TRAFFIC_US, Connection, Phase, Traffic
 from rewind.core.feed import Batch, Tail
 from rewind.core.keychain import Keychain
-from rewind.core.requests import Call
+from rewind.core.requests import Call, Kind
 from rewind.core.routing import Routing
 from rewind.errors import AccessDenied, RewindError, Unavailable
 from rewind_cluster.access.dialling import Rebuff
@@ -74,6 +74,7 @@ class Connections:
         self._generations = count(1)
         self._changed = False
         self._led_to: dict[str, str] = {}  # the node that a seed last led to, by address
+        self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
         self._alone_us: int | None = 0  # since when a call has waited for any node, if so; None once that was told
         self.traffic: Callable[[str], Traffic | None] | None = None  # what the kernel says of an address's connection
         self.dial_wanted()
@@ -87,7 +88,15 @@ class Connections:
         """Dial and hang up so that the connections are those that are wanted."""
         advertised = set(self._routing.addresses.values())
         wanted = advertised | self._seeds_needed(advertised)
-        for address in sorted(self.by_address.keys() - wanted):
+        unwanted = self.by_address.keys() - wanted
+        # Hanging up would lose the answer, and the request would be sent again after it has taken effect.
+        lingering = {
+            address
+            for address in unwanted.intersection(self._seeds)
+            if any(request.kind is Kind.WRITE for request in self.by_address[address].requests.values())
+        }
+        self._has_lingering = bool(lingering)
+        for address in sorted(unwanted - lingering):
             self._lose(self.by_address.pop(address))
             self._keychain.hung_up(address)
             self._changed = True
@@ -135,6 +144,8 @@ class Connections:
 
     def tick(self, now_us: int) -> None:
         """Repeat greetings, ping, and drop those that answer no pings or are cut off."""
+        if self._has_lingering:
+            self.dial_wanted()
         for connection in list(self.by_address.values()):
             if connection.phase is Phase.DOWN:
                 continue

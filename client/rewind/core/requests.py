@@ -189,6 +189,8 @@ class Request(Call):
         final = FINAL_ERRORS.get(failed.code)
         if final is None or failed.code in self.patient_with:
             return False
+        if failed.code == Code.HELD and self.kind is Kind.WRITE and self.unanswered:
+            return False  # the obstacle may be its own earlier attempt, which is not committed yet
         refusal = f"{self._text}: {failed.text or Code(failed.code).name.lower()}"
         if self.kind is Kind.WRITE and self.unanswered:
             text = f"{refusal}; but an earlier copy got no answer and may have taken effect: look, then try again"

@@ -16,6 +16,7 @@ so already changes nothing. What cannot be done raises `InvalidArgumentError`.
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from inspect import signature
+from itertools import takewhile
 from typing import Any
 
 from rewind_cluster.access.grants import Grant, check_pattern
@@ -31,12 +32,14 @@ from rewind_cluster.access.users import (
     UserChange,
     UserKey,
 )
+from rewind_cluster.clock import microseconds
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME
 
 USERS_MAX = 1000  # and as many tokens: all are in every node's memory
 GRANTS_MAX = 64  # of a user, and contexts of a token: a star stands for many
 KEYS_MAX = 4  # of a user at one time
+RETRY_WINDOW_S = 3600  # for which a request may be a retry: no deadline is further ahead
 WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all grants
 
 
@@ -87,7 +90,7 @@ def _grant(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
 def _revoke(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
     user, gone = _user(occasion, name), _grants(grants)
     what = f"revoked from {name}: {_spoken(gone)}"
-    if (missing := [grant for grant in gone if grant not in user.grants]) and not _was_last(occasion, what):
+    if (missing := [grant for grant in gone if grant not in user.grants]) and not _was_done(occasion, what):
         raise InvalidArgumentError(f"{name} has no grant `{missing[0]}`; it may {_spoken(user.grants)}")
     return _changed(occasion, user._replace(grants=tuple(each for each in user.grants if each not in gone)), what)
 
@@ -103,9 +106,10 @@ def _renew(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
 
 def _replace(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
     user = _user(occasion, name)
-    if [each.file.key for each in user.keys] == [key]:
+    what = f"replaced all keys of {name}"
+    if user.keys[0].file.key == key and (len(user.keys) == 1 or _was_done(occasion, what)):
         return []
-    return _changed(occasion, user._replace(keys=(_key(occasion, name, key),)), f"replaced all keys of {name}")
+    return _changed(occasion, user._replace(keys=(_key(occasion, name, key),)), what)
 
 
 def _drop(occasion: Occasion, name: str, keys: str) -> list[AccessChange]:
@@ -118,7 +122,9 @@ def _drop(occasion: Occasion, name: str, keys: str) -> list[AccessChange]:
 
 def _remove(occasion: Occasion, name: str) -> list[AccessChange]:
     what = f"removed {name}"
-    return [] if _was_last(occasion, what) else _changed(occasion, User(_user(occasion, name).name, (), ()), what)
+    if name not in occasion.access.users and _was_done(occasion, what):
+        return []
+    return _changed(occasion, User(_user(occasion, name).name, (), ()), what)
 
 
 def _add_token(occasion: Occasion, name: str, digest: str, contexts: str) -> list[AccessChange]:
@@ -137,9 +143,9 @@ def _add_token(occasion: Occasion, name: str, digest: str, contexts: str) -> lis
 
 def _remove_token(occasion: Occasion, name: str) -> list[AccessChange]:
     what = f"removed the token {name}"
-    if _was_last(occasion, what):
-        return []
     if name not in occasion.access.tokens:
+        if _was_done(occasion, what):
+            return []
         raise InvalidArgumentError(f"there is no token {name}; see: rewind token list")
     return [TokenChange(Token(name, b"", ()), occasion.deed(what))]
 
@@ -149,15 +155,19 @@ def _changed(occasion: Occasion, user: User, what: str) -> list[AccessChange]:
     return [] if occasion.access.users.get(user.name) == user else [UserChange(user, occasion.deed(what))]
 
 
-def _was_last(occasion: Occasion, what: str) -> bool:
-    """Return whether the same has just been done for the same administrator, whose answer may have been lost."""
-    deeds = occasion.access.deeds
-    return bool(deeds) and deeds[-1][1] == occasion.deed(what)
+def _was_done(occasion: Occasion, what: str) -> bool:
+    """Return whether the same was done recently, so that this request may be a retry after a lost answer.
+
+    A retry can come from another source address, and after other administrators' changes.
+    """
+    since_us = (occasion.now_s - RETRY_WINDOW_S) * 1_000_000
+    recent = takewhile(lambda entry: microseconds(entry[0]) >= since_us, reversed(occasion.access.deeds))
+    return any(deed.what == what[:WHAT_MAX] for _, deed in recent)
 
 
 def _user(occasion: Occasion, name: str) -> User:
     if name not in occasion.access.users:
-        raise InvalidArgumentError(f"there is no user {name}; see `rewind user list`, or: rewind user add {name}")
+        raise InvalidArgumentError(f"there is no user {name}; see: rewind user list")
     return occasion.access.users[name]
 
 

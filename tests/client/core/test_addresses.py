@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rewind.errors import Unavailable
+from rewind_cluster.client_messages import CLIENT_CODEC, Code, CreateContext, Failed
 
 PUBLISHED = [f"published-{number}:7070" for number in (1, 2, 3)]
 
@@ -128,3 +129,44 @@ def test_that_no_node_is_reached_is_told_soon_and_once(
 
     assert early == []
     assert caplog.messages == ["no node is reached, still trying: host-1:7070: the connection is refused"]
+
+
+def test_a_given_address_is_not_left_before_a_write_on_it_is_answered(make_lab: Callable[..., Any]) -> None:
+    lab = make_lab(nodes=1, seeds=PUBLISHED[:1])
+    (node,) = lab.cluster.nodes
+    lead(lab, PUBLISHED[:1])
+    lab.connect()
+    node.answer = lambda message, _: [] if isinstance(message, CreateContext) else None
+    asked = lab.calls.create_context("c", False, 9.0)
+    lab.core.request(asked, lab.now_us)
+    lab.settle()
+
+    lab.at[node.address] = node
+    lab.advance(500_000)
+    (sent,) = [message for message in node.hears if isinstance(message, CreateContext)]
+    lab.push([(node, lab.routes[PUBLISHED[0]], [CLIENT_CODEC.encode(lab.cluster.on_CreateContext(sent))])])
+    lab.advance(3_000_000)
+
+    assert (asked in lab.ended, asked.error) == (True, None)
+    assert set(lab.routes) == {node.address}
+
+
+def test_a_write_that_is_sent_again_waits_for_its_first_attempt(lab: Any) -> None:
+    node = lab.cluster.leading(0)
+    replies = [[], [Code.HELD]]
+
+    def answer(message: Any, _: Any) -> list[Any] | None:
+        if isinstance(message, CreateContext) and replies:
+            return [Failed(message.request, code, "", "", 0) for code in replies.pop(0)]
+        return None
+
+    for each in lab.cluster.nodes:
+        each.answer = answer
+    asked = lab.calls.create_context("c", False, 9.0)
+    lab.core.request(asked, lab.now_us)
+    lab.settle()
+
+    lab.drop(node)
+    lab.run(asked)
+
+    assert (replies, asked.error) == ([], None)

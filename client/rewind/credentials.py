@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +22,13 @@ from rewind_cluster.access.keys import (
     read_secret_file,
     without_secrets,
 )
-from rewind_cluster.access.users import ADMINISTRATOR, ClientFile
+from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPORTED_MAX, ClientFile, LoadedFile
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME
 
 VARIABLE = "REWIND_CREDENTIALS"
 TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # what no path has
+WARNED_FILES_MAX = 64  # a program has a few files, and may load each for several stores
 
 logger = logging.getLogger("rewind.client")
 
@@ -40,6 +42,12 @@ class Credentials:
     pair: KeyPair
     servers: tuple[str, ...] = ()
     cluster: tuple[ClusterKey, ...] = ()
+
+    @property
+    def reported(self) -> LoadedFile:
+        """The public part of the file, from which the status can tell whether it is out of date."""
+        servers = tuple(str(each).strip()[:ADDRESS_MAX] for each in self.servers[:SERVERS_REPORTED_MAX])
+        return LoadedFile(self.file.user, self.file.key, self.file.cluster_keys, self.file.insecure, servers)
 
 
 def load_credentials(source: object) -> Credentials | None:
@@ -63,8 +71,13 @@ def load_credentials(source: object) -> Credentials | None:
     except InvalidArgumentError as error:
         raise InvalidArgument(f"{name}: {error}") from None
     if is_exposed(path):
-        logger.warning("everybody on this machine may read %s: chmod o-r", name)
+        _warn_once(name, path.absolute())
     return credentials
+
+
+@lru_cache(maxsize=WARNED_FILES_MAX)
+def _warn_once(name: str, _path: Path) -> None:
+    logger.warning("everybody on this machine may read %s: chmod o-r", name)
 
 
 def _credentials(name: str, table: dict[str, Any]) -> Credentials:

@@ -68,6 +68,7 @@ class ClusterMap:
         self.index = 0
         self.timestamp = 0  # of the entry that is being applied
         self.nodes = {node.id: node for node in founding.nodes}
+        self.known_addresses = {node.address for node in founding.nodes}  # for clients, of present and former nodes
         self.joined: dict[str, int] = {}  # the index of the first record about a node
         default = ContextInfo(1, DEFAULT_CONTEXT, None)
         self.contexts = {default.number: default}
@@ -131,6 +132,7 @@ class ClusterMap:
         if known.labels != node.labels if known else self.node_named(node.name) is None:
             self._set("balance", "yes")
         self.nodes[node.id] = node
+        self.known_addresses.add(node.address)
         self.joined.setdefault(node.id, index)
 
     def _apply_change(self, index: int, change: Change) -> None:
@@ -154,7 +156,7 @@ class ClusterMap:
             case ContextDeletion():
                 del self.context_numbers[self.contexts.pop(change.number).name]
             case _:
-                self.access.apply(index, self.timestamp, change)
+                self.access.apply(index, self.timestamp, change, self.client_addresses())
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -232,6 +234,11 @@ class ClusterMap:
             return NodeState.REMOVED
         change = self._states.get(node_id)
         return change.state if change else NodeState.ACTIVE
+
+    def client_addresses(self, without: Collection[str] = ()) -> tuple[str, ...]:
+        """Return the addresses for a user's file: those of the nodes that are not leaving, `without` some."""
+        staying = (node for node in self.nodes.values() if self.state(node.id) not in _GOING)
+        return tuple(sorted({node.address for node in staying if node.id not in without}))
 
     def since(self, node_id: str) -> Since | None:
         """Return since when a node has its state, None where it has always had it."""

@@ -5,7 +5,9 @@ for people and need not be unique while a disk is replaced; node IDs are. A node
 fields that came after it.
 """
 
-from typing import TypedDict
+from typing import Literal, TypedDict
+
+RotationStep = Literal["restore", "wait", "copy", "renew", "swap", "restart", "drop", "unknown"]
 
 
 class ActivityStatus(TypedDict):
@@ -94,6 +96,23 @@ class HistoryStatus(TypedDict):
     text: str
 
 
+class NodeKeys(TypedDict):
+    """One node's key and certificate."""
+
+    encrypted: bool  # it admits no client without credentials
+    fingerprint: str | None  # of the secret that it listens with: the first digits of a public key
+    secret: Literal["old", "new"] | None  # which one that is, during a key rotation
+    certificate_expires_s: int | None  # since the epoch; None without TLS
+
+
+class KeyStatus(TypedDict):
+    """The state of keys and certificates. Nothing in it is secret."""
+
+    secure: bool
+    rotation: RotationStep | None  # the next step of a key rotation, which `security` spells out
+    nodes: dict[str, NodeKeys]  # by ID, of the nodes that are up and have a key or a certificate
+
+
 class Status(TypedDict):
     """The cluster as one node sees it."""
 
@@ -108,6 +127,7 @@ class Status(TypedDict):
     notes: list[str]  # limits of the setup that need no action now
     work: list[str]
     security: list[str]
+    keys: KeyStatus
     nodes: list[NodeStatus]
     partitions: list[PartitionStatus]
     groups: list[GroupStatus]

@@ -20,7 +20,7 @@ from rewind_node.options import NodeOptions
 from rewind_node.storage import errors
 
 RUN = ["run", "--name", "n1", "--data-dir", "/data", "--seeds", "127.0.0.1:7071"]
-Serve = Callable[[NodeOptions], int]
+Serve = Callable[[NodeOptions, object], int]
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def _logging_as_before() -> Iterator[None]:
 
 
 def raising(error: Exception) -> Serve:
-    def serve(_: NodeOptions) -> int:
+    def serve(*_: object) -> int:
         raise error
 
     return serve
@@ -52,7 +52,7 @@ def test_run_serves_with_the_options_given(
     serve_with: Callable[[Serve], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served: list[NodeOptions] = []
-    serve_with(lambda options: served.append(options) or 0)
+    serve_with(lambda options, _: served.append(options) or 0)
     monkeypatch.setenv("REWIND_PARTITIONS", "5")
 
     code = cli.execute([*RUN, "--label", "zone=a", "--label", "rack=b", "--heartbeat-ms", "50"])
@@ -64,7 +64,7 @@ def test_run_serves_with_the_options_given(
 
 
 def test_what_serve_returns_is_the_exit_code(serve_with: Callable[[Serve], None]) -> None:
-    serve_with(lambda _: 7)
+    serve_with(lambda *_: 7)
 
     assert cli.execute(RUN) == 7
 
@@ -99,7 +99,7 @@ def test_each_reason_to_end_has_its_code_and_at_most_one_line(
 def test_listening_beyond_loopback_logs_a_warning(
     serve_with: Callable[[Serve], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    serve_with(lambda _: 0)
+    serve_with(lambda *_: 0)
 
     cli.execute([*RUN, "--listen", "10.0.0.1:7070", "--insecure"])
 

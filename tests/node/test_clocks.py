@@ -3,7 +3,7 @@
 import pytest
 
 from rewind_cluster.client_messages import ANY_VERSION, GetVersion, ListStreams, ReadStream
-from rewind_cluster.clock import microseconds
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
 from rewind_cluster.ranges import GetPosition, ReadAll, Subscribe
 from rewind_node.peers.wall_clocks import AHEAD_MAX_US
 from rewind_node.status import status
@@ -68,6 +68,23 @@ def test_no_timestamp_comes_again_after_all_nodes_start_with_clocks_set_back(mak
     after = cluster.client("later").append("order-2", named("b"))
 
     assert timestamp_of(after) > timestamp_of(before)
+
+
+def test_timestamps_far_ahead_of_all_clocks_are_a_warning_until_the_clocks_reach_them(make_cluster, named):
+    cluster = make_cluster(1, partitions=1).start()
+    (host,) = cluster.hosts
+
+    def warnings_at(ahead_us):
+        host.wall_ahead_us = ahead_us
+        cluster.turns(1100)
+        return host.state.warnings.get("clock", [])
+
+    assert warnings_at(2 * DAY_US) == []
+    cluster.client().append("order-1", named("a"))
+
+    assert warnings_at(0)[0].startswith("event timestamps are 1 d ahead of its clock")
+    assert 172_790 < host.state.metrics.timestamps_ahead < 172_800
+    assert warnings_at(2 * DAY_US - CLOCK_AHEAD_MAX_US) == []  # a client can push them that far
 
 
 def test_a_node_goes_on_above_what_it_had_heard_of_when_it_last_wrote(cluster, named):

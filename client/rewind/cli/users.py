@@ -18,6 +18,7 @@ from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
 from rewind_cluster.access.grants import Grant, Right
 from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
+from rewind_cluster.access.operations import KEYS_MAX
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.obstacles import shown_age
 
@@ -92,22 +93,74 @@ def _some(grants: str) -> str:
 
 
 @user.command()
-@click.argument("name")
+@click.argument("name", required=False)
+@click.option("--all", "everybody", is_flag=True, help="All users. With --drop-old: all but those still on an old key.")
 @click.option("--now", is_flag=True, help="End the old key at once: its file was stolen.")
 @click.option("--drop-old", is_flag=True, help="Write nothing; end all keys but the newest.")
 @click.option("--drop-new", is_flag=True, help="Write nothing; end the newest key.")
 @_file_option
 @pass_options
-def renew(options: Options, name: str, path: Path | None, *, now: bool, drop_old: bool, drop_new: bool) -> None:
+def renew(
+    options: Options, name: str | None, path: Path | None, *, everybody: bool, now: bool, drop_old: bool, drop_new: bool
+) -> None:
     """Write a file with a new key. The old one holds until --drop-old."""
     if (now or path is not None) + drop_old + drop_new > 1:
         raise click.UsageError("--drop-old and --drop-new each stand alone")
-    if not (drop_old or drop_new):
+    if everybody == (name is not None):
+        raise click.UsageError("give either the NAME of a user, or --all")
+    if name is None:
+        if now or drop_new or path is not None:
+            raise click.UsageError("--all goes with no other option but --drop-old")
+        (_drop_all_old if drop_old else _renew_all)(options)
+    elif drop_old or drop_new:
+        keys = [key for row in rows_of(options, "user list") if row["user"] == name for key in row["keys"]]
+        _drop_keys(options, name, keys, old=drop_old)
+    else:
         _give_key(options, "user replace" if now else "user renew", path, name=name)
-        return
-    keys = [key["key"] for row in rows_of(options, "user list") if row["user"] == name for key in row["keys"]]
-    done = f"only the newest key of {name} holds" if drop_old else f"the newest key of {name} has ended"
-    change(options, "user drop", done, name=name, keys=",".join(keys[:-1] if drop_old else keys[-1:]))
+        if not now:
+            _say_next_step(options, name)
+
+
+def _renew_all(options: Options) -> None:
+    rows = rows_of(options, "user list")
+    if full := [row["user"] for row in rows if len(row["keys"]) >= KEYS_MAX]:
+        raise InvalidArgument(
+            f"nobody was renewed, because of the limit of {KEYS_MAX} keys for {', '.join(full)}; "
+            "first: rewind user renew NAME --drop-old"
+        )
+    for row in rows:
+        _give_key(options, "user renew", None, name=row["user"])
+    if rows:
+        _say_next_step(options, "--all")
+    else:
+        click.echo("There are no users.", err=True)
+
+
+def _say_next_step(options: Options, who: str) -> None:
+    if not options.as_json:
+        click.echo(f"Next: restart with the new file, then run: rewind user renew {who} --drop-old", err=True)
+
+
+def _drop_all_old(options: Options) -> None:
+    """Drop the old keys of all users, except where that would cut off a running application."""
+    rows = [row for row in rows_of(options, "user list") if len(row["keys"]) > 1]
+    in_use = [row["user"] for row in rows if any(key["connections"] for key in row["keys"][:-1])]
+    for row in rows:
+        if row["user"] not in in_use:
+            _drop_keys(options, row["user"], row["keys"], old=True)
+    if in_use:
+        raise InvalidArgument(
+            f"kept the old keys of {', '.join(in_use)}, which are in use: restart the applications with their new files"
+        )
+    if not rows:
+        click.echo("No user has an old key.", err=True)
+
+
+def _drop_keys(options: Options, name: str, keys: Sequence[Any], *, old: bool) -> None:
+    done = f"only the newest key of {name} holds" if old else f"the newest key of {name} has ended"
+    change(
+        options, "user drop", done, name=name, keys=",".join(key["key"] for key in (keys[:-1] if old else keys[-1:]))
+    )
 
 
 @user.command()

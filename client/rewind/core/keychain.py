@@ -30,7 +30,7 @@ class Keychain:
         self._untold = list(credentials.file.cluster_keys if credentials else ())  # which no node has named yet
         self._told: dict[str, Sequence[str]] = {}  # by address
         self.ways_in: dict[str, Way] = {}
-        self.said = msgspec.msgpack.encode(credentials.file) if credentials else None  # in each `Hello`
+        self.said = msgspec.msgpack.encode(credentials.reported) if credentials else None  # in each `Hello`
 
     @property
     def _cluster_keys(self) -> tuple[str, ...]:

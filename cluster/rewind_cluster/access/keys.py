@@ -24,6 +24,7 @@ LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
 SECRETS_MAX = 2  # in a cluster's file: the one in use, and the one that comes or goes
 FILE_BYTES_MAX = 64 * 1024  # a client's file with a hundred long addresses has half of it
 OWNER_ONLY = 0o600
+FINGERPRINT_DIGITS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,11 @@ def new_secret() -> str:
     return token_hex(KEY_BYTES)
 
 
+def fingerprint(public: str) -> str:
+    """Return the short name of a cluster secret, given the public key of the clients' port."""
+    return public[:FINGERPRINT_DIGITS]
+
+
 def is_key(value: object) -> bool:
     """Return whether something is written as keys are."""
     return isinstance(value, str) and KEY.match(value) is not None
@@ -83,16 +89,19 @@ def cluster_keys_in(table: dict[str, Any]) -> tuple[ClusterKey, ...]:
     """Return the keys of a cluster's file, or raise `InvalidArgumentError`."""
     secrets = table.get("secrets")
     if not isinstance(secrets, list) or not 1 <= len(secrets) <= SECRETS_MAX or not all(map(is_key, secrets)):
-        raise InvalidArgumentError("it is no cluster key, or not the whole of one: `rewind-node key FILE` makes one")
+        raise InvalidArgumentError("it is not a complete cluster key: copy the cluster's key file again")
     return tuple(map(ClusterKey.of, secrets))
 
 
 def parse_secret_text(text: str) -> dict[str, Any]:
     """Return what the text of a file with secrets holds, or raise `InvalidArgumentError`."""
     try:
-        return tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
+        table = tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
     except (ValueError, RecursionError):
         raise InvalidArgumentError("it is not the TOML that Rewind wrote: copy it anew") from None
+    if not table:  # without its line ends, the whole file is one comment
+        raise InvalidArgumentError("it is empty, or has lost its line ends: copy it again")
+    return table
 
 
 def read_secret_file(path: Path) -> dict[str, Any]:

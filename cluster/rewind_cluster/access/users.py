@@ -16,6 +16,8 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.records import RecordKind
 
 ADMINISTRATOR = "(administrator)"  # who holds the cluster key; no user can have this name
+SERVERS_REPORTED_MAX = 9  # of a file; nodes pass them on to each other every second, for every key in use
+ADDRESS_MAX = 260  # characters of one of them: the longest host name, and a port
 DEEDS_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
 
 
@@ -34,6 +36,12 @@ class ClientFile(msgspec.Struct, frozen=True, array_like=True):
     key: str
     cluster_keys: tuple[str, ...]
     insecure: bool
+
+
+class LoadedFile(ClientFile, frozen=True):
+    """A file as a client reports it in `Hello`, with the first of its `servers`; None from clients of 0.2.0."""
+
+    servers: tuple[str, ...] | None = None
 
 
 class UserKey(NamedTuple):
@@ -115,20 +123,24 @@ class Access:
         self.secure: bool | None = None
         self.users: dict[str, User] = {}
         self.by_key: dict[str, User] = {}
+        self.servers: dict[str, tuple[str, ...]] = {}  # by key: the addresses that were written into its file
         self.tokens: dict[str, Token] = {}
         self.deeds: deque[tuple[int, Deed]] = deque(maxlen=DEEDS_MAX)  # each with its timestamp
 
-    def apply(self, index: int, timestamp: int, change: AccessChange) -> None:
-        """Take in one change."""
+    def apply(self, index: int, timestamp: int, change: AccessChange, servers: tuple[str, ...] = ()) -> None:
+        """Apply one change. `servers`: the addresses that a user's file gets at this point of the log."""
         self.index = index
         self.deeds.append((timestamp, change.deed))
         match change:
             case UserChange(user):
                 before = self.users.pop(user.name, None)
+                written = {}
                 for key in before.keys if before else ():
                     self.by_key.pop(key.file.key, None)
+                    written[key.file.key] = self.servers.pop(key.file.key, servers)
                 for key in user.keys:
                     self.users[user.name] = self.by_key[key.file.key] = user
+                    self.servers[key.file.key] = written.get(key.file.key, servers)
             case TokenChange(token) if token.digest:
                 self.tokens[token.name] = token
             case TokenChange(token):

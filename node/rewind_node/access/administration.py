@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from rewind_cluster import levels
 from rewind_cluster.access.grants import Grant
 from rewind_cluster.access.operations import VERBS, Occasion, access_changes
-from rewind_cluster.access.users import Access, SecureChange, User
+from rewind_cluster.access.users import Access, SecureChange, User, UserChange
 from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.control_records import Change
@@ -40,6 +40,7 @@ class Administration:
     def __init__(self, state: State) -> None:
         self._state = state
         self._waiting: list[_Waiting] = []
+        self._self_change: tuple[Client, Operate, User] | None = None  # proposed for the user who asked for it
 
     @property
     def _access(self) -> Access:
@@ -87,7 +88,12 @@ class Administration:
             changes: Sequence[Change] = self._unsecure(occasion)
         else:
             changes = access_changes(message.verb, message.arguments, occasion)
-        return () if message.dry_run else changes
+        if message.dry_run:
+            return ()
+        for change in changes:
+            if isinstance(change, UserChange) and change.user.name == by:
+                self._self_change = client, message, change.user
+        return changes
 
     @property
     def _is_open(self) -> bool:
@@ -105,6 +111,21 @@ class Administration:
         ]:
             raise InvalidArgumentError(f"first start {', '.join(sorted(others))} with `insecure` beside the key")
         return [SecureChange(False, occasion.deed("nodes may dial without encryption"))] if self._access.secure else []
+
+    def answer_self_revocation(self) -> None:
+        """Answer an administrator whose own change ends its connection, while that connection still exists."""
+        if self._self_change is None:
+            return
+        client, message, user = self._self_change
+        if self._access.users.get(user.name, User(user.name, (), ())) != user:
+            return  # not applied yet
+        self._self_change = None
+        assert client.user is not None
+        if self._access.by_key.get(client.caller.key) != user or not set(user.grants) >= set(client.user.grants):
+            state = self._state
+            assert state.map is not None
+            away = [node.name for node in state.map.nodes.values() if not state.peers.is_up(node.id)]
+            self._answer(client, message, sorted(set(away) - {state.me.name}))
 
     def answer_applied(self) -> None:
         """Answer for the changes that all nodes have, or that have waited for long enough."""
@@ -136,7 +157,7 @@ class Administration:
             return {"rows": [{"time_us": stamp >> COUNTER_BITS, **deed._asdict()} for stamp, deed in access.deeds]}
         if verb == "token list":
             return {"rows": [{"token": name, "read": each.contexts} for name, each in sorted(access.tokens.items())]}
-        servers = sorted({node.address for node in state.map.nodes.values()})
+        servers = state.map.client_addresses()
         return {"servers": servers, "cluster_keys": state.keyring.public, "insecure": self._is_open}
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.access.keys import SECRETS_MAX, is_key
-from rewind_cluster.access.users import ADMINISTRATOR, ClientFile
+from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPORTED_MAX, LoadedFile
 from rewind_cluster.batches import unpack_runs
 from rewind_cluster.client_messages import AppendBatch, ClusterKeysAre, Code, Failed, Hello
 from rewind_cluster.errors import ProtocolError
@@ -104,12 +104,14 @@ class Guard:
             state.outbox.send(client, Failed(message.request, code, text, "", 0))
 
 
-def _file_in(hello: Hello) -> ClientFile | None:
+def _file_in(hello: Hello) -> LoadedFile | None:
     """Return what a client says of its file, None where it says nothing that could be so."""
     try:
-        file = msgspec.msgpack.decode(hello.credentials or b"", type=ClientFile)
+        file = msgspec.msgpack.decode(hello.credentials or b"", type=LoadedFile)
     except (ValueError, RecursionError, msgspec.MsgspecError):
         return None
     is_named = file.user == ADMINISTRATOR or CONTEXT_NAME.match(file.user)
     has_keys = len(file.cluster_keys) <= SECRETS_MAX + 1 and all(map(is_key, (file.key, *file.cluster_keys)))
-    return file if is_named and has_keys else None
+    servers = file.servers or ()
+    is_small = len(servers) <= SERVERS_REPORTED_MAX and all(len(each) <= ADDRESS_MAX for each in servers)
+    return file if is_named and has_keys and is_small else None

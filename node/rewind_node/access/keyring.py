@@ -44,6 +44,9 @@ class Keyring:
         self.access: Access | None = None
         self.rebuffs: dict[str, Rebuff] = {}  # why other nodes' addresses do not let this one in
         self.file_trouble = ""
+        self.new = ""  # these two as in `KeyFileContents`
+        self.revision = 0
+        self.certificate_expires_s: int | None = None  # of HTTP, in seconds since the epoch
 
     @classmethod
     def load(cls, store: Store, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> "Keyring":

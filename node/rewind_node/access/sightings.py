@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from rewind_cluster.access.users import ClientFile
+from rewind_cluster.access.users import LoadedFile
 from rewind_cluster.errors import ProtocolError
 from rewind_node.access.keyring import Keyring
 from rewind_node.clients.clients import Client
@@ -20,7 +20,7 @@ class Sighting(msgspec.Struct, array_like=True):
 
     seen_s: int
     host: str
-    file: ClientFile | None
+    file: LoadedFile | None
     connections: int = 0
 
 
@@ -36,6 +36,10 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
     keyless: int
     keyless_named: list[str]
     sightings: dict[str, Sighting]  # by key
+    # Nodes of 0.2.0 neither send nor read the rest.
+    new: str = ""  # the key that is being rotated in
+    revision: int = 0  # of the key file
+    certificate_expires_s: int | None = None
 
 
 class Heard(NamedTuple):
@@ -79,6 +83,9 @@ class Sightings:
             connections[""],
             sorted(keyless)[:KEYLESS_NAMED_MAX],
             dict(self._by_key),
+            keyring.new,
+            keyring.revision,
+            keyring.certificate_expires_s,
         )
         return self.own
 
@@ -91,5 +98,13 @@ class Sightings:
 
     def of(self, key: str) -> list[Sighting]:
         """Return what any node has seen of a key, the latest first."""
-        reports = [*([self.own] if self.own else []), *(heard.report for heard in self.heard.values())]
-        return sorted((each.sightings[key] for each in reports if key in each.sightings), key=lambda each: -each.seen_s)
+        seen = (each.sightings[key] for each in self._reports() if key in each.sightings)
+        return sorted(seen, key=lambda each: -each.seen_s)
+
+    def files(self) -> dict[str, LoadedFile]:
+        """Return the file that each key was last used with."""
+        seen = [pair for report in self._reports() for pair in report.sightings.items()]
+        return {key: each.file for key, each in sorted(seen, key=lambda pair: pair[1].seen_s) if each.file}
+
+    def _reports(self) -> list[AccessReport]:
+        return [*([self.own] if self.own else []), *(heard.report for heard in self.heard.values())]

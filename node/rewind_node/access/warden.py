@@ -48,6 +48,7 @@ class Warden:
             state.log.info("the key file has changed", secrets=len(keyring.keys), audit=True)
         if access.secure or (access.secure is False and keyring.stage is Stage.SECURE):
             keyring.note(state.store, Stage.SECURE if access.secure else Stage.OPEN)
+        self._clients.administration.answer_self_revocation()
         self._clients.reconsider(keys_changed=keyring.keys != self._keys)
         self._index, self._keys, self._report_us = access.index, keyring.keys, 0
 
@@ -59,7 +60,7 @@ class Warden:
             for line in self._rebuffs:
                 if line not in before:
                     state.log.warning("cannot get in at another node", reason=line)
-        if state.map is None or not (self._keys or self._index):
+        if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
             return
         self.follow()
         if state.now_us >= self._report_us:

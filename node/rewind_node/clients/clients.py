@@ -12,7 +12,7 @@ from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Fail
 from rewind_cluster.wire import Frame
 
 if TYPE_CHECKING:
-    from rewind_cluster.access.users import ClientFile, User
+    from rewind_cluster.access.users import LoadedFile, User
 
 Frames = list[Frame]
 OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
@@ -68,7 +68,7 @@ class Client:
         self.program = program
         self.caller = ANYBODY
         self.user: User | None = None  # None at an open port, where everybody may do everything
-        self.file: ClientFile | None = None
+        self.file: LoadedFile | None = None
         self.contexts: set[int] = set()  # that its user has used
         self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
         self.since_us = self.heard_us = self.asked_after_us = now_us

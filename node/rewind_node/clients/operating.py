@@ -13,6 +13,7 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.planning.remarks import remarks_on
+from rewind_node.access.user_files import UserFiles
 from rewind_node.clients.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.situation import current_situation
@@ -47,6 +48,8 @@ class _Operating:
         changes = changes_for(message.verb, message.arguments, situation)
         self._forecast = Forecast(situation, changes)
         self._remarks = remarks_on(message.verb, message.arguments, changes, situation)
+        if message.verb in ("node remove", "node replace"):
+            self._remarks += UserFiles(state).stale_server_lines(changes)
         self._foreseen = False
 
     def take_turn(self) -> None:

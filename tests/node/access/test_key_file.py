@@ -46,10 +46,53 @@ def test_three_steps_leave_another_secret_and_the_files_mode(path):
 
     assert first == old != new
     assert read_keys(path) == (new,)
-    assert [stat.S_IMODE(each.stat().st_mode) for each in path.parent.iterdir()] == [0o640]
+    modes = {each.name: stat.S_IMODE(each.stat().st_mode) for each in path.parent.iterdir()}
+    assert modes == {"cluster.key": 0o640, "cluster.key.before-drop": 0o600}
+    assert read_keys(path.with_name("cluster.key.before-drop")) == (new, old)
 
 
-@pytest.mark.parametrize("step", [key_file.make, key_file.swap, key_file.drop])
+@pytest.mark.parametrize("swaps", range(4))
+def test_drop_deletes_only_the_old_secret_and_cancel_only_the_new_one(path, swaps):
+    key_file.add(path)
+    old, new = read_keys(path)
+    for _ in range(swaps):
+        key_file.swap(path)
+    before = path.read_text()
+    refused, allowed = (key_file.cancel, key_file.drop) if swaps % 2 else (key_file.drop, key_file.cancel)
+
+    with pytest.raises(UsageError, match=r"left as it is.*--swap"):
+        refused(path)
+    assert path.read_text() == before
+    allowed(path)
+
+    assert read_keys(path) == ((new,) if swaps % 2 else (old,))
+
+
+def test_a_second_swap_says_that_it_takes_the_first_back(path):
+    key_file.add(path)
+
+    assert ["takes the swap back" in key_file.swap(path) for _ in range(3)] == [False, True, False]
+
+
+@pytest.mark.parametrize("fields", ["", 'new = ["x"]\nrevision = -1\n'], ids=["of 0.2.0", "edited"])
+def test_a_file_that_marks_no_secret_as_new_goes_by_position(path, fields):
+    one, two = "1" * 64, "2" * 64
+    path.write_text(f"{fields}secrets = {[one, two]}")
+
+    key_file.swap(path)
+    key_file.drop(path)
+
+    assert read_keys(path) == (ClusterKey.of(two),)
+
+
+def test_a_file_without_line_ends_is_to_be_copied_again_not_made_again(path):
+    path.write_text(path.read_text().replace("\n", " "))
+
+    with pytest.raises(UsageError, match=r"lost its line ends: copy it again$"):
+        read_keys(path)
+
+
+@pytest.mark.parametrize("step", [key_file.make, key_file.swap, key_file.drop, key_file.cancel])
 def test_no_step_loses_the_only_secret(path, step):
     before = path.read_text()
 

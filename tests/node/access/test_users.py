@@ -5,7 +5,9 @@ import pytest
 from rewind_cluster import levels
 from rewind_cluster.access.dialling import Rebuff
 from rewind_cluster.access.keys import ClusterKey
+from rewind_cluster.access.operations import RETRY_WINDOW_S
 from rewind_cluster.client_messages import Code
+from rewind_node.clients.clients import Caller
 from rewind_node.exits import UsageError
 from rewind_node.status import status
 
@@ -78,6 +80,36 @@ def test_each_change_may_be_asked_for_twice_and_is_logged_once(keyed):
     access = keyed.host.state.map.access
     assert len(keyed.operate("user log").result["rows"]) == 1 + len(steps)
     assert access.users == access.by_key == access.tokens == {}
+
+
+def test_a_retry_succeeds_from_another_host_and_after_other_changes(keyed):
+    keyed.operate("user add", name="x", key=ONE, grants="read a")
+    keyed.operate("token add", name="x", digest=ONE, contexts="")
+
+    for number, (verb, arguments) in enumerate(
+        [("user revoke", {"grants": "read a"}), ("user remove", {}), ("token remove", {})]
+    ):
+        keyed.operate(verb, name="x", **arguments)
+        keyed.user(f"other{number}")
+        keyed.admin.caller = Caller(keyed.admin.caller.key, f"192.0.2.{number}")
+        keyed.operate(verb, name="x", **arguments)
+
+    keyed.host.wall_ahead_us = 2 * RETRY_WINDOW_S * 1_000_000
+    keyed.cluster.turns(200)
+    assert keyed.ask("user remove", name="x").text == "there is no user x; see: rewind user list"
+
+
+@pytest.mark.parametrize(
+    ("verb", "arguments"),
+    [("user remove", {}), ("user replace", {"key": ONE}), ("user revoke", {"grants": "administer *"})],
+)
+def test_an_administrator_who_ends_its_own_access_still_gets_the_answer(keyed, verb, arguments):
+    keyed.admin = keyed.user("root", "administer *")
+    index = keyed.host.state.map.access.index
+
+    keyed.operate(verb, name="root", **arguments)
+
+    assert keyed.host.state.map.access.index > index
 
 
 def test_what_cannot_be_is_refused_with_its_reason(keyed):

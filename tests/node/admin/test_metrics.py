@@ -108,5 +108,5 @@ def test_names_follow_the_rules_of_prometheus() -> None:
     for name, definition in DEFINITIONS.items():
         assert re.fullmatch(r"rewind_[a-z_]+", name)
         assert name.endswith("_total") == (definition.kind == "counter")
-        assert name.endswith("_seconds") == (definition.kind == "histogram")
+        assert name.endswith("_seconds") or definition.kind != "histogram"
         assert definition.help.endswith(".")

@@ -1,5 +1,6 @@
 """From an open cluster to a secure one and back, and to another key and back: under load, and no call fails."""
 
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.processes
 
 PACE_S = 0.01
 STREAMS = 4
+DROP_ALL = ("--all", "--drop-old")
 RIGHTS = ("--append", "default", "--read", "default")
 
 
@@ -89,29 +91,36 @@ def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):
             cluster.roll([], go_on)
 
 
-def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path):
+def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     with KeyedCluster(tmp_path) as cluster:
         cluster.serve().wait_secure()
         old_key, old_file = copy(cluster.key, tmp_path / "old.key"), cluster.user("billing", *RIGHTS)
-        new_file = tmp_path / "new.rewind"
+        new_file = tmp_path / "billing.2.rewind"
 
         with application(cluster, "billing", old_file) as go_on:
             key_command(cluster.key, "--add")
             wait_told(cluster, "files of billing lack the new cluster key")
-            key_command(cluster.key, "--drop")
+            key_command(cluster.key, "--cancel")
             eventually(lambda: cluster.security() == "", "all is as before")
 
             both = copy(key_command(cluster.key, "--add"), tmp_path / "both.key")
-            wait_told(cluster, "the key file has two secrets")
-            cluster.admin("user", "renew", "billing", "--file", new_file)
-            key_command(cluster.key, "--swap")
-            wait_told(cluster, "restart n1, n2, n3")
+            wait_told(cluster, "rewind user renew billing")
+            cluster.admin("user", "renew", "--all")
+            wait_told(cluster, "restart the application with its renewed file")
+            kept = command("--servers", cluster.servers, "--credentials", cluster.key, "user", "renew", *DROP_ALL)
+            assert (kept.code, "kept the old keys of billing" in kept.err) == (1, True)
+            key_command(cluster.key, "--swap")  # too early for the file in use, but its application learns the new key
             cluster.roll(cluster.locked, go_on)
             key_command(cluster.key, "--drop")
-            wait_told(cluster, "still trust a dropped cluster key")
+            eventually(lambda: not json.loads(cluster.admin("status", "--json"))["keys"]["rotation"], "it is over")
             assert [gets_in(cluster, each) for each in (old_key, old_file, new_file)] == [False, False, True]
 
             copy(both, cluster.key)
             wait_told(cluster, "restart n1, n2, n3")
             cluster.roll(cluster.locked, go_on)
             assert gets_in(cluster, old_key)
+
+        eventually(lambda: "restart the application" not in cluster.security(), "the old key is not in use")
+        cluster.admin("user", "renew", *DROP_ALL)
+        wait_told(cluster, "run `rewind-node key FILE --swap`")

@@ -1,0 +1,116 @@
+"""Key rotation as the status guides it: the one next step, derived from all nodes' reports.
+
+A step is named only when it is safe. Nodes that are restarted listen with the first secret of their file, so before
+that every node and every user's file must know the new secret; and the old one is dropped only after no node listens
+with it. `key_file` has the steps themselves.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from rewind_cluster.access.keys import ClusterKey, fingerprint
+from rewind_cluster.control_records import NodeState
+from rewind_cluster.status import RotationStep
+from rewind_node.access.keyring import Stage
+from rewind_node.access.sightings import AccessReport
+from rewind_node.access.user_files import UserFiles, named
+from rewind_node.state import State
+
+Reports = Mapping[str, AccessReport]  # by node ID
+
+
+class Step(NamedTuple):
+    """The next step. It has several `lines` only where different users are at different points of it."""
+
+    name: RotationStep
+    lines: list[str]
+
+
+def new_key(reports: Reports) -> str:
+    """Return the public key that is being rotated in, "" if no file records one. Nodes of 0.2.0 do not report it."""
+    return max(((report.revision, report.new) for report in reports.values() if report.new), default=(0, ""))[1]
+
+
+def next_step(state: State, reports: Reports) -> Step | None:
+    """Return the next step of a key rotation, None if there is no rotation in progress."""
+    assert state.map is not None
+    keyed = {node: report for node, report in reports.items() if report.in_file}
+    if all(report.in_file == (report.listening,) for report in keyed.values()) and len(_files(keyed)) <= 1:
+        return None
+    lost = [node for node, report in keyed.items() if report.locked and report.listening not in report.in_file]
+    if lost and len(state.map.nodes) > 1:
+        way_out = "copy the file from before, or restart all nodes at once"
+        return Step("restore", [f"the key file has lost the secret in use at {_names(state, lost)}: {way_out}"])
+    if len(_files(keyed)) > 1:
+        return Step("copy", [_copy_line(state, keyed)])
+    staying = [node for node in state.map.nodes if state.map.state(node) is not NodeState.LEAVING]
+    if unheard := [node for node in staying if node not in reports]:
+        line = f"the key rotation waits for a report from {_names(state, unheard)}: take no step until then"
+        return Step("wait", [line])
+    return _step_with_one_file(state, keyed)
+
+
+def _step_with_one_file(state: State, keyed: Reports) -> Step:
+    (in_file,) = _files(keyed)
+    new = new_key(keyed)
+    behind = [node for node, report in keyed.items() if report.listening != in_file[0]]
+    is_taken_back = bool(behind) and new in in_file[1:]
+    if not is_taken_back and (lines := UserFiles(state).missing_key_lines([new] if new else in_file)):
+        return Step("renew", lines)
+    if behind:
+        secret = "old secret again" if is_taken_back else "new secret" if new else "first secret of the key file"
+        return Step("restart", [f"restart {_names(state, behind)}, one at a time, to listen with the {secret}"])
+    if not new:
+        line = (
+            "the key file has two secrets, and version 0.2.0 did not record which is new: if --swap has followed "
+            "--add, run `rewind-node key FILE --drop`, otherwise --swap"
+        )
+        return Step("unknown", [line])
+    then = "and copy the file to each node"
+    if new == in_file[0]:
+        line = f"all nodes listen with the new secret ({fingerprint(new)}): run `rewind-node key FILE --drop`, {then}"
+        return Step("drop", [line])
+    line = f"all nodes and users know the new secret ({fingerprint(new)}): run `rewind-node key FILE --swap`, {then}"
+    return Step("swap", [line])
+
+
+def _files(keyed: Reports) -> dict[tuple[str, ...], list[str]]:
+    """Return the nodes that have each version of the key file."""
+    files: dict[tuple[str, ...], list[str]] = {}
+    for node, report in keyed.items():
+        files.setdefault(report.in_file, []).append(node)
+    return files
+
+
+def _copy_line(state: State, keyed: Reports) -> str:
+    files = list(_files(keyed).values())
+    revisions = [max(keyed[node].revision for node in nodes) for nodes in files]
+    # Version 0.2.0 neither writes nor reports revisions: 0 is known to be older only beside the very first step.
+    if revisions.count(max(revisions)) > 1 or (0 in revisions and max(revisions) > 1):
+        groups = " and ".join(sorted(f"({_names(state, nodes)})" for nodes in files))
+        return f"the key file differs between {groups}: copy the one that you changed last to each node"
+    newest = files[revisions.index(max(revisions))]
+    others = [node for node in keyed if node not in newest]
+    return f"the key file differs: copy the newer one from {_names(state, newest)} to {_names(state, others)}"
+
+
+def _names(state: State, nodes: Sequence[str]) -> str:
+    return named(map(state.name_of, nodes))
+
+
+def restart_obstacle(state: State, reports: Reports, keys: Sequence[ClusterKey], *, insecure: bool) -> str:
+    """Return why this node could not rejoin its cluster after a restart with these keys, "" if it could."""
+    is_secure = state.keyring.stage is Stage.SECURE
+    if is_secure and not keys and not insecure:
+        return "the cluster is secure, and the configuration names no `key`"
+    public = [key.clients_port.public for key in keys]
+    others = {node: report for node, report in reports.items() if node != state.me.id}
+    encrypting = {node: report for node, report in others.items() if report.listening and (report.locked or is_secure)}
+    if refusing := [node for node, report in encrypting.items() if report.listening not in public]:
+        return f"its key file lacks the secret in use at {_names(state, refusing)}"
+    if not keys or (insecure and not is_secure):
+        return ""
+    unaware = [node for node, report in others.items() if public[0] not in (report.listening, *report.in_file)]
+    if not state.keyring.locks_peers and state.map is not None:  # nodes without a key send no reports
+        unaware += [node for node in state.map.nodes if node not in reports and state.peers.is_up(node)]
+    return f"the first secret of its key file is unknown to {_names(state, unaware)}" if unaware else ""

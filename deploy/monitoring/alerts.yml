@@ -44,6 +44,28 @@ groups:
         annotations:
           summary: "stop no node of {{ $labels.job }}: `rewind status` says what needs attention"
 
+      - alert: RewindCannotRestart
+        expr: rewind_warnings{topic="restart"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} would not come back after a restart: `rewind status` names the file"
+
+      - alert: RewindCertificateExpires
+        # The node judges this, because the notice depends on the certificate's lifetime.
+        expr: rewind_warnings{topic="certificate"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the certificate of {{ $labels.instance }} expires soon, or is not valid: replace it"
+
+      - alert: RewindTimestampsAhead
+        expr: rewind_timestamps_ahead_seconds > 65
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "event timestamps are far ahead of the clock of {{ $labels.instance }}: check the time source"
+
       - alert: RewindOverloaded
         expr: rate(rewind_refusals_total{reason="overloaded"}[2m]) > 0
         for: 10m

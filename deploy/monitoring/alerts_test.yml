@@ -81,6 +81,42 @@ tests:
           - exp_labels: {severity: warning, job: rewind}
             exp_annotations: {summary: "stop no node of rewind: `rewind status` says what needs attention"}
 
+  - name: a lost key file raises an alert, and one that is being copied does not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_warnings{job="rewind", instance="a", topic="restart"}', values: "0x7 1 1 0 1x10"}
+    alert_rule_test:
+      - {alertname: RewindCannotRestart, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindCannotRestart
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a, topic: restart}
+            exp_annotations: {summary: "a would not come back after a restart: `rewind status` names the file"}
+
+  - name: a certificate that expires soon raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'rewind_warnings{job="rewind", instance="a", topic="certificate"}', values: "0x10 1x10"}
+    alert_rule_test:
+      - {alertname: RewindCertificateExpires, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindCertificateExpires
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a, topic: certificate}
+            exp_annotations: {summary: "the certificate of a expires soon, or is not valid: replace it"}
+
+  - name: timestamps a day ahead raise an alert, and a client's minute does not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_timestamps_ahead_seconds{job="rewind", instance="a"}', values: "60x10 86400-60x10"}
+    alert_rule_test:
+      - {alertname: RewindTimestampsAhead, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindTimestampsAhead
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations: {summary: "event timestamps are far ahead of the clock of a: check the time source"}
+
   - name: lasting overload is told, and wrong versions are not
     interval: 1m
     input_series:

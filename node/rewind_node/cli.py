@@ -90,23 +90,26 @@ def run(**flags: object) -> int:
             peer_listen=options.peer_listen,
             http_listen=options.http_listen,
         )
-    from rewind_node.server import serve  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.health.self_check import watch_config  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.server import serve  # noqa: PLC0415
 
-    return serve(options)
+    return serve(options, watch_config(flags, os.environ))
 
 
 @command_line.command()
 @click.argument("file", type=_WrittenPath(dir_okay=False, path_type=Path))
-@click.option("--add", is_flag=True, help="To change the key, first add a second secret,")
-@click.option("--swap", is_flag=True, help="then put it first,")
-@click.option("--drop", is_flag=True, help="then take out the one that is second.")
-def key(file: Path, *, add: bool, swap: bool, drop: bool) -> None:
-    """Make the key of a cluster, or change it."""
+@click.option("--add", is_flag=True, help="Rotation, step 1: add a new secret.")
+@click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Once more takes that back.")
+@click.option("--drop", is_flag=True, help="Step 3: delete the old secret.")
+@click.option("--cancel", is_flag=True, help="Take --add back: delete the new secret.")
+def key(file: Path, **flags: bool) -> None:
+    """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation."""
     from rewind_node.access import key_file  # noqa: PLC0415 - see the module's docstring
 
-    if add + swap + drop > 1:
+    steps = {"add": key_file.add, "swap": key_file.swap, "drop": key_file.drop, "cancel": key_file.cancel}
+    step, *others = [step for flag, step in steps.items() if flags[flag]] or [key_file.make]
+    if others:
         raise click.UsageError("take one step at a time, and copy the file to each node after it")
-    step = key_file.add if add else key_file.swap if swap else key_file.drop if drop else key_file.make
     click.echo(shown_lines(step(file)))
 
 

@@ -28,6 +28,7 @@ from rewind_node.clients.clients import Outbox
 from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.health.activity import Activity
 from rewind_node.health.reports import Reporter
+from rewind_node.health.self_warnings import check_timestamps
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import RangeReader
 from rewind_node.peers.founding import NO_REPLICAS, Founder, Plan, check_record, contradiction
@@ -274,6 +275,7 @@ class Node:
                 state.store.begin_pieces()  # older programs, which the cluster has none of any more, cannot read them
             self._end_deleted_groups()
             state.clocks.look()
+            check_timestamps(state)
             self.peer_protocol.copies.maintain()
             self._want_links()
             self.peer_protocol.repeat_hellos()

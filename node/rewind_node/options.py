@@ -269,6 +269,12 @@ def resolve(flags: Mapping[str, object], environment: Mapping[str, str]) -> Node
     return options
 
 
+def config_file(flags: Mapping[str, object], environment: Mapping[str, str]) -> Path | None:
+    """Return the configuration file that `resolve` has read, if there is one."""
+    given = flags.get("config") or _variable(CONFIG_VARIABLE, environment)
+    return config_text.path_of(str(given)) if given else None
+
+
 def _key(name: str) -> str:
     """Return what an option is called in a file."""
     return name.replace("_", "-")

@@ -22,12 +22,14 @@ from rewind_cluster.founding import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.access.key_file import KeyFile
 from rewind_node.access.keyring import Keyring
+from rewind_node.access.watched_files import WatchedFiles
 from rewind_node.addresses import split
 from rewind_node.admin.http_options import http_options
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.snapshots import snapshot
 from rewind_node.health.group_report import measure_groups
+from rewind_node.health.self_check import SelfCheck
 from rewind_node.log_writer import lines_lost
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
 from rewind_node.node import FOUNDING_KEY, Node
@@ -47,16 +49,19 @@ GC_ALLOCATIONS = 100_000  # containers made and not freed between two looks for 
 GC_GENERATION = 50
 
 
-def serve(options: NodeOptions) -> int:
-    """Run a node until SIGTERM or SIGINT and return the exit code; early ends are raised with their own."""
+def serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None = None) -> int:
+    """Run a node until SIGTERM or SIGINT and return the exit code; early ends are raised with their own.
+
+    `config`: the configuration file, from which the self-check learns the options of the next start.
+    """
     stopping = Stopping()
     try:
-        return _serve(options, stopping)
+        return _serve(options, config, stopping)
     except BootstrapRevoked:
-        return _serve(replace(options, bootstrap=Bootstrap.NEVER), stopping)
+        return _serve(replace(options, bootstrap=Bootstrap.NEVER), config, stopping)
 
 
-def _serve(options: NodeOptions, stopping: Stopping) -> int:
+def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopping: Stopping) -> int:
     log = structlog.get_logger()
     descriptors = DescriptorReserve()
     key_file = KeyFile(options.key) if options.key else None
@@ -87,11 +92,14 @@ def _serve(options: NodeOptions, stopping: Stopping) -> int:
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
         published, lookups = admin, LookupDesk(node.state, admin.channel, monotonic_us)
+        self_check = SelfCheck(node.state, options, key_file, config)
 
         def now_and_then() -> None:
             if key_file is not None:
                 key_file.refresh()
-                keyring.keys, keyring.file_trouble = key_file.keys, key_file.trouble
+                keyring.keys, keyring.new, keyring.revision = key_file.contents
+                keyring.file_trouble = key_file.trouble
+            self_check.run()
             _publish(published, node, directory)
 
         run(node, transport, directory, descriptors, stopping, lookups, now_and_then)

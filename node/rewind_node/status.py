@@ -14,7 +14,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
-from rewind_node.access.overview import key_attention, security_lines
+from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.admin.work import RELEASES, Work, is_former, work_of
 from rewind_node.health.attention import SAFE_REPLICAS, attention
 from rewind_node.health.failure_domains import DomainRisks, domain_risks
@@ -81,6 +81,7 @@ def status(state: State) -> Status:
         "partitions": partitions,
         "work": work.lines,
         "security": security_lines(state),
+        "keys": key_status(state),
         "groups": group_rows(state, reports.values()),
         "history": state.history.rows(state.now_us),
         "settings": cluster_map.settings.texts() if cluster_map else {},

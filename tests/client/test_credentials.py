@@ -28,6 +28,17 @@ def test_a_path_a_text_a_url_and_the_variable_give_the_same(tmp_path, monkeypatc
     assert parse_target("a:1", credentials="").credentials is None
 
 
+def test_a_file_that_everybody_may_read_is_warned_of_once(tmp_path, caplog):
+    path = tmp_path / "mailer.rewind"
+    path.write_text(TEXT)
+    path.chmod(0o644)
+
+    load_credentials(path)
+    load_credentials(path)
+
+    assert caplog.messages == [f"everybody on this machine may read {path}: chmod o-r"]
+
+
 @pytest.mark.parametrize(
     ("where", "given"),
     [

@@ -11,7 +11,7 @@
 | `set` | `name`, `value` |
 
 All are texts, as they were typed; nodes are called by name or ID. What cannot be done raises `InvalidArgumentError`,
-which says what is missing.
+which says what is missing. A client retries a request whose answer was lost, so none may fail on its own effect.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -78,9 +78,7 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
 
 
 def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
-    removed = layout.situation.map.removed
-    gone = {*removed, *removed.values()} - {each.name for each in layout.nodes.values()}
-    names = [name for name in node.split(",") if name not in gone]
+    names = [name for name in node.split(",") if not _is_removed(layout, name)]
     leaving = [_node(layout, name) for name in names]
     if not leaving:
         return []
@@ -89,6 +87,11 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
     _check_rest(layout, leaving, settings.replicas, ", or say --replicas {}")
     lost = [each for name in names for each in _lost_disks(layout, name)]
     return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in (*leaving, *lost))]
+
+
+def _is_removed(layout: Layout, name: str) -> bool:
+    removed = layout.situation.map.removed
+    return name in {*removed, *removed.values()} - {each.name for each in layout.nodes.values()}
 
 
 def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
@@ -121,7 +124,10 @@ def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
 
 
 def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
-    old, new = _node(layout, node), _node(layout, successor)
+    new = _node(layout, successor)
+    if _is_removed(layout, node):
+        return []
+    old = _node(layout, node)
     going = [old, *_lost_disks(layout, node)]
     if new in going:
         raise InvalidArgumentError(f"{old.name} cannot replace itself; start another node")
@@ -161,6 +167,8 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
     changes: list[Change] = [StateChange(kept.id, NodeState.ACTIVE)]
     successor = layout.nodes.get(layout.successors[kept.id])
     if successor is not None and successor.name == kept.name:
+        if node != kept.id and list(layout.nodes).index(successor.id) < list(layout.nodes).index(kept.id):
+            return []  # the former node is being kept already: a retry must not turn that around
         if not layout.answers(kept.id):
             raise InvalidArgumentError(
                 f"the {kept.name} of before does not answer, so its replacement stays; start it with its old data first"
@@ -186,6 +194,8 @@ def _given_back(layout: Layout, node: str) -> Iterator[Place]:
 def _move(layout: Layout, partition: str, source: str, target: str) -> list[Change]:
     number, old, new = _partition(layout, partition), _node(layout, source), _node(layout, target)
     nodes = layout.places[number]
+    if old.id not in nodes and new.id in nodes and layout.situation.map.is_placed_by_hand(number):
+        return []
     if old.id not in nodes:
         raise InvalidArgumentError(f"{old.name} has no replica of partition {number}; {_holders(layout, number)}")
     if new.id in nodes:

@@ -13,6 +13,8 @@ from rewind_cluster.raft.quorum import majority
 
 def remarks_on(verb: str, arguments: Mapping[str, str], changes: Sequence[Change], situation: Situation) -> list[str]:
     """Return lines for people about an operation, given the changes that `changes_for` has made of it."""
+    if not changes and verb == "partition move":
+        return [f"partition {arguments['partition']} is assigned to {arguments['target']} already"]
     if not changes:
         return list(_of_nothing(verb, arguments["node"], situation))
     after = Layout(situation, changes)
@@ -52,7 +54,7 @@ def _of_balancing(layout: Layout) -> Iterator[str]:
 
 
 def _of_nothing(verb: str, name: str, situation: Situation) -> Iterator[str]:
-    if verb == "node remove":
+    if verb in ("node remove", "node replace"):
         yield f"nothing is left to do: {name} has been removed"
         return
     yield f"nothing is taken back: {name} is not drained, and does not leave"

@@ -153,6 +153,17 @@ class Metrics:
     uncommitted_tail_bytes: int = field(
         default=0, metadata=_gauge("uncommitted_tail_bytes", "Entries in logs led here that await a majority.")
     )
+    warnings: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(("certificate", "clock", "restart"), 0),
+        metadata=_gauge("warnings", "Warnings of this node about itself, as `rewind status` shows them.", "topic"),
+    )
+    certificate_expiry: dict[str, int] = field(
+        default_factory=dict,
+        metadata=_gauge("certificate_expiry_timestamp_seconds", "When the TLS certificate expires.", "listener"),
+    )
+    timestamps_ahead: int = field(
+        default=0, metadata=_gauge("timestamps_ahead_seconds", "How far event timestamps are ahead of the clock.")
+    )
     native: int = field(
         default=int(fast.NATIVE is not None),
         metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),

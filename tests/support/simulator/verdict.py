@@ -13,6 +13,7 @@ from histories.logs import StoredLog, log_of_store, views_of
 from histories.violations import Kind
 
 from rewind.errors import ContextNotFound
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
 from rewind_cluster.names import CONTROL
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.storage.layout import LOG_PREFIX, RAFT
@@ -166,7 +167,11 @@ class Verdict:
         for host in self._world.hosts:
             if host.node is None or cluster_map is None or host.node_id not in cluster_map.nodes:
                 continue
-            if lines := attention(host):
+            lines = attention(host)
+            # Timestamps never go back, so a warning about those that a clock jump has left ahead is right and stays.
+            if microseconds(host.node.state.clock.latest) > host.clock.wall_us(self._world.now_us) + CLOCK_AHEAD_MAX_US:
+                lines = [line for line in lines if "event timestamps are" not in line]
+            if lines:
                 yield f"{host.name} reports {lines}"
             elif not is_ready(host):
                 yield f"{host.name} is not ready"

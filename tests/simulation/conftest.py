@@ -7,7 +7,7 @@ import pytest
 from simulator.machines import ClientMachine, Host, Machine
 from simulator.network import CALM
 from simulator.plan import Shape
-from simulator.world import World
+from simulator.world import LOOK_US, World
 
 from rewind.core.append import Append
 from rewind.core.requests import Call
@@ -47,9 +47,9 @@ class SmallWorld(World):
         partitions = range(self.shape.partitions + 1)
         return all(self.leader(partition) for partition in partitions) and all(each.calls for each in self.clients)
 
-    def until(self, condition: Callable[[], object], limit_us: int = LIMIT_US) -> None:
+    def until(self, condition: Callable[[], object], limit_us: int = LIMIT_US, look_us: int = LOOK_US) -> None:
         """Let time pass until `condition` holds."""
-        assert self.run_while(lambda: not condition(), self.now_us + limit_us), "nothing of the kind happened"
+        assert self.run_while(lambda: not condition(), self.now_us + limit_us, look_us), "nothing of the kind happened"
 
     def wait(self, us: int) -> None:
         """Let time pass."""

@@ -1,4 +1,4 @@
-"""Bugs of placement that few drawn plans show are found by plans that are made for them."""
+"""Bugs of placement and health that few drawn plans show are found by plans that are made for them."""
 
 import pytest
 from planted.catalogue import PLANTS

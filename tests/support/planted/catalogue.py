@@ -7,6 +7,7 @@ from planted import (
     consumers,
     durability,
     groups,
+    health,
     identities,
     indexes,
     marks,
@@ -15,5 +16,18 @@ from planted import (
 )
 from planted.plant import Plant
 
-MODULES = (durability, consensus, reads, appends, indexes, clients, consumers, groups, identities, places, marks)
+MODULES = (
+    durability,
+    consensus,
+    reads,
+    appends,
+    indexes,
+    clients,
+    consumers,
+    groups,
+    identities,
+    places,
+    marks,
+    health,
+)
 PLANTS: dict[str, Plant] = {plant.name: plant for module in MODULES for plant in module.PLANTS}

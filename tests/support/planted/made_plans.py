@@ -1,7 +1,8 @@
-"""Plans that are made for the bugs of placement that few drawn plans show."""
+"""Plans that are made for the bugs of placement and health that few drawn plans show."""
 
 from dataclasses import replace
 
+from simulator.faults import outages
 from simulator.forsaken import forsaken_leaders
 from simulator.plan import Fault, Plan
 
@@ -11,6 +12,13 @@ def plan_of(*faults: Fault, **shape: int) -> Plan:
     plan = forsaken_leaders()
     elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "miniature": True, **shape})
     return replace(plan, shape=elastic, faults=faults, operations=plan.operations[::5])
+
+
+def outage(kind: str) -> Plan:
+    """Return a plan for three nodes in which the third has an outage."""
+    for_us = outages.OUTAGE_US + 2_000_000  # it falls behind only after the others have elected a leader
+    lasting = Fault(3_000_000, kind, (2, 0), for_us, 0)
+    return plan_of(lasting, nodes=3, short=True, ntp=True, duration_us=lasting.at_us + for_us)
 
 
 def fault(at_s: float, kind: str, host: int = 0, for_s: float = 0, choice: int = 0) -> Fault:
@@ -23,6 +31,8 @@ PLANS = {
     "returning": plan_of(fault(2.5, "there-and-back", choice=3), duration_us=12_200_000),  # its leader cut off
     "slow copy": plan_of(fault(1, "copy-target-crash", for_s=3)),
     "slow disk": plan_of(fault(5, "slow-disk", 3, for_s=2), fault(5, "leave", 1)),
+    "new disk": plan_of(fault(3, "new-disk", 2), nodes=3, short=True, ntp=True),
+    "no dialling out": outage("no-dial-out"),
     "leaving": plan_of(fault(3, "leave", 1)),
     "crossfire": plan_of(fault(1, "crossfire", for_s=3, choice=1)),
     "outrun": plan_of(fault(2.5, "outrun")),
@@ -40,6 +50,10 @@ SHOWN_BY = {
     "log goes on under its old ID": "returning",
     "log that goes on is deleted all the same": "returning",
     "old voters not asked": "crossfire",
+    "ready without data": "new disk",
+    "never well": "new disk",
+    "ready on an old confirmation": "no dialling out",
+    "unheard node counts as up": "no dialling out",
     "older place obeyed": "outrun",
     "silence not counted anew": "silent controller",
     "level raised over an old node": "half upgraded",

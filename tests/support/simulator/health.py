@@ -189,7 +189,7 @@ class Health:
         """Yield the partitions in which the host's lost disk still counts as a voter."""
         maps = [other.node.state.map for other in self._world.hosts if other.node and other.node.state.map]
         newest = max(maps, key=lambda each: each.index, default=None)
-        if newest is None:
+        if newest is None or newest.state(host.node_id) is NodeState.LEAVING:
             return
         for former in list(host.predecessors):
             if former in newest.removed:

@@ -179,6 +179,7 @@ class Life:
         self._worker = worker
         self._application = application
         self._arguments = operation.arguments
+        self._polls = operation.number % 2 == 0  # it takes a batch, and the next when it is done with all of that
         self._who = who
         self._tag = tag
         self._begun_us = begun_us
@@ -217,9 +218,11 @@ class Life:
             self._application.later(PAUSED_US, self._visit)
             return
         self._visiting = False
-        while (
-            self._in_hand < self._arguments["hands"] and not self._over and (held := self.deliveries.take()) is not None
-        ):
+        hands = self._arguments["hands"]
+        if self._polls and not self._in_hand and not self._over:
+            for each in self.deliveries.take_batch(hands):
+                self._work_on(each)
+        while not self._polls and self._in_hand < hands and not self._over and (held := self.deliveries.take()):
             self._work_on(held)
 
     def _work_on(self, held: Held) -> None:

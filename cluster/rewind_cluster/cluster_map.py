@@ -287,6 +287,10 @@ class ClusterMap:
         """
         return not self._places[partition].needs(node_id, replica) and replica < IDS_PER_RECORD * (self.index + 1)
 
+    def may_be_on(self, partition: int, node_id: str) -> bool:
+        """Return whether a node may still have a needed replica of a partition, even one of an abandoned move."""
+        return self._places[partition].may_be_on(node_id)
+
     def is_empty(self, node_id: str) -> bool:
         """Return whether all data of a node is needed no more; partition 0 is not looked at."""
         return not any(places.may_be_on(node_id) for places in self._places.values())

@@ -111,8 +111,7 @@ def _takeover_reasons(state: State) -> list[str]:
         left += [
             partition
             for partition in cluster_map.partitions
-            if me.id not in cluster_map.settled(partition).replicas
-            and other.id in (*cluster_map.settled(partition).replicas, *cluster_map.placement(partition).replicas)
+            if me.id not in cluster_map.settled(partition).replicas and cluster_map.may_be_on(partition, other.id)
         ]
         if left:
             name = f"the former {other.name}" if other.name == me.name else other.name

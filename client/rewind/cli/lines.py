@@ -45,6 +45,7 @@ PLACE_FIELDS = frozenset(("version", "timestamp", "position", "partition"))  # w
 PRINTED_FIELDS = PLACE_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
 TIME = "time"
 TIME_BYTES = 48  # of a time in packed metadata, its name included
+SMALL_MAP = 0x80  # msgpack's first byte of a map with up to 15 pairs, without their count
 UUID_VERSION_CUSTOM = 8  # RFC 9562: made by a rule of one's own
 SECOND_US = 1_000_000
 NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, and within few seconds
@@ -293,8 +294,10 @@ def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
     if packed is None:
         return {}
     try:
-        metadata: dict[str, Any] = msgpack.unpackb(packed, object_pairs_hook=unique_keys)
-        pack_metadata(metadata)
+        metadata: dict[str, Any] = msgpack.unpackb(packed)
+        # Most have a few texts, and as many keys as the map's header counts. Exports wait for this function.
+        if packed[0] != SMALL_MAP + len(metadata) or set(map(type, metadata.values())) != {str}:
+            pack_metadata(msgpack.unpackb(packed, object_pairs_hook=unique_keys))
     except (ValueError, RewindError):
         return None
     return metadata

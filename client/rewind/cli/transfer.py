@@ -50,6 +50,8 @@ def import_events(options: Options, files: Sequence[str], in_order: bool, rate: 
 @contextmanager
 def _opened(file: str) -> Iterator[int]:
     if file == "-":
+        if not sys.stdin:
+            raise InvalidArgument("standard input is closed; name a file")
         yield sys.stdin.fileno()
         return
     with Path(file).open("rb", buffering=0) as opened:
@@ -195,6 +197,8 @@ def export(options: Options, stream: str | None, prefix: str) -> None:
     """
     if stream is not None and prefix:
         raise click.UsageError("name a stream or give --prefix, not both")
+    if not sys.__stdout__:
+        raise InvalidArgument("standard output is closed, so the export would be lost; redirect it to a file")
     write = json_writer()
     with options.store() as store:
         is_whole = stream is None and not prefix

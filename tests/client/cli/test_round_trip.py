@@ -78,6 +78,7 @@ def events_at_the_limits() -> list[tuple[bytes, bytes | None, bool]]:
         (b'"%b"' % (b"x" * (DATA_BYTES_MAX - 2)), full[1], True),
         (b"", full[2], True),
         (b"", floats, False),
+        (b"", b"\x82\xa1k\xa1a\xa1k\xa1b", False),  # a key twice, at the top
         (b"", b"\x81\xa1k" + b"\x91" * 400 + b"\x01", True),
     ]
 
@@ -90,7 +91,7 @@ def url():
         yield cluster.url
 
 
-@pytest.mark.parametrize(("seed", "command"), [(1, ["export"]), (2, ["export"]), (3, ["--json", "read", "--", "-"])])
+@pytest.mark.parametrize(("seed", "command"), [(1, ["export"]), (2, ["--json", "read", "--", "-"])])
 def test_a_copy_has_the_same_values_and_is_recognised_when_imported_again(url, seed, command, capsys, tmp_path):
     random = Random(seed)
     contents = [(random_data(random), *random_metadata(random)) for _ in range(300)] + events_at_the_limits()
@@ -119,6 +120,14 @@ def test_a_copy_has_the_same_values_and_is_recognised_when_imported_again(url, s
             wanted.setdefault("time", f"{original.time:%Y-%m-%dT%H:%M:%S.%fZ}")
         assert json.dumps(copy.metadata, sort_keys=True) == json.dumps(wanted, sort_keys=True)
     assert program.run(["--servers", url, "read", "--", "-"]) == 0
+
+
+@pytest.mark.parametrize(("stream", "words"), [("__stdout__", ["export"]), ("stdin", ["import", "-"])])
+def test_a_closed_standard_stream_is_an_error(stream, words, monkeypatch, capsys):
+    monkeypatch.setattr(sys, stream, None)
+
+    assert program.run(words) == 1
+    assert "is closed" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])

@@ -145,6 +145,21 @@ def test_dump_prints_the_lines_it_is_given(
     assert capsys.readouterr().out == f'{{"path": "{tmp_path.name}"}}\n{{}}\n'
 
 
+def test_dump_and_errors_are_escaped_for_a_terminal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def dump(_: Path, write: Callable[[str], None]) -> None:
+        write('{"stream": "é\u202e"}\n')
+        raise OSError(2, "gone", "é\u202e\x9b")
+
+    monkeypatch.setattr("rewind_node.storage.dump.dump", dump)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+
+    cli.execute(["dump", str(tmp_path)])
+
+    assert capsys.readouterr() == ('{"stream": "é\\u202e"}\n', "rewind-node: é\\u202e\\x9b: gone\n")
+
+
 def test_a_tilde_behind_an_equals_sign_is_the_user_s_home(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -40,7 +40,7 @@ ARRIVAL_US = 2_000_000  # what the leader knows of must have come by then
 DEDICATED_FEEDS_MAX = (
     128  # half of what a node of 0.2.0 serves on a connection: the rest is for shared feeds and groups
 )
-PARTITIONS_MAX = 65_536  # of a store's subscriptions together: 4,096 with 16 partitions, some 40 MB while idle
+PARTITIONS_MAX = 65_536  # of a store's subscriptions together: 4,096 with 16 partitions, some 70 MB while idle
 REFUSED_US = 1_000_000  # a new feed that nodes refuse for their limits waits so long for other replicas to connect
 
 logger = logging.getLogger("rewind.client")

@@ -96,6 +96,22 @@ def test_the_checkpoint_of_a_closed_follower_stays_before_what_it_has_not_return
     assert versions(other) == [1, 2, 3]
 
 
+def test_a_follower_that_starts_ahead_of_its_shared_feed_gets_only_later_events(crowded: Any) -> None:
+    early = crowded.subscribe()
+    crowded.settle()
+    for node in crowded.cluster.nodes:
+        node.feeds.mute = True
+    add(crowded, kinds="TT")
+
+    late = crowded.subscribe(NOW)
+    add(crowded)
+    for node in crowded.cluster.nodes:
+        node.feeds.mute = False
+    crowded.settle()
+
+    assert (versions(early), versions(late)) == ([1, 2, 3], [3])
+
+
 def test_a_slow_follower_holds_one_window_and_slows_nobody(crowded: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fanout, "WINDOWS_BYTES", 0)
     monkeypatch.setattr(fanout, "RANGE_EVENTS_MAX", 4)

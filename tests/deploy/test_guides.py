@@ -21,14 +21,15 @@ def sample() -> str:
     return str(found)
 
 
-def test_the_sample_serves_three_machines_that_differ_in_its_first_line(sample: str, tmp_path: Path) -> None:
+def test_the_sample_serves_three_machines_that_differ_in_its_first_two_lines(sample: str, tmp_path: Path) -> None:
     config = tmp_path / "rewind.toml"
-    for name in ("a.example", "b.example", "c.example"):
-        config.write_text(sample.replace("a.example", name, 1), encoding="utf-8")
+    for name, zone in (("a.example", "west-1"), ("b.example", "west-2"), ("c.example", "west-3")):
+        first, second, rest = sample.split("\n", 2)
+        config.write_text(f"{first.replace('a.example', name)}\n{second.replace('west-1', zone)}\n{rest}", "utf-8")
 
         options = resolve({"config": str(config)}, {})
 
-        assert options.name == name
+        assert (options.name, options.labels) == (name, {"zone": zone})
         assert options.peer_advertise in options.seeds
         assert (options.advertise, options.http_advertise) == (f"{name}:7070", f"{name}:7072")
 

@@ -20,10 +20,13 @@ READ_EVERY = 16  # appends to a stream; what is read is checked like what is wri
 class AppendLoad:
     """Workers that append one event after the other, each to streams of its own, every fourth one with `expected`."""
 
-    def __init__(self, store: RecordedAsyncStore, record: Record, workers: int, timeout_s: float, data: bytes) -> None:
+    def __init__(
+        self, store: RecordedAsyncStore, record: Record, workers: int, timeout_s: float, data: bytes, pause_s: float
+    ) -> None:
         self._store = store
         self._timeout_s = timeout_s
         self._data = data
+        self._pause_s = pause_s
         self._stopping = False
         self.record = record
         self.tasks = [asyncio.create_task(self._work(number)) for number in range(workers)]
@@ -36,6 +39,8 @@ class AppendLoad:
         """Append to one stream until the end, or until an outcome is unknown: then nobody knows its version."""
         version = 0
         while not self._stopping:
+            if self._pause_s:
+                await asyncio.sleep(self._pause_s)
             event = NewEvent("Happened", self._data)
             expected = version if expects else rewind.ANY
             try:
@@ -77,11 +82,11 @@ class AppendLoad:
 
 @asynccontextmanager
 async def append_load(
-    url: str, record: Record, workers: int = 32, timeout_s: float = 30.0, data: bytes = DATA
+    url: str, record: Record, workers: int = 32, timeout_s: float = 30.0, data: bytes = DATA, pause_s: float = 0.0
 ) -> AsyncIterator[AppendLoad]:
-    """Append to a cluster while the context lasts."""
+    """Append to a cluster while the context lasts; each worker pauses for `pause_s` between two appends."""
     async with rewind.connect_async(url, timeout=PATIENCE_S) as store:
-        load = AppendLoad(await RecordedAsyncStore.open(store, record), record, workers, timeout_s, data)
+        load = AppendLoad(await RecordedAsyncStore.open(store, record), record, workers, timeout_s, data, pause_s)
         try:
             yield load
             await load.stop()

@@ -1,0 +1,75 @@
+"""A script that trusts one health signal replaces every disk of a cluster under load, and nothing is lost.
+
+`REPLACE_ROUNDS` sets how often all three disks are replaced: once by default, ten times in `tox -e replace-disks`.
+"""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http.client import HTTPException
+from urllib.error import HTTPError
+
+import click
+import pytest
+from append_load import append_load
+from real_cluster import PATIENCE_S, RealCluster, eventually
+from recorded import Record
+
+from rewind_node.local.local_cluster import LocalNode, fetch
+
+pytestmark = pytest.mark.processes
+
+ROUNDS = int(os.environ.get("REPLACE_ROUNDS", "1"))
+APPENDS_BEFORE = 100
+
+
+def wait_for_readyz(_: RealCluster, node: LocalNode) -> None:
+    def is_ready() -> bool:
+        with suppress(OSError, HTTPException):
+            try:
+                fetch(node, "/readyz").close()
+            except HTTPError as refusal:
+                refusal.close()
+            else:
+                return True
+        return False
+
+    eventually(is_ready, f"{node.name} is ready")
+
+
+def wait_for_status(cluster: RealCluster, _: LocalNode) -> None:
+    command = ["--servers", cluster.servers, "status", "--wait", "--timeout", str(PATIENCE_S)]
+    done = subprocess.run([sys.executable, "-P", "-m", "rewind", *command], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("wait", [wait_for_readyz, wait_for_status])
+async def test_all_disks_are_replaced_one_after_the_other_and_each_acknowledged_event_is_there_once(
+    cluster: RealCluster, wait: Callable[[RealCluster, LocalNode], None]
+) -> None:
+    record, took_s = Record(), []
+
+    async with append_load(cluster.url, record, workers=4, data=bytes(1000), pause_s=0.04) as load:
+        await load.go_on(APPENDS_BEFORE)
+        for node in cluster.nodes * ROUNDS:  # the next disk goes the moment that the signal allows it
+            began_s = time.monotonic()
+            cluster.kill(node)
+            shutil.rmtree(node.directory)
+            cluster.start_node(node)
+            await asyncio.to_thread(wait, cluster, node)
+            took_s.append(time.monotonic() - began_s)
+        await load.go_on(APPENDS_BEFORE)
+
+    await asyncio.to_thread(cluster.wait_synced)
+    cluster.stop()
+    click.echo(
+        f"{len(took_s)} disks, each in {min(took_s):.1f} to {max(took_s):.1f} s; appends: {record.acknowledged} "
+        f"acknowledged, {len(record.failures)} failed, {record.unknown} unknown"
+    )
+    assert cluster.check(record) == []

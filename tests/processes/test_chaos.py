@@ -1,7 +1,7 @@
 """The short form of the chaos that `tox -e chaos` is made of: one cluster, one short fault of a kind, a fixed seed.
 
-Kinds that move replicas are left to `tox -e chaos`. In order to mount disks and to have a network of its own it needs
-root, and what `.ci/run` installs. Where that is not to be had it breaks what it can, and says what it could not.
+Most kinds that move replicas are left to `tox -e chaos`. In order to mount disks and to have a network of its own it
+needs root, and what `.ci/run` installs. Where that is not to be had it breaks what it can, and says what it could not.
 """
 
 from pathlib import Path
@@ -10,7 +10,7 @@ import click
 import pytest
 from chaos import report
 from chaos.machines import Scratch, Shape, missing_means
-from chaos.plan import KINDS, available, draw_each
+from chaos.plan import KINDS, available, draw_each, scripted
 from chaos.run import play
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
@@ -38,3 +38,15 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
     assert len(rows) == len(faults), "each fault has been, and was healed"
     assert verdict.told.operations >= CALLS_MIN
     assert Path(scratch).exists() is False, "nothing is left behind"
+
+
+def test_no_node_says_that_all_is_well_while_one_is_unheard_behind_or_without_its_data(tmp_path: Path) -> None:
+    course = [(3.0, "cannot dial out", 14.0), (20.0, "far behind", 14.0), (41.0, "disk lost, refilled slowly", 14.0)]
+    shape = Shape(clients=2, pause_ms=120, zones="abc")
+
+    with Scratch(tmp_path) as scratch:
+        verdict, _ = play(SEED, scripted(SEED, course), shape, scratch / "run", missing_means(scratch), click.echo)
+
+    assert [f"{finding.kind}: {finding.text}" for finding in verdict.findings] == []
+    assert verdict.health_checked_s > 0, "the cluster was weak for longer than the delay"
+    assert verdict.told.counts["mark ok"] > 0

@@ -30,6 +30,7 @@ from rewind_node.local.local_cluster import ended_like_by_ctrl_c
 
 RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdict takes another minute
 LARGER_EVERY = 5
+ZONES = "abc"  # at even seeds
 HUGE = (".img", ".mdb", ".clock", ".so")
 
 
@@ -105,7 +106,8 @@ def main(
             place = scratch / f"seed-{seed}"
             size = int(nodes or (5 if seed % LARGER_EVERY == 0 else 3))
             spares = int(any(fault.kind.needs is Means.MOVES for fault in faults))
-            shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of)
+            zones = "" if seed % 2 else ZONES
+            shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of, zones=zones)
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
             if report_file is not None:
                 report.write(report_file, done, missing)

@@ -12,6 +12,7 @@ from signal import SIGCONT, SIGSTOP
 
 from chaos.client import CLIENTS_MAX
 from chaos.network import Network
+from chaos.wishes import WITHOUT_MARKS
 from rewind_node.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]
@@ -74,6 +75,7 @@ class Fleet:
         seed: int,
         pause_ms: int,
         bug: str,
+        marks: bool = True,
     ) -> None:
         self.clients = [
             ClientProcess(f"c{number + 1}", number + 1, KINDS[number % len(KINDS)], directory)
@@ -85,6 +87,7 @@ class Fleet:
         self._seed = seed
         self._pause_ms = pause_ms
         self._bug = bug
+        self._variables = {"PYTHONFAULTHANDLER": "1", WITHOUT_MARKS: "" if marks else "1"}
 
     @property
     def journals(self) -> list[Path]:
@@ -111,7 +114,7 @@ class Fleet:
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                env={**os.environ, "PYTHONFAULTHANDLER": "1", "PYTHONPATH": os.pathsep.join(filter(None, paths))},
+                env={**os.environ, **self._variables, "PYTHONPATH": os.pathsep.join(filter(None, paths))},
                 start_new_session=True,
             )
 

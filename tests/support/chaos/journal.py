@@ -22,6 +22,7 @@ from histories.history import (
     EventContent,
     History,
     Mark,
+    MarkDone,
     Outcome,
     Part,
     Place,
@@ -124,6 +125,8 @@ class _Reader:
     def __init__(self, told: Told) -> None:
         self._told = told
         self._appends: dict[Tag, AppendDone] = {}
+        self._raised: dict[Tag, tuple[str, int]] = {}  # the tracking mark of an append, and its new value
+        self._stale: dict[Tag, int] = {}  # the value that refused it
         self._scans: dict[Tag, _OpenScan] = {}
         self._members: dict[Tag, _OpenMember] = {}
         self._said: dict[Tag, GroupSaid] = {}
@@ -137,6 +140,13 @@ class _Reader:
         for done in self._appends.values():
             self._told.history.add(done)
             self._told.counts[f"append {done.outcome}"] += 1
+        for tag, mark in self._raised.items():
+            done = self._appends[tag]
+            who = *tag, done.context, done.partition, done.begun_us, done.ended_us
+            self._told.history.add(
+                MarkDone(*who, *mark, done.outcome, self._stale.get(tag), done.parts[0].events[0].id)
+            )
+            self._told.counts[f"mark {'stale' if tag in self._stale else done.outcome}"] += 1
         for tag, scan in self._scans.items():
             self._end_scan(tag, scan)
         for tag, member in self._members.items():
@@ -160,6 +170,19 @@ class _Reader:
         listed = tuple(Place(*place) for place in places)
         self._appends[client, number] = AppendDone(*who, Outcome(outcome), listed, told)
 
+    def raising(self, fields: Line) -> None:
+        client, number, name, value = fields
+        self._raised[client, number] = name, value
+
+    def stale(self, fields: Line) -> None:
+        client, number, actual = fields
+        self._stale[client, number] = actual
+
+    def mark_read(self, fields: Line) -> None:
+        *who, name, value = fields
+        self._told.history.add(MarkDone(*who, name, 0, Outcome.OK, value))
+        self._told.counts["mark read"] += 1
+
     def was_read(self, fields: Line) -> None:
         *simple, events, version = fields
         done = ReadDone(*simple, tuple(SeenEvent(*event) for event in events), version)
@@ -168,7 +191,7 @@ class _Reader:
 
     def scanned(self, fields: Line) -> None:
         """Take in a `read_all` of one partition."""
-        *who, after, events, marks, newest, types, prefix, limit, reverse, fresh, at_least, whole = fields
+        who, (after, events, marks, newest, types, *rest) = fields[:6], fields[6:]  # older clients write fewer
         done = ScanDone(
             *who,
             after,
@@ -176,7 +199,7 @@ class _Reader:
             tuple(Mark(*mark) for mark in marks),
             newest,
             None if types is None else tuple(types),
-            *(prefix, limit, reverse, fresh, at_least, whole),
+            *rest,
         )
         self._told.history.add(done)
 
@@ -266,6 +289,9 @@ def _contents(events: Iterable[Line]) -> tuple[EventContent, ...]:
 _READ: dict[str, Callable[[_Reader, Line], None]] = {
     "append": _Reader.append,
     "appended": _Reader.appended,
+    "raising": _Reader.raising,
+    "stale": _Reader.stale,
+    "mark read": _Reader.mark_read,
     "read": _Reader.was_read,
     "scanned": _Reader.scanned,
     "count": _Reader.count,

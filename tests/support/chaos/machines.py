@@ -22,7 +22,7 @@ from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import PROGRAM
 
 SCRATCH = "rewind-chaos-"  # with the process's ID
-PORT = 7070
+PORT = network.PEER_PORT - 1
 PORTS_PER_NODE = 100
 READY_S = 60.0
 LOOK_S = 0.05
@@ -36,7 +36,7 @@ class NotServingError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a run is. `spares`: machines for nodes that come later.
+    """How large a run is. `spares`: machines for nodes that come later. `zones`: a letter each, given to nodes in turn.
 
     `another`: the `rewind-node` of another version, that nodes run in turn with ours; `rolling`: all begin with it.
     `clients_of`: the checkout of another version, which half of the clients run.
@@ -50,6 +50,7 @@ class Shape:
     another: Path | None = None
     rolling: bool = False
     clients_of: Path | None = None
+    zones: str = ""
 
 
 def missing_means(directory: Path) -> dict[Means, str]:
@@ -132,11 +133,12 @@ def _build(
         clock = None if shim is None else Clock(directory / f"{name}.clock")
         host = "127.0.0.1" if net is None else net.address(name)
         nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in founders))
+        nodes[-1].zone = shape.zones[number % len(shape.zones)] if shape.zones else ""
     in_clients = bool(bug) and PLANTS[bug].in_clients
     program = program_with(bug) if bug and not in_clients else PROGRAM
     cluster = Cluster(nodes, shape.partitions, net, shim, program, shape.another, rolling=shape.rolling)
     stack.callback(cluster.kill)
-    pace = {"seed": seed, "pause_ms": shape.pause_ms}
+    pace = {"seed": seed, "pause_ms": shape.pause_ms, "marks": not cluster.mixed}
     fleet = Fleet(shape.clients, cluster.servers, directory, net, **pace, bug=bug if in_clients else "")
     for client in fleet.clients[: shape.clients // 2]:
         client.checkout = shape.clients_of

@@ -28,6 +28,8 @@ SLOW_RATE = "256kbit"  # a few appends a second beside heartbeats
 SLOW_BURST = "16kb"
 SLOW_LATENCY = "300ms"
 LOSS_PERCENT = 20
+PEER_PORT = 7071  # of every node that has a namespace
+THROTTLE = "meta length > 600 limit rate over 4 kbytes/second drop"  # small packets pass: heartbeats, and the harness
 
 Rule = str
 _numbers = count()  # of the networks of this process
@@ -139,7 +141,24 @@ class Network:
         """End what `slow_down` did."""
         run("ip", "netns", "exec", self._namespace(machine), "tc", "qdisc", "del", "dev", "eth0", "root")
 
+    def connects(self, one: str, other: str) -> bool:
+        """Return whether each of two nodes can dial the other and be answered, however slowly."""
+        return not any(
+            rule in self._rules[receiver]
+            for sender, receiver in ((one, other), (other, one))
+            for rule in (*self.dropped([sender]), *self.reset([sender]), *self.undialled([sender]))
+        )
+
     # Rules.
+
+    def undialled(self, senders: Iterable[str]) -> list[Rule]:
+        """Return rules that drop what other nodes send on their own connections, but not their answers on ours."""
+        return [f"ip saddr {self.address(sender)} tcp dport {PEER_PORT} drop" for sender in senders]
+
+    @staticmethod
+    def throttled() -> list[Rule]:
+        """Return rules that let large packets trickle in."""
+        return [THROTTLE]
 
     def dropped(self, senders: Iterable[str]) -> list[Rule]:
         """Return rules that drop what comes from others."""
@@ -176,6 +195,7 @@ def why_unavailable() -> str:
     try:
         with Network(["try1", "try2"]) as network:
             network.add("try1", [*network.dropped(["try2"]), *network.lost(["try2"]), *network.reset(["try2"])])
+            network.add("try1", network.throttled())
             network.slow_down("try2")
     except CommandError as error:
         return str(error)

@@ -50,6 +50,8 @@ class ChaosNode(LocalNode):
     """One node. `held`: how many faults keep it down. `excuses`: exit codes that faults give it reason for."""
 
     host: str = HOST
+    zone: str = ""
+    emptied_s: float = 0.0  # when it last got an empty disk
     held: int = 0
     disk: PlainDisk = field(default_factory=lambda: PlainDisk(Path()))
     clock: Clock | None = None
@@ -215,6 +217,8 @@ class Cluster:
             "--partitions": str(self.partitions),
             "--replication-factor": str(self.replicas),
         }
+        if node.zone:
+            flags["--label"] = f"zone={node.zone}"
         return [word for pair in flags.items() for word in pair] + ["--insecure"] * (self._network is not None)
 
     def hold(self, node: ChaosNode, number: signal.Signals = signal.SIGKILL) -> None:
@@ -233,6 +237,7 @@ class Cluster:
         """Give a node without a process an empty disk; it starts as soon as nothing keeps it down."""
         assert not node.running
         node.disk.empty()
+        node.emptied_s = time.monotonic()
         node.spare = node.damaged = False
         node.lost = ""
         node.starts_in_vain = 0

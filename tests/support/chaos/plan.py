@@ -10,6 +10,7 @@ from random import Random
 
 from chaos.faults.disk_faults import KINDS as DISK_KINDS
 from chaos.faults.kinds import Fault, Kind, Means
+from chaos.faults.lasting_faults import KINDS as LASTING_KINDS
 from chaos.faults.moving_faults import KINDS as MOVING_KINDS
 from chaos.faults.network_faults import KINDS as NETWORK_KINDS
 from chaos.faults.other_faults import KINDS as OTHER_KINDS
@@ -18,7 +19,7 @@ from chaos.faults.process_faults import ROLLING
 from chaos.faults.surroundings_faults import KINDS as SURROUNDINGS_KINDS
 
 KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *SURROUNDINGS_KINDS)  # all that can be short
-ALL_KINDS = (*KINDS, *MOVING_KINDS)
+ALL_KINDS = (*KINDS, *MOVING_KINDS, *LASTING_KINDS)
 WARM_UP_S = 3.0
 GAPS_S = (0.5, 4.0)
 OVERLAP_CHANCE = 0.35

@@ -12,6 +12,7 @@ from pathlib import Path
 from planted.plant import Change, Plant, planted
 
 from rewind.core.inbox import Inbox
+from rewind_node.health.attention import attention
 from rewind_node.log_writer import LogWriter
 from rewind_node.loop import turn
 from rewind_node.node import Node
@@ -283,6 +284,25 @@ BUGS = (
         ),
         1,
         ((4.0, "crowd of connections", 4.0),),
+    ),
+    Bug(
+        _bug(
+            "well unless down",
+            "all is well as long as every node accepts connections",
+            "an operator stops the next node while one is unheard or far behind",
+            0,
+            (
+                Change(
+                    attention,
+                    """
+                    - return lines
+                    + return [line for line in lines if line.startswith("node ") and " is down" in line]
+                    """,
+                ),
+            ),
+        ),
+        2,
+        ((3.0, "cannot dial out", 14.0), (20.0, "far behind", 14.0), (41.0, "disk lost, refilled slowly", 14.0)),
     ),
 )
 PLANTS = {bug.plant.name: bug for bug in BUGS}

@@ -138,6 +138,7 @@ def run_as_json(
         "counts": dict(sorted(verdict.told.counts.items())),
         "served_after_s": _rounded(verdict.serves_s),
         "caught_up_after_s": _rounded(verdict.caught_up_s),
+        "health_checked_s": round(verdict.health_checked_s, 1),
         "checked_in_s": round(verdict.check_s, 1),
         "file_and_log_bytes": verdict.sizes,
         "memory_bytes": verdict.memory,

@@ -7,9 +7,10 @@ from pathlib import Path
 
 from chaos.faults.kinds import Fault, Means, World
 from chaos.harness_client import HarnessClient
+from chaos.health import HealthWatch
 from chaos.machines import Shape, machines, start_nodes
 from chaos.nemesis import HEAL_S, TURN_S, Nemesis
-from chaos.verdict import Verdict, reach
+from chaos.verdict import Finding, Verdict, reach
 
 
 def play(
@@ -32,14 +33,18 @@ def play(
         for each in world.fleet.clients:
             world.fleet.start(each)
         world.note("the cluster serves, clients are starting")
-        healed_s = _rage(world, list(faults))
+        with HealthWatch(world) as health:
+            healed_s = _rage(world, list(faults), health)
         world.note("all is healed")
         verdict = reach(world, client, [directory / "harness.journal"], healed_s)
+        verdict.health_checked_s = health.checked_s
+        for text, period_s in health.findings.items():
+            verdict.findings.append(Finding("falsely well", text, *(int(each * 1e6) for each in period_s)))
         world.note(f"the verdict is reached: {len(verdict.findings)} findings")
         return verdict, world
 
 
-def _rage(world: World, faults: list[Fault]) -> float:
+def _rage(world: World, faults: list[Fault], health: HealthWatch) -> float:
     """Let the nemesis rage until all is healed; return when that was."""
     nemesis = Nemesis(world, faults, time.monotonic())
     last_s = time.monotonic() + max((fault.at_s + fault.for_s for fault in faults), default=0.0)
@@ -47,6 +52,7 @@ def _rage(world: World, faults: list[Fault]) -> float:
         nemesis.turn()
         world.cluster.supervise()
         world.fleet.supervise()
+        health.judge()
         if time.monotonic() > last_s + HEAL_S:
             nemesis.give_up()
             last_s += HEAL_S

@@ -24,7 +24,8 @@ class Shell(Protocol):
     store: Any
 
     async def append(self, stream: str, events: list[NewEvent], expected: int, timeout_s: float) -> AppendResult: ...
-    async def append_many(self, parts: Sequence[Part], timeout_s: float) -> list[AppendResult]: ...
+    async def append_many(self, parts: Sequence[Part], timeout_s: float, **options: Any) -> list[AppendResult]: ...
+    async def mark(self, name: str, timeout_s: float) -> int: ...
     async def submit(
         self, stream: str, events: list[NewEvent], expected: int, timeout_s: float
     ) -> Awaitable[AppendResult]: ...
@@ -58,8 +59,11 @@ class BlockingShell:
     async def append(self, stream: str, events: list[NewEvent], expected: int, timeout_s: float) -> AppendResult:
         return self.store.append(stream, events, expected, timeout=timeout_s)
 
-    async def append_many(self, parts: Sequence[Part], timeout_s: float) -> list[AppendResult]:
-        return self.store.append_many(parts, timeout=timeout_s)
+    async def append_many(self, parts: Sequence[Part], timeout_s: float, **options: Any) -> list[AppendResult]:
+        return self.store.append_many(parts, timeout=timeout_s, **options)
+
+    async def mark(self, name: str, timeout_s: float) -> int:
+        return self.store.mark(name, timeout=timeout_s)
 
     async def submit(
         self, stream: str, events: list[NewEvent], expected: int, timeout_s: float
@@ -99,8 +103,11 @@ class AsyncioShell:
     async def append(self, stream: str, events: list[NewEvent], expected: int, timeout_s: float) -> AppendResult:
         return await self.store.append(stream, events, expected, timeout=timeout_s)
 
-    async def append_many(self, parts: Sequence[Part], timeout_s: float) -> list[AppendResult]:
-        return await self.store.append_many(parts, timeout=timeout_s)
+    async def append_many(self, parts: Sequence[Part], timeout_s: float, **options: Any) -> list[AppendResult]:
+        return await self.store.append_many(parts, timeout=timeout_s, **options)
+
+    async def mark(self, name: str, timeout_s: float) -> int:
+        return await self.store.mark(name, timeout=timeout_s)
 
     async def submit(
         self, stream: str, events: list[NewEvent], expected: int, timeout_s: float

@@ -1,8 +1,8 @@
 """The end of a run: everything is healed, and then the cluster must come back, in bounded time; then what it holds.
 
 Within five seconds of the last fault every partition takes writes. Every call ends. Every subscription is given the
-last events, every group deals with all of them, every replica that is left catches up. Then the nodes are stopped, and
-`histories.checker` holds what clients were told against what each of them has stored.
+last events, every group deals with all of them, every replica that is left catches up, and all is well.
+Then the nodes are stopped, and `histories.checker` holds what clients were told against what each has stored.
 """
 
 import time
@@ -65,6 +65,7 @@ class Verdict:
     sizes: dict[str, tuple[int, int]] = field(default_factory=dict)  # of each node: its data file, the logs in it
     memory: dict[str, int] = field(default_factory=dict)  # of each node in the end
     check_s: float = 0.0
+    health_checked_s: float = 0.0  # see `HealthWatch.checked_s`
     placed: dict[int, set[str]] = field(default_factory=dict)  # the nodes that vote in each partition in the end
     strikes: list[tuple[str, bool]] = field(default_factory=list)  # see `World`
 
@@ -80,6 +81,7 @@ def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: f
     hope = 1.0 if not verdict.findings else HOPELESS  # there is no point in waiting long for what is broken already
     _see_ends(verdict, world, client, hope)
     _see_catching_up(verdict, world, healed_s, hope)
+    _see_all_well(verdict, world, hope)
     _see_memory(verdict, world)
     for text in world.fleet.end(END_S):
         verdict.found("call never ends", text)
@@ -124,6 +126,20 @@ def _see_ends(verdict: Verdict, world: World, client: HarnessClient, hope: float
             return
         supervise()
         time.sleep(LOOK_S)
+
+
+def _see_all_well(verdict: Verdict, world: World, hope: float) -> None:
+    """Wait until every node says `all is well`, unless damage has cost a node or a replica for good."""
+    cluster, give_up = world.cluster, time.monotonic() + CATCH_UP_S * hope
+    for node in cluster.alive:
+        while lines := (cluster.status_of(node) or {"attention": ["it does not answer"]})["attention"]:
+            if cluster.mixed or any(each.lost or cluster.hopeless(each) for each in world.damaged):
+                return
+            if time.monotonic() > give_up:
+                verdict.found("never well", f"{node.name} says: {'; '.join(lines)}")
+                return
+            cluster.supervise()
+            time.sleep(LOOK_S)
 
 
 def _see_memory(verdict: Verdict, world: World) -> None:

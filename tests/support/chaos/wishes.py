@@ -15,6 +15,7 @@ MARKER = b"an event of a chaotic run: "  # where bits are flipped on disk
 LAST = "last"  # metadata of the events that end a run
 HOT = 12  # streams that all clients append to, in each context: some in every partition
 EPOCH_S = 10  # they are other ones so often, or reading them would take all the time there is
+WITHOUT_MARKS = "CHAOS_WITHOUT_MARKS"  # a variable, set beside nodes of another version: 0.1.0 has no tracking marks
 PADDINGS = (0, 0, 0, 0, 200, 3000)
 
 

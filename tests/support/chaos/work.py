@@ -4,6 +4,7 @@ What it believes of a stream's version comes from answers alone, its own and tho
 """
 
 import asyncio
+import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -16,7 +17,17 @@ from histories.recording import append_done, part_of, scanned_event, seen_event
 
 from chaos.journal import Journal, fields_of
 from chaos.shells import Shell, origin_of, partitions_of
-from chaos.wishes import CONTEXTS, FILTERS, HOT, ORDERED_CONTEXT, PADDINGS, hot_stream, new_event, together
+from chaos.wishes import (
+    CONTEXTS,
+    FILTERS,
+    HOT,
+    ORDERED_CONTEXT,
+    PADDINGS,
+    WITHOUT_MARKS,
+    hot_stream,
+    new_event,
+    together,
+)
 from rewind import (
     ANY,
     AppendResult,
@@ -26,6 +37,7 @@ from rewind import (
     OutcomeUnknown,
     Overloaded,
     RewindError,
+    StaleMark,
     StorageFull,
     Unavailable,
     WrongExpectedVersion,
@@ -40,6 +52,8 @@ READ_ALL_EVENTS = 150
 READ_BACK = 20  # versions behind the newest that is known
 
 KINDS = {"append": 40, "batch": 8, "many": 9, "burst": 4, "read": 22, "version": 12, "read_all": 2}
+if not os.environ.get(WITHOUT_MARKS):
+    KINDS |= {"marked": 6, "mark": 3}
 
 
 def now_us() -> int:
@@ -54,6 +68,7 @@ class Beliefs:
     versions: dict[str, int] = field(default_factory=dict)
     tokens: dict[int, tuple[int, str]] = field(default_factory=dict)
     checkpoint: str | None = None
+    marks: dict[str, int] = field(default_factory=dict)
 
     def learn(self, stream: str, result: AppendResult) -> None:
         """Take in an acknowledgement."""
@@ -92,7 +107,7 @@ class Worker:
             try:
                 await _DO[kind](self, context)
             except DUE as error:
-                if kind in ("read", "version", "read_all"):
+                if kind in ("read", "version", "read_all", "mark"):
                     self._journal.write("count", f"{kind} {type(error).__name__}")
             except RewindError as error:
                 self._journal.write("surprise", f"{kind} in {context}: {type(error).__name__}: {error}")
@@ -143,6 +158,24 @@ class Worker:
         parts = [(each, self._events(self._random.randint(1, 3)), self._expected(context, each)) for each in chosen]
         shell = self._shells[context]
         await self._try(parts, context, lambda: shell.append_many(parts, self._timeout()))
+
+    async def _marked(self, context: str) -> None:
+        """Append an event together with the next value of a tracking mark that all clients compete for."""
+        stream, *_ = together(self._random.randrange(100))
+        marks = self._beliefs[context].marks
+        parts, value = [(stream, self._events(1), ANY)], marks.get(stream, 0) + 1
+        end = self._begin(context, parts)
+        self._journal.write("raising", self._client, self._number, stream, value)
+        try:
+            end(await self._shells[context].append_many(parts, self._timeout(), marks={stream: value}))
+            marks[stream] = value
+        except StaleMark as error:
+            end(error)
+            self._journal.write("stale", self._client, self._number, error.actual)
+            marks[stream] = error.actual
+        except RewindError as error:
+            end(error)
+            raise
 
     async def _try(self, parts: Sequence[tuple[str, list[NewEvent], int]], context: str, ask: Any) -> None:
         """Append; where the outcome stays unknown, and the cluster would know the same append again, once more."""
@@ -247,6 +280,13 @@ class Worker:
         if fresh:
             self._beliefs[context].versions[stream] = version
 
+    async def _mark(self, context: str) -> None:
+        shell, (name, *_) = self._shells[context], together(self._random.randrange(100))
+        number, begun_us = self._next_number(), now_us()
+        value = self._beliefs[context].marks[name] = await shell.mark(name, self._timeout())
+        who = self._client, number, origin_of(shell).context, shell.store.partition_of(name), begun_us, now_us()
+        self._journal.write("mark read", *who, name, value)
+
     async def _read_all(self, context: str) -> None:
         """Read a while through the context, from where a worker of this process has left off."""
         shell, beliefs, wanted = self._shells[context], self._beliefs[context], self._random.choice(FILTERS)
@@ -291,6 +331,8 @@ _DO: dict[str, Callable[[Worker, str], Any]] = {
     "append": Worker._append,
     "batch": Worker._batch,
     "many": Worker._many,
+    "marked": Worker._marked,
+    "mark": Worker._mark,
     "burst": Worker._burst,
     "read": Worker._read,
     "version": Worker._version,

@@ -40,7 +40,7 @@ class Strike(NamedTuple):
     course: Callable[[World, Random, ChaosNode], Course]
 
 
-def _expendable(world: World, random: Random) -> ChaosNode:
+def expendable(world: World, random: Random) -> ChaosNode:
     """Return a node whose data may go at once: if one was damaged, others may not have what that one lacks."""
     damaged = [node for node in world.damaged if not node.spare]
     return damaged[0] if damaged else world.pick(random)[0]
@@ -77,7 +77,11 @@ def _kill(world: World, node: ChaosNode) -> Course:
 
 def lose_disk(world: World, random: Random, seconds: float) -> Course:
     """Take a node's disk away, and start it under its name with an empty one."""
-    node = _expendable(world, random)
+    yield from replace_disk(world, expendable(world, random), seconds)
+
+
+def replace_disk(world: World, node: ChaosNode, seconds: float) -> Course:
+    """Kill a node, start it with an empty disk after a while, and wait until it has its replicas again."""
     former: set[str] = set()
 
     def unknown(status: Status) -> str:
@@ -136,7 +140,7 @@ def _order_removal(world: World, node: ChaosNode) -> Generator[float, None, bool
 def _remove_one(world: World, random: Random, strikes: list[Strike]) -> Course:
     """Remove a node, up or down, and wait until it has gone; whoever is named in `strikes` is struck meanwhile."""
     dead = random.random() < DEAD_CHANCE
-    node = _expendable(world, random) if dead or _one_is_lost(world) else world.pick(random)[0]
+    node = expendable(world, random) if dead or _one_is_lost(world) else world.pick(random)[0]
     dead = dead or node in world.damaged
     if dead:
         yield from _kill(world, node)

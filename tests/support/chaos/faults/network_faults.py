@@ -11,7 +11,8 @@ FLAP_S = 1.0
 Cut = tuple[str, list[str]]  # a machine, and rules for what comes in there
 
 
-def _hold(world: World, cuts: list[Cut], seconds: float) -> Course:
+def hold(world: World, cuts: list[Cut], seconds: float) -> Course:
+    """Let cuts hold for a while."""
     for machine, rules in cuts:
         world.links.add(machine, rules)
     yield seconds
@@ -46,7 +47,7 @@ def isolate(world: World, random: Random, seconds: float) -> Course:
     """Cut one node off from all others, with some clients on its side."""
     inside, outside = _apart(world, random, 1)
     world.note(f"{', '.join(inside)} cut off from all others")
-    yield from _hold(world, _between(world, inside, outside), seconds)
+    yield from hold(world, _between(world, inside, outside), seconds)
     world.note(f"{', '.join(inside)} joined again")
 
 
@@ -54,7 +55,7 @@ def halves(world: World, random: Random, seconds: float) -> Course:
     """Cut the cluster in two, with a majority on one side."""
     inside, outside = _apart(world, random, world.majority)
     world.note(f"cut in two: {', '.join(inside)} | {', '.join(outside)}")
-    yield from _hold(world, _between(world, inside, outside), seconds)
+    yield from hold(world, _between(world, inside, outside), seconds)
     world.note("the two halves are joined again")
 
 
@@ -68,7 +69,7 @@ def one_way(world: World, random: Random, seconds: float) -> Course:
     else:
         world.note(f"no other node hears {node.name}")
         cuts = [(other, world.links.dropped([node.name])) for other in others]
-    yield from _hold(world, cuts, seconds)
+    yield from hold(world, cuts, seconds)
     world.note(f"{node.name} hears and is heard again")
 
 
@@ -76,7 +77,7 @@ def chain(world: World, random: Random, seconds: float) -> Course:
     """Leave A-B and B-C, and cut A-C: who reaches whom is not transitive."""
     first, _, last = (node.name for node in world.pick(random, 3))
     world.note(f"{first} and {last} do not reach each other, and all others do")
-    yield from _hold(world, _between(world, [first], [last]), seconds)
+    yield from hold(world, _between(world, [first], [last]), seconds)
     world.note(f"{first} and {last} reach each other again")
 
 
@@ -87,7 +88,7 @@ def flap(world: World, random: Random, seconds: float) -> Course:
     world.note(f"the network of {node.name} comes and goes")
     while seconds > 0:
         off_s, on_s = random.uniform(0.1, FLAP_S), random.uniform(0.1, FLAP_S)
-        yield from _hold(world, _between(world, [node.name], others), off_s)
+        yield from hold(world, _between(world, [node.name], others), off_s)
         yield on_s
         seconds -= off_s + on_s
     world.note(f"the network of {node.name} stays")
@@ -99,7 +100,7 @@ def loss(world: World, random: Random, seconds: float) -> Course:
     world.note(f"every fifth packet to {names(nodes)} is lost")
     every = [*_names(world.cluster.nodes), *_clients(world)]
     cuts = [(node.name, world.links.lost(name for name in every if name != node.name)) for node in nodes]
-    yield from _hold(world, cuts, seconds)
+    yield from hold(world, cuts, seconds)
     world.note("no packets are lost any more")
 
 
@@ -108,7 +109,7 @@ def reset(world: World, random: Random, seconds: float) -> Course:
     (node,) = world.pick(random)
     every = [name for name in (*_names(world.cluster.nodes), *_clients(world)) if name != node.name]
     world.note(f"connections with {node.name} are reset")
-    yield from _hold(world, [(node.name, world.links.reset(every))], seconds)
+    yield from hold(world, [(node.name, world.links.reset(every))], seconds)
     world.note(f"connections with {node.name} stay")
 
 

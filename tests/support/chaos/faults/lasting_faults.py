@@ -1,0 +1,62 @@
+"""Faults that weaken a cluster without stopping it, and last longer than `all is well` may be out of date."""
+
+import time
+from random import Random
+
+from chaos.faults.kinds import Course, Kind, Means, World
+from chaos.faults.moving_faults import expendable, replace_disk
+from chaos.faults.network_faults import Cut, chain, hold, one_way
+from chaos.nodes import ChaosNode
+
+LASTING_S = (14, 18)
+DOWN_S = 3.0
+
+
+def _others(world: World, node: ChaosNode) -> list[str]:
+    return [other.name for other in world.cluster.nodes if other is not node]
+
+
+def cannot_dial(world: World, random: Random, seconds: float) -> Course:
+    """Let a node accept connections from the others and make none to them, as behind an outgoing firewall rule."""
+    (node,) = world.pick(random)
+    world.note(f"{node.name} cannot dial other nodes")
+    cuts: list[Cut] = [(other, world.links.undialled([node.name])) for other in _others(world, node)]
+    yield from hold(world, cuts, seconds)
+    world.note(f"{node.name} can dial again")
+
+
+def fall_behind(world: World, random: Random, seconds: float) -> Course:
+    """Stop a node, and let it come back to a network that brings entries more slowly than clients append them."""
+    (node,) = world.pick(random)
+    world.note(f"{node.name} is killed, and will get its entries slowly")
+    world.cluster.hold(node)
+    yield DOWN_S
+    world.cluster.release(node)
+    yield from hold(world, [(node.name, world.links.throttled())], seconds)
+    world.note(f"{node.name} gets its entries quickly again")
+
+
+def refill_slowly(world: World, random: Random, seconds: float) -> Course:
+    """Give a node an empty disk, and let its replicas trickle in at first."""
+    node = expendable(world, random)
+    if world.network is None:
+        yield from replace_disk(world, node, 0)
+        return
+    rules = world.links.throttled()
+    world.links.add(node.name, rules)
+    until_s = time.monotonic() + seconds
+    for pause_s in replace_disk(world, node, 0):
+        if rules and time.monotonic() > until_s:
+            world.links.take(node.name, rules)
+            rules = []
+        yield pause_s
+    world.links.take(node.name, rules)
+
+
+KINDS = (
+    Kind("cannot dial out", "network", LASTING_S, cannot_dial, Means.NAMESPACES),
+    Kind("lasting one-way cut", "network", LASTING_S, one_way, Means.NAMESPACES),
+    Kind("lasting non-transitive cut", "network", LASTING_S, chain, Means.NAMESPACES),
+    Kind("far behind", "network", LASTING_S, fall_behind, Means.NAMESPACES),
+    Kind("disk lost, refilled slowly", "disk", LASTING_S, refill_slowly, Means.MOVES),
+)

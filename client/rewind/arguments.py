@@ -1,8 +1,8 @@
 """Arguments as users give them, checked at the call: what is wrong is told before anything is sent."""
 
-import math
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Literal, ParamSpec, TypeVar
 
 from rewind.errors import InvalidArgument, TooLarge
@@ -13,7 +13,14 @@ from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
 from rewind_cluster.fast import shortcut
 from rewind_cluster.group_messages import ATTEMPTS_MAX, check_group_name
-from rewind_cluster.names import STREAM_BYTES_MAX, TYPES_MAX, check_context_name, check_stream_name, check_type_name
+from rewind_cluster.names import (
+    STREAM_BYTES_MAX,
+    TYPES_MAX,
+    check_context_name,
+    check_stream_name,
+    check_type_name,
+    shown,
+)
 from rewind_cluster.wire import UINT_MAX
 
 Consistency = Literal["linearizable", "any"]
@@ -21,6 +28,7 @@ Consistency = Literal["linearizable", "any"]
 TIMEOUT_MAX_S = 3600.0  # nodes take no deadline that is further ahead
 RETRY_AFTER_S = 1.0  # unless told otherwise
 RETRY_AFTER_MAX_S = 86_400.0  # what waits holds its stream up, and a place in the window
+ITEMS_MAX = 1 << 16  # taken from an iterable, which may have no end: far more than any argument may have
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 
 P = ParamSpec("P")
@@ -57,26 +65,34 @@ def check_stream(stream: object) -> str:
     return _check_stream(stream)
 
 
+def bounded(what: str, items: Iterable[T]) -> tuple[T, ...]:
+    """Return the items of an iterable argument. Raises `TooLarge` if it seems to have no end."""
+    taken = tuple(islice(items, ITEMS_MAX + 1))
+    if len(taken) > ITEMS_MAX:
+        raise TooLarge(f"{what} has more than {ITEMS_MAX} items, which is far over the limit; nothing was sent")
+    return taken
+
+
 def check_timeout(timeout: object) -> int:
     """Return a timeout in seconds as microseconds."""
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise InvalidArgument(f"timeout {timeout!r} is not a number of seconds")
-    if not (math.isfinite(timeout) and 0 < timeout <= TIMEOUT_MAX_S):
-        raise InvalidArgument(f"timeout {timeout!r} is not between 0 and {TIMEOUT_MAX_S:.0f} seconds")
+        raise InvalidArgument(f"timeout {shown(timeout)} is not a number of seconds")
+    if not 0 < timeout <= TIMEOUT_MAX_S:
+        raise InvalidArgument(f"timeout {shown(timeout)} is not between 0 and {TIMEOUT_MAX_S:.0f} seconds")
     return max(1, int(timeout * 1_000_000))
 
 
 def check_expected(expected: object) -> int:
     """Return the version that an append expects."""
     if type(expected) is not int or not ANY_VERSION <= expected <= VERSION_MAX:
-        raise InvalidArgument(f"expected {expected!r} is not a version: give ANY, NO_STREAM or a number from 1 on")
+        raise InvalidArgument(f"expected {shown(expected)} is not a version: give ANY, NO_STREAM or a number from 1 on")
     return expected
 
 
 def check_after(after: object) -> int:
     """Return the version after which to read."""
     if type(after) is not int or not 0 <= after <= VERSION_MAX:
-        raise InvalidArgument(f"after {after!r} is not a version: give 0 or more")
+        raise InvalidArgument(f"after {shown(after)} is not a version: give 0 or more")
     return after
 
 
@@ -91,20 +107,20 @@ def check_time(after: datetime) -> int:
 def check_limit(limit: object) -> int | None:
     """Return how many events to read at most, None for all."""
     if limit is not None and (type(limit) is not int or not 0 <= limit <= VERSION_MAX):
-        raise InvalidArgument(f"limit {limit!r} is not a number of events: give None for all, or 0 or more")
+        raise InvalidArgument(f"limit {shown(limit)} is not a number of events: give None for all, or 0 or more")
     return limit
 
 
 def check_flag(what: str, flag: object) -> bool:
     """Return a flag, which must be True or False."""
     if type(flag) is not bool:
-        raise InvalidArgument(f"{what} {flag!r} is not True or False")
+        raise InvalidArgument(f"{what} {shown(flag)} is not True or False")
     return flag
 
 
 def check_prefix(prefix: object) -> str:
     """Return the prefix of names of streams, "" for all."""
-    return "" if prefix == "" else check_stream(prefix)
+    return "" if isinstance(prefix, str) and not prefix else check_stream(prefix)
 
 
 def check_types(types: object) -> tuple[str, ...] | None:
@@ -112,8 +128,8 @@ def check_types(types: object) -> tuple[str, ...] | None:
     if types is None:
         return None
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
-        raise InvalidArgument(f"types {types!r} is no list of types: give several, or None for all")
-    checked = tuple(dict.fromkeys(check_type(each) for each in types))
+        raise InvalidArgument(f"types {shown(types)} is no list of types: give several, or None for all")
+    checked = tuple(dict.fromkeys(map(check_type, bounded("types", types))))
     if not 0 < len(checked) <= TYPES_MAX:
         raise InvalidArgument(f"types names {len(checked)} types: give 1 to {TYPES_MAX}, or None for all")
     return checked
@@ -122,28 +138,28 @@ def check_types(types: object) -> tuple[str, ...] | None:
 def check_tracing(tracing: Tracing | None) -> Tracing | None:
     """Return who traces a store's appends, None for nobody."""
     if tracing is not None and not callable(getattr(tracing, "begin", None)):
-        raise InvalidArgument(f"tracing {tracing!r} traces no appends: give a rewind.otel.Tracing, or None")
+        raise InvalidArgument(f"tracing {shown(tracing)} traces no appends: give a rewind.otel.Tracing, or None")
     return tracing
 
 
 def check_fresh(consistency: object) -> bool:
     """Return whether a consistency asks for the newest state."""
-    if consistency not in ("linearizable", "any"):
-        raise InvalidArgument(f'consistency {consistency!r} is neither "linearizable" nor "any"')
+    if not isinstance(consistency, str) or consistency not in ("linearizable", "any"):
+        raise InvalidArgument(f'consistency {shown(consistency)} is neither "linearizable" nor "any"')
     return consistency == "linearizable"
 
 
 def check_max_attempts(max_attempts: object) -> int:
     """Return how often an event of a group may fail."""
     if type(max_attempts) is not int or not 1 <= max_attempts <= ATTEMPTS_MAX:
-        raise InvalidArgument(f"max_attempts {max_attempts!r} is not a number from 1 to {ATTEMPTS_MAX}")
+        raise InvalidArgument(f"max_attempts {shown(max_attempts)} is not a number from 1 to {ATTEMPTS_MAX}")
     return max_attempts
 
 
 def check_retry_after(retry_after: object) -> int:
     """Return a delay in seconds as microseconds."""
     if isinstance(retry_after, bool) or not isinstance(retry_after, int | float):
-        raise InvalidArgument(f"retry_after {retry_after!r} is not a number of seconds")
+        raise InvalidArgument(f"retry_after {shown(retry_after)} is not a number of seconds")
     if not 0 <= retry_after <= RETRY_AFTER_MAX_S:
-        raise InvalidArgument(f"retry_after {retry_after!r} is not between 0 and {RETRY_AFTER_MAX_S:.0f} seconds")
+        raise InvalidArgument(f"retry_after {shown(retry_after)} is not between 0 and {RETRY_AFTER_MAX_S:.0f} seconds")
     return int(retry_after * 1_000_000)

@@ -15,12 +15,20 @@ from uuid import UUID
 
 import msgpack
 
-from rewind.arguments import check_type
+from rewind.arguments import bounded, check_type
 from rewind.errors import InvalidArgument, TooLarge
-from rewind.events import NewEvent
+from rewind.events import Event, NewEvent
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.fast import shortcut, twinned
-from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX
+from rewind_cluster.names import (
+    APPEND_BYTES_MAX,
+    APPEND_EVENTS_MAX,
+    DATA_BYTES_MAX,
+    METADATA_BYTES_MAX,
+    NESTING_MAX,
+    TYPE_BYTES_MAX,
+    shown,
+)
 
 IDS_PER_DRAW = 256  # 4 KiB: one system call costs about as much as eight of 16 bytes
 
@@ -132,9 +140,9 @@ def given_events(events: NewEvent | Iterable[NewEvent]) -> NewEvent | tuple[NewE
     """Return the one event, or a tuple of what was given: a list may change, and a generator gives its events once."""
     if isinstance(events, NewEvent):
         return events
-    if not isinstance(events, Iterable):
-        raise InvalidArgument(f"events {events!r} is neither a NewEvent nor a list of them; nothing was sent")
-    given = tuple(events)
+    if isinstance(events, Event | str | bytes | Mapping) or not isinstance(events, Iterable):
+        raise _not_an_event(events)
+    given = bounded("events", events)
     return given[0] if len(given) == 1 and isinstance(given[0], NewEvent) else given
 
 
@@ -147,16 +155,28 @@ def _listed(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...]:
         raise TooLarge(f"an append of {len(listed)} events is over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
     for event in listed:
         if not isinstance(event, NewEvent):
-            raise InvalidArgument(f"{event!r} is not a NewEvent; nothing was sent")
+            raise _not_an_event(event)
     return listed
+
+
+def _not_an_event(given: object) -> InvalidArgument:
+    if isinstance(given, Event):
+        return InvalidArgument(
+            "an Event that was read is not a NewEvent: copy it with "
+            "NewEvent(event.type, event.data, event.id, event.metadata); nothing was sent"
+        )
+    return InvalidArgument(f"{shown(given)} is not a NewEvent, nor a list of them; nothing was sent")
 
 
 @shortcut(TYPE_BYTES_MAX, DATA_BYTES_MAX)
 def _types_and_datas(events: tuple[NewEvent, ...]) -> tuple[list[str], list[bytes], int]:
     """Return two columns of events, checked, and about how many bytes they have."""
     types = [event.type for event in events]
-    for kind in dict.fromkeys(types) if _are_all(types, str) else types:
-        check_type(kind)
+    if _are_all(types, str):
+        for kind in dict.fromkeys(types):
+            check_type(kind)
+    else:
+        types = [*map(check_type, types)]
     datas = [event.data for event in events]
     if not _are_all(datas, bytes) or sum(map(len, datas)) > DATA_BYTES_MAX:
         datas = [*map(_data, datas)]
@@ -183,7 +203,7 @@ def _are_all(column: list[Any], kind: type) -> bool:
 
 def _id_bytes(given: object) -> bytes:
     if not isinstance(given, UUID):
-        raise InvalidArgument(f"an event's id {given!r} is not a uuid.UUID; nothing was sent")
+        raise InvalidArgument(f"an event's id {shown(given)} is not a uuid.UUID; nothing was sent")
     return given.bytes
 
 
@@ -200,10 +220,8 @@ def _data(data: object) -> bytes:
     return data
 
 
-def _metadata(metadata: Mapping[str, Any] | None) -> bytes | None:
-    if not metadata:
-        if metadata is not None and not isinstance(metadata, Mapping):
-            raise InvalidArgument(f"an event's metadata {metadata!r} is not a mapping; nothing was sent")
+def _metadata(metadata: object) -> bytes | None:
+    if metadata is None or (isinstance(metadata, Mapping) and not metadata):
         return None
     return pack_metadata(metadata)
 
@@ -217,35 +235,59 @@ def pack_metadata(metadata: object) -> bytes:
     if type(metadata) is PackedMetadata:
         return bytes(metadata)
     if not isinstance(metadata, Mapping):
-        raise InvalidArgument(f"an event's metadata {metadata!r} is not a mapping; nothing was sent")
+        raise InvalidArgument(f"an event's metadata {shown(metadata)} is not a mapping; nothing was sent")
     try:
-        packed: bytes = msgpack.packb({_key(key): _json_value(value) for key, value in metadata.items()})
-    except (ValueError, RecursionError, UnicodeEncodeError) as error:  # nested too deeply, or text that is no Unicode
+        packed: bytes = msgpack.packb(_plain_json(metadata))
+    except (ValueError, RecursionError) as error:  # text that is no Unicode, or pure Python's msgpack on a full stack
         raise InvalidArgument(f"an event's metadata cannot be encoded: {error}; nothing was sent") from None
     if len(packed) > METADATA_BYTES_MAX:
         raise TooLarge(f"metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}; nothing was sent")
     return packed
 
 
+def _plain_json(metadata: Mapping[Any, object]) -> dict[str, object]:
+    """Return a copy of metadata in dicts and lists, checked to be JSON.
+
+    It counts as it goes, without recursion, so that a value which contains itself or repeats a large part many times
+    is refused at once.
+    """
+    copy = dict(metadata)
+    pending: list[tuple[Any, int]] = [(copy, 1)]  # copies whose items are not checked yet, and their depths
+    size = 0  # at least, when packed
+    while pending:
+        container, depth = pending.pop()
+        if depth > NESTING_MAX:
+            raise InvalidArgument(f"metadata is nested deeper than the limit of {NESTING_MAX} levels; nothing was sent")
+        is_map = type(container) is dict
+        for key, value in container.items() if is_map else enumerate(container):
+            if is_map:
+                size += len(_key(key))
+            if isinstance(value, str):
+                size += len(value)
+            elif isinstance(value, list | tuple | Mapping):
+                size += len(value)  # a byte for each item
+                container[key] = inner = dict(value) if isinstance(value, Mapping) else list(value)
+                pending.append((inner, depth + 1))
+            else:
+                _check_scalar(value)
+            if size > METADATA_BYTES_MAX:
+                raise TooLarge(f"metadata is over the limit of {METADATA_BYTES_MAX} bytes; nothing was sent")
+    return copy
+
+
 def _key(key: object) -> str:
     if not isinstance(key, str):
-        raise InvalidArgument(f"metadata has the key {key!r}, which is not a text; nothing was sent")
+        raise InvalidArgument(f"metadata has the key {shown(key)}, which is not a text; nothing was sent")
     return key
 
 
-def _json_value(value: object) -> object:
-    if value is None or isinstance(value, str | bool):
-        return value
+def _check_scalar(value: object) -> None:
     if isinstance(value, int):
         if not INTEGER_MIN <= value <= INTEGER_MAX:
-            raise InvalidArgument(f"metadata holds the number {value}, which is over 64 bits; nothing was sent")
-        return value
-    if isinstance(value, float):
+            raise InvalidArgument(f"metadata holds the number {shown(value)}, which is over 64 bits; nothing was sent")
+    elif isinstance(value, float):
         if not math.isfinite(value):
             raise InvalidArgument(f"metadata holds {value}, which JSON does not know; nothing was sent")
-        return value
-    if isinstance(value, list | tuple):
-        return [_json_value(item) for item in value]
-    if isinstance(value, Mapping):
-        return {_key(key): _json_value(item) for key, item in value.items()}
-    raise InvalidArgument(f"metadata holds {value!r}, which is no JSON value; nothing was sent")
+    elif value is not None:
+        advice = ": give str() of it" if isinstance(value, UUID) else ""
+        raise InvalidArgument(f"metadata holds {shown(value)}, which is no JSON value{advice}; nothing was sent")

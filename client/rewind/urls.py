@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from urllib.parse import parse_qsl, unquote
 
-from rewind.arguments import check_context, check_timeout
+from rewind.arguments import bounded, check_context, check_timeout
 from rewind.credentials import TEXT, Credentials, load_credentials
 from rewind.errors import InvalidArgument
 from rewind_cluster.access.keys import without_secrets
-from rewind_cluster.names import DEFAULT_CONTEXT
+from rewind_cluster.names import DEFAULT_CONTEXT, shown
 
 SCHEME = "rewind"
 SERVERS_VARIABLE = "REWIND_SERVERS"
@@ -26,7 +26,9 @@ PORT_MAX = 65_535
 
 # ZeroMQ takes no host that begins with anything but a letter or a digit, and nothing beyond ASCII.
 _ADDRESS = re.compile(
-    r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<host>[A-Za-z0-9][A-Za-z0-9_.-]*)):(?P<port>\d{1,5})\Z", re.ASCII
+    r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]{1,45}(?:%[\w.-]{1,64})?)\]"
+    r"|(?P<host>[A-Za-z0-9][A-Za-z0-9_.-]{0,253})):(?P<port>\d{1,5})\Z",
+    re.ASCII,
 )
 
 
@@ -76,8 +78,8 @@ def parse_addresses(where: object) -> tuple[str, ...]:
     """Return the addresses in a list, or in a text with commas, each once and in order."""
     parts = where.split(",") if isinstance(where, str) else where
     if not isinstance(parts, Iterable):
-        raise InvalidArgument(f"{where!r} is neither a rewind:// URL nor a list of HOST:PORT")
-    addresses = tuple(dict.fromkeys(_parse_address(part) for part in parts))
+        raise InvalidArgument(f"{shown(where)} is neither a rewind:// URL nor a list of HOST:PORT")
+    addresses = tuple(dict.fromkeys(_parse_address(part) for part in bounded("the list of addresses", parts)))
     if not addresses:
         raise InvalidArgument("no address to connect to; give HOST:PORT of one node at least")
     if len(addresses) > ADDRESSES_MAX:
@@ -87,13 +89,14 @@ def parse_addresses(where: object) -> tuple[str, ...]:
 
 def _parse_address(text: object) -> str:
     if not isinstance(text, str):
-        raise InvalidArgument(f"address {text!r} is not a text HOST:PORT")
+        raise InvalidArgument(f"address {shown(text)} is not a text HOST:PORT")
     match = _ADDRESS.match(text.strip())
     if match is None:
-        shown = without_secrets(text)
-        raise InvalidArgument(f"address {shown!r} is not HOST:PORT, such as db1:7070, 10.0.0.7:7070 or [::1]:7070")
+        raise InvalidArgument(
+            f"address {shown(without_secrets(text))} is not HOST:PORT, such as db1:7070, 10.0.0.7:7070 or [::1]:7070"
+        )
     if not 1 <= int(match["port"]) <= PORT_MAX:
-        raise InvalidArgument(f"address {text!r} has a port outside 1 to {PORT_MAX}")
+        raise InvalidArgument(f"address {shown(text)} has a port outside 1 to {PORT_MAX}")
     host = f"[{match['ipv6']}]" if match["ipv6"] else match["host"]
     return f"{host}:{int(match['port'])}"
 
@@ -117,10 +120,10 @@ def _parse_url(url: str) -> tuple[str, str, float, str | None]:
             continue
         if key != "timeout":
             raise InvalidArgument(
-                f"the URL has the unknown option {key!r}; there is timeout=SECONDS, and credentials=PATH"
+                f"the URL has the unknown option {shown(key)}; there is timeout=SECONDS, and credentials=PATH"
             )
         try:
             timeout = float(value)
         except ValueError:
-            raise InvalidArgument(f"the URL has a timeout of {value!r}, which is no number of seconds") from None
+            raise InvalidArgument(f"the URL has a timeout of {shown(value)}, which is no number of seconds") from None
     return addresses, context, timeout, credentials

@@ -59,11 +59,16 @@ def shown(value: object) -> str:
     return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[: SHOWN_CHARACTERS_MAX - 3]}..."
 
 
+def check_identifier(what: str, name: object) -> str:
+    """Return `name` as a plain `str` if it may name a context or a group, else raise `InvalidArgumentError`."""
+    if not isinstance(name, str) or not CONTEXT_NAME.match(name):
+        raise InvalidArgumentError(f"{what} {shown(name)} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
+    return str.__str__(name)
+
+
 def check_context_name(name: object) -> str:
     """Return `name` if it may name a context, else raise `InvalidArgumentError`."""
-    if not isinstance(name, str) or not CONTEXT_NAME.match(name):
-        raise InvalidArgumentError(f"context name {shown(name)} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
-    return name
+    return check_identifier("context name", name)
 
 
 def check_stream_name(name: object) -> str:
@@ -86,7 +91,7 @@ def check_marks(marks: object) -> dict[str, int]:
         check_mark_name(name)
         if type(value) is not int or not 1 <= value <= MARK_VALUE_MAX:
             raise InvalidArgumentError(f"the value of mark {name!r} is not a whole number from 1 to {MARK_VALUE_MAX}")
-    return dict(marks)
+    return {str.__str__(name): value for name, value in marks.items()}
 
 
 @twinned(STREAM_BYTES_MAX)
@@ -117,8 +122,9 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
         return text  # nearly all are: ASCII without control characters
     if not isinstance(text, str) or not text:
         # What it is instead may be a stranger's: too deep, or too long, to be shown.
-        found = "empty" if text == "" else f"of type {type(text).__name__}"
+        found = "empty" if isinstance(text, str) else f"of type {type(text).__name__}"
         raise InvalidArgumentError(f"{what} is {found}, not a text of 1 to {bytes_max} bytes")
+    text = str.__str__(text)  # a plain copy: the encoder knows no subclasses, and sends an enum's value
     try:
         size = len(text.encode())
     except UnicodeEncodeError:

@@ -20,7 +20,7 @@ class BlockingShell:
     def __init__(self, addresses: list[str], **options: Any) -> None:
         self.store = rewind.connect(addresses, **options)
 
-    def call(self, name: str, *arguments: Any, **options: Any) -> Any:
+    def call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
         return getattr(self.store, name)(*arguments, **options)
 
     def take(self, consumer: Any, count: int) -> list[Any]:
@@ -56,7 +56,7 @@ class AsyncioShell:
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.runner.run(work)
 
-    def call(self, name: str, *arguments: Any, **options: Any) -> Any:
+    def call(self, name: str, /, *arguments: Any, **options: Any) -> Any:
         async def run() -> Any:
             result = getattr(self.store, name)(*arguments, **options)
             return await result if isawaitable(result) else result

@@ -20,6 +20,7 @@ from rewind_cluster.columns import Counts, Events, pack_events
 from rewind_cluster.fast import shortcut
 
 RUN_BYTES_TARGET = 64 * 1024  # a run past this is closed: a node that reads one event of it opens it all
+NAMES_SHOWN_MAX = 3  # streams and marks in an error text; an append may have thousands
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
 _SIZE, _OPEN, _SINGLE, _MARKS = map(attrgetter, ("size", "open", "single", "marks"))
@@ -140,7 +141,13 @@ class Append(Call):
     def what(self) -> str:
         """Return what was asked for, for people."""
         streams = [f"stream {stream!r}" for stream, _, _ in self.parts]
-        return "append to " + ", ".join([*streams, *(f"mark {name!r}" for name in self.marks or ())])
+        return "append to " + first_few([*streams, *(f"mark {name!r}" for name in self.marks or ())])
+
+
+def first_few(names: Sequence[str]) -> str:
+    """Return the first `NAMES_SHOWN_MAX` of a list for an error text, and how many more there are."""
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 @shortcut(AppendResult)

@@ -13,7 +13,7 @@ from socket import gethostname
 
 from rewind import arguments
 from rewind.core import request_types
-from rewind.core.append import Append, Given, Part
+from rewind.core.append import Append, Given, Part, first_few
 from rewind.core.feed import NOW, Beginning, Now, StreamBeginning
 from rewind.core.group_requests import Joining, Membership
 from rewind.core.reads import ContextRead, StreamList, StreamRead
@@ -46,7 +46,7 @@ from rewind.packing import (
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
-from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, slot
+from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, shown, slot
 
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
 MARK_BYTES = 12  # what it adds to a mark's name, the value included
@@ -141,23 +141,27 @@ class Calls:
         parts: list[Part] = []
         given: list[Given] = []
         event_count = size = 0
-        for item in appends:
+        if not isinstance(appends, Iterable):
+            raise InvalidArgument(f"{shown(appends)} is not a list of (stream, events, expected); nothing was sent")
+        for item in arguments.bounded("appends", appends):
             try:
                 stream, events, expected = item
             except (TypeError, ValueError):
-                raise InvalidArgument(f"{item!r} is not (stream, events, expected); nothing was sent") from None
+                raise InvalidArgument(f"{shown(item)} is not (stream, events, expected); nothing was sent") from None
             given.append(given_events(events))
             columns, part_size = new_events(given[-1], self._ids)
             parts.append((arguments.check_stream(stream), arguments.check_expected(expected), columns))
             event_count += columns.event_count
             size += part_size + len(stream)
+            if event_count > APPEND_EVENTS_MAX:
+                raise TooLarge(
+                    f"{event_count} events or more are over the limit of {APPEND_EVENTS_MAX}; nothing was sent"
+                )
         checked = {} if marks is None else arguments.check_marks(marks)
         size += sum(len(name.encode()) + MARK_BYTES for name in checked)
         if not parts and not checked:
             raise InvalidArgument("append_many without a stream; give (stream, events, expected) once at least")
         partition = self._common_partition([*(stream for stream, _, _ in parts), *checked])
-        if event_count > APPEND_EVENTS_MAX:
-            raise TooLarge(f"{event_count} events are over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
         if size > APPEND_BYTES_MAX:
             raise TooLarge(f"{size} bytes are over the limit of {APPEND_BYTES_MAX}; nothing was sent")
         timeout_us = self.timeout(timeout)
@@ -197,7 +201,10 @@ class Calls:
     def _common_partition(self, names: list[str]) -> int:
         places = {name: self.partition_of(name) for name in names}
         if len(set(places.values())) > 1:
-            listed = ", ".join(f"{stream!r} in {partition}" for stream, partition in places.items())
+            examples = {partition: name for name, partition in reversed(places.items())}
+            listed = first_few(
+                [f"{shown(name)} in {partition}" for name, partition in places.items() if examples[partition] == name]
+            )
             raise CrossPartition(
                 f"streams or marks of one append live in several partitions ({listed}); nothing was written: give "
                 "their names a common {tag}, or use an ordered context"
@@ -330,14 +337,14 @@ class Calls:
         if type(after) is int:
             if self._own_partition is None:
                 raise InvalidArgument(
-                    f"after {after} is no checkpoint, and only an ordered context has one number for a position; "
-                    "give a checkpoint's text, a time, or None for the start"
+                    f"after {shown(after)} is no checkpoint, and only an ordered context has one number for a "
+                    "position; give a checkpoint's text, a time, or None for the start"
                 )
             if not 0 <= after <= arguments.VERSION_MAX:
-                raise InvalidArgument(f"after {after} is not a position: give 0 or more")
+                raise InvalidArgument(f"after {shown(after)} is not a position: give 0 or more")
             return {self._own_partition: after}
         if not isinstance(after, str):
-            raise InvalidArgument(f"after {after!r} is no checkpoint; give its text, a datetime, or None for the start")
+            raise InvalidArgument(f"after {shown(after)} is no checkpoint; give its text, a datetime, or None")
         return read_checkpoint(after, self.origin, self.partitions)
 
     @property
@@ -355,8 +362,8 @@ class Calls:
 
     def mark(self, name: str, timeout: float | None) -> Request:
         """Return a request for a mark."""
-        partition = self.partition_of(arguments.check_mark(name))
-        return request_types.get_marks(self.origin, partition, name, self.timeout(timeout))
+        checked = arguments.check_mark(name)
+        return request_types.get_marks(self.origin, self.partition_of(checked), checked, self.timeout(timeout))
 
     def marks(self, timeout: float | None) -> list[tuple[int, Request]]:
         """Return the requests for all marks, by partition."""
@@ -378,9 +385,10 @@ class Calls:
 
     def delete_context(self, name: str, listing: Request, now_us: int) -> Request:
         """Return a request to delete a context of an answered `listing`, in the time that this has left."""
-        found = next((context for context in listing.result if context.name == name), None)
+        checked = arguments.check_context(name)
+        found = next((context for context in listing.result if context.name == checked), None)
         if found is None:
-            raise ContextNotFound(f"there is no context {arguments.check_context(name)!r}: see `rewind context list`")
+            raise ContextNotFound(f"there is no context {checked!r}: see `rewind context list`")
         return request_types.delete_context(found, max(1, listing.deadline_us - now_us))
 
     def contexts(self, timeout: float | None) -> Request:

@@ -24,8 +24,9 @@ from rewind_cluster.access.keys import (
 )
 from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPORTED_MAX, ClientFile, LoadedFile
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.names import CONTEXT_NAME
+from rewind_cluster.names import CONTEXT_NAME, shown
 
+PATH_SHOWN_MAX = 255  # characters; an error repeats a longer one in part
 VARIABLE = "REWIND_CREDENTIALS"
 TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # what no path has
 WARNED_FILES_MAX = 64  # a program has a few files, and may load each for several stores
@@ -63,6 +64,8 @@ def load_credentials(source: object) -> Credentials | None:
         return None
     is_text = TEXT.search(given) is not None
     name = "the credentials' text" if is_text else without_secrets(given)
+    if len(name) > PATH_SHOWN_MAX or not name.isprintable():
+        name = shown(name)
     try:
         if is_text:
             return _credentials(name, parse_secret_text(given))

@@ -23,8 +23,8 @@ from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
 from rewind_cluster.client_messages import CLIENT_CODEC
-from rewind_cluster.errors import InvalidArgumentError, ProtocolError, TooLargeError
-from rewind_cluster.names import CONTEXT_NAME, TYPES_MAX, check_stream_name, check_type_name
+from rewind_cluster.errors import ProtocolError, TooLargeError
+from rewind_cluster.names import TYPES_MAX, check_identifier, check_stream_name, check_type_name
 from rewind_cluster.wire import UINT_MAX, check_shape, message
 
 MEMBER_BYTES = 16  # a member's ID is random: two never meet
@@ -355,10 +355,7 @@ def unpack_wanted(fields: Sequence[Any] | None) -> Wanted | None:
 
 def check_group_name(name: object) -> str:
     """Return `name` if it may name a group, else raise `InvalidArgumentError`."""
-    if not isinstance(name, str) or not CONTEXT_NAME.match(name):
-        shown = repr(name) if isinstance(name, str) else f"of type {type(name).__name__}"
-        raise InvalidArgumentError(f"group name {shown} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
-    return name
+    return check_identifier("group name", name)
 
 
 def unpack_rows_of(kind: type[R], rows: Sequence[Any]) -> list[R]:

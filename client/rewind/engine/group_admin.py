@@ -176,6 +176,7 @@ class GroupAdmin:
 
     def status(self, name: str) -> Steps[GroupStatus]:
         """Return one group's status."""
+        name = arguments.check_group(name)
         rows, members = yield from self._find(name)
         # Without this, a group whose first members have not claimed their partitions yet would show no lag.
         unclaimed = [each for each in self._calls.partitions if each not in rows] if members else []
@@ -198,12 +199,14 @@ class GroupAdmin:
 
     def delete(self, name: str) -> Steps[None]:
         """Delete a group that has no members."""
+        name = arguments.check_group(name)
         rows, _ = yield from self._find(name)
         yield {partition: delete_group(self._origin, partition, name, self._left_us) for partition in rows}
 
     def replay(self, name: str, events: Chosen | None, *, discard: bool) -> Steps[int]:
         """Replay or discard parked events, None for all, and return how many."""
         chosen = None if events is None else _by_partition(events)
+        name = arguments.check_group(name)
         rows, _ = yield from self._find(name)
         counts = yield {
             partition: replay_parked(
@@ -223,6 +226,7 @@ class GroupAdmin:
         """Return parked events, sorted by partition and position."""
         first, position = (0, 0) if after is None else _place(after)
         checked = arguments.check_limit(limit)
+        name = arguments.check_group(name)
         rows, _ = yield from self._find(name)
         found: list[ParkedEvent] = []
         for partition in sorted(each for each, row in rows.items() if each >= first and row.parked):
@@ -244,7 +248,7 @@ class GroupAdmin:
         return found
 
     def _find(self, name: str) -> Steps[tuple[dict[int, GroupRow], list[MemberRow]]]:
-        listings = yield from self._list(arguments.check_group(name))
+        listings = yield from self._list(name)
         rows = {partition: row for partition, listing in listings.items() for row in listing.groups}
         members = [member for listing in listings.values() for member in listing.members]
         if not rows and not members:
@@ -311,7 +315,7 @@ def _by_partition(events: object) -> dict[int, set[int]]:
     if isinstance(events, Event | str | bytes) or not isinstance(events, Iterable):
         raise InvalidArgument(f"events {shown(events)} is not a list of parked events: give a list, or None for all")
     found: dict[int, set[int]] = {}
-    for partition, position in map(_place, events):
+    for partition, position in map(_place, arguments.bounded("events", events)):
         found.setdefault(partition, set()).add(position)
         if len(found[partition]) > PARKED_MAX:
             raise TooLarge(f"over {PARKED_MAX} events of partition {partition} are named, more than it can have parked")

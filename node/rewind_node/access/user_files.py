@@ -43,7 +43,8 @@ def renewal_lines(state: State, problem: str, keys: Collection[str]) -> list[str
     for user in (users[name] for name in {by_key[key].name for key in keys}):
         due[_RENEW if user.keys[-1].file.key in keys else _after_renewal(state, user)].append(user.name)
     return [
-        f"{problem.replace('USERS', named(names), 1)}: {step.format(who=_argument(names, len(users)))}"
+        ("" if step is _RENEW else "previous ")
+        + f"{problem.replace('USERS', named(names), 1)}: {step.format(who=_argument(names, len(users)))}"
         for step in (_RENEW, _RESTART, _DEPLOY, _DROP)
         if (names := due[step])
     ]

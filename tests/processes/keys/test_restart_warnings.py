@@ -1,0 +1,28 @@
+"""A real node whose files change under it goes on serving, and says that it must not be restarted."""
+
+import pytest
+from keyed_cluster import KeyedCluster
+from real_cluster import eventually
+
+pytestmark = pytest.mark.processes
+
+
+def test_a_moved_data_directory_and_a_broken_configuration_need_attention(tmp_path):
+    config = tmp_path / "node.toml"
+    config.write_text('log-level = "info"\n')
+    with KeyedCluster(tmp_path, nodes=1) as cluster:
+        cluster.more = [*cluster.locked, "--config", str(config)]
+        (node,) = cluster.serve().nodes
+
+        def attention():
+            return "\n".join((cluster.status_of(node) or {"attention": ["no answer"]})["attention"])
+
+        moved = node.directory.rename(tmp_path / "moved")
+        config.write_text('log-level = "loud"\n')
+        eventually(lambda: "moved or replaced" in attention() and "'loud'" in attention(), "both are shown")
+        cluster.admin("append", "a", "--type", "T", "--data", "1")
+
+        moved.rename(node.directory)
+        config.write_text('log-level = "debug"\n')
+        eventually(lambda: attention() == "", "all is well again")
+        assert cluster.terminate(node) == 0

@@ -62,6 +62,11 @@ class DataDirectoryLock:
                 os.ftruncate(self._descriptor, 0)
                 os.pwrite(self._descriptor, str(os.getpid()).encode(), 0)
 
+    def fileno(self) -> int:
+        """Return the descriptor of the lock file, while the lock is held."""
+        assert self._descriptor is not None
+        return self._descriptor
+
     def release(self) -> None:
         """Let another process have the directory."""
         if self._descriptor is not None:
@@ -83,7 +88,8 @@ class DataDirectory:
     def __init__(self, path: Path, lock: DataDirectoryLock, engine: LmdbEngine) -> None:
         self.path = path
         self.store = Store(engine)
-        self.reserve = DiskReserve(path, engine.reusable_bytes)
+        # A node outlives the move or deletion of its directory: a restart would find no data, so it warns instead.
+        self.reserve = DiskReserve(lock.fileno(), engine.reusable_bytes)
         self._lock = lock
         self._engine = engine
 
@@ -118,8 +124,10 @@ class DataDirectory:
         return directory
 
     def store_bytes(self) -> int:
-        """Return the size of the database file and of its journal."""
-        return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
+        """Return the size of the database file and of its journal, 0 if they are no longer in their place."""
+        with suppress(OSError):
+            return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
+        return 0
 
     def set_aside(self) -> None:
         """Rename the data, so that the next `open` finds the directory empty. Only `close` may follow."""

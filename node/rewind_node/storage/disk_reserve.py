@@ -24,8 +24,8 @@ GROWTH_SHARE = 8
 class DiskReserve:
     """Free space of the file system that holds a directory, and inside its database file, against the reserve."""
 
-    def __init__(self, path: Path, reusable_bytes: Callable[[], int] = lambda: 0) -> None:
-        self._path = path
+    def __init__(self, path: Path | int, reusable_bytes: Callable[[], int] = lambda: 0) -> None:
+        self._path = path  # or the descriptor of a file there
         self._reusable_bytes = reusable_bytes
 
     def free_bytes(self) -> int:

@@ -94,7 +94,7 @@ class LmdbEngine(LmdbWriter):
             try:
                 used_bytes = self._committed_pages() * self._page_bytes
                 self._reusable_bytes = max(0, (self._path / DATA_FILE).stat().st_size - used_bytes)
-            except lmdb.Error:
+            except (lmdb.Error, OSError):  # the file may have been moved while in use
                 self._reusable_bytes = 0
         return self._reusable_bytes
 

@@ -79,7 +79,7 @@ def events_at_the_limits() -> list[tuple[bytes, bytes | None, bool]]:
         (b"", full[2], True),
         (b"", floats, False),
         (b"", b"\x82\xa1k\xa1a\xa1k\xa1b", False),  # a key twice, at the top
-        (b"", b"\x81\xa1k" + b"\x91" * 400 + b"\x01", True),
+        (b"", b"\x81\xa1k" + b"\x91" * (NESTING_MAX - 1) + b"\x01", True),
     ]
 
 

@@ -12,6 +12,7 @@ from chaos.plan import ALL_KINDS, KINDS, available, draw, draw_each, scripted
 from chaos.plants import BUGS
 from chaos.verdict import Finding, Verdict
 from histories.history import AppendDone, EventContent, History, Outcome, Part, Place
+from histories.violations import Kind as ViolationKind
 
 S = 1_000_000
 PARTS = (Part("order-1", 0, (EventContent("ab", "digest"),)),)
@@ -134,3 +135,7 @@ def test_a_replica_that_must_be_replaced_is_known_by_its_nodes_complaint(why: st
     assert hopeless_in(f"appends are refused; free some; {under_repair}; {given_up}; {leaderless}") == {1}
     assert hopeless_in(under_repair) == set()
     assert hopeless_in("") == set()
+
+
+def test_the_report_has_a_promise_for_each_violation_that_the_checker_can_find() -> None:
+    assert set(ViolationKind) - report.OF_KIND.keys() == set()

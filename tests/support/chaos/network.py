@@ -29,7 +29,7 @@ SLOW_BURST = "16kb"
 SLOW_LATENCY = "300ms"
 LOSS_PERCENT = 20
 PEER_PORT = 7071  # of every node that has a namespace
-THROTTLE = "meta length > 600 limit rate over 4 kbytes/second drop"  # small packets pass: heartbeats, and the harness
+THROTTLE = "meta length > 1400 limit rate over 8 kbytes/second drop"  # small packets pass: heartbeats, and the harness
 
 Rule = str
 _numbers = count()  # of the networks of this process

@@ -27,10 +27,10 @@ PROMISES = {
         *("version hole", "position hole", "timestamp order", "false refusal", "wrong place"),
         *("future read", "pipelined order", "log order"),
     ),
-    "3 once": ("duplicate",),
+    "3 once": ("duplicate", "wrong mark"),
     "4 told": ("refused then applied", "call never ends"),
     "5 whole": ("torn batch",),
-    "6 fresh": ("stale read", "wrong range"),
+    "6 fresh": ("stale read", "wrong range", "wrong context"),
     "7 no gap": (
         *("gap", "event order", "wrong checkpoint", "consumer stays behind", "group stays behind"),
         *("group state", "fencing", "unearned settlement", "lost settlement", "attempts"),
@@ -39,6 +39,7 @@ PROMISES = {
     "9 one log": ("diverged replica",),
     "10 bounded": ("grows without bound",),
     "serves": ("partition does not serve", "replica does not catch up", "cluster does not come up"),
+    "health": ("falsely well", "never well"),
     "stands": ("broke down", "surprise"),
 }
 OF_KIND = {kind: promise for promise, kinds in PROMISES.items() for kind in kinds}

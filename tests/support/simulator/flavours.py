@@ -114,7 +114,7 @@ def _shape_of(seed: int, flavour: Flavour) -> Shape:
     if seed >= miniatures.FIRST_SEED:
         shape = miniatures.miniature_shape(source(seed, "miniature shape"), shape)
     if seed >= short_runs.FIRST_SEED:
-        shape = short_runs.short_shape(source(seed, "short shape"), shape)
+        shape = short_runs.short_shape(source(seed, "short shape"), shape, short_runs.theme_of(seed))
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
 
 
@@ -124,11 +124,12 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
         faults = ordinary + (draw_identity_faults(source(seed, "identities"), shape) if seed >= FIRST_SEED else [])
         if shape.elastic:
             random = source(seed, "outages")
-            faults += elastic.draw_upgrades(random, shape) + outages.draw_outages(random, shape, random.choice(OUTAGES))
+            faults += elastic.draw_upgrades(random, shape)
+            faults += [outages.draw_outage(random, shape) for _ in range(random.choice(OUTAGES))]
         return faults
     ordinary = [fault for fault in ordinary if fault.kind != "wipe"]
     if shape.short:
-        return short_runs.draw_short_faults(source(seed, "short"), shape, ordinary)
+        return short_runs.draw_short_faults(source(seed, "short"), shape, short_runs.theme_of(seed), ordinary)
     if not shape.miniature:
         return ordinary + elastic.draw_elastic_faults(source(seed, "elastic"), shape)
     faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, ordinary)

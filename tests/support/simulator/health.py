@@ -25,6 +25,7 @@ from simulator.world import World
 
 DELAY_US = 10_000_000  # as the manual states; the nodes' own limits leave room for clocks that are a tenth too slow
 SAMPLE_US = 250_000
+ASK_US = 2_000_000  # a node that has reported a problem is asked again so much later, or when the truth changes
 
 
 class Weakness(NamedTuple):
@@ -64,6 +65,7 @@ class Health:
         self._memberships: dict[int, tuple[int, Membership]] = {}  # the newest committed one and its index
         self._commits: dict[int, int] = {}
         self._targets: dict[tuple[int, ReplicaId], int] = {}  # the commit index when a replica was first seen behind
+        self._weaknesses: set[Weakness] = set()  # in the last sample
         self._claims_us: dict[tuple[str, Host, Weakness], int] = {}  # since when a node has contradicted the truth
 
     @property
@@ -76,11 +78,14 @@ class Health:
         world = self._world
         groups = dict(self._groups())
         weaknesses = [Weakness(number, text) for number, group in groups.items() for text in self._weak(number, group)]
+        claimants = {host for _, host, _ in self._claims_us}
+        asks_all = not self._weaknesses.issuperset(weaknesses) or world.now_us % ASK_US == 0
+        self._weaknesses = set(weaknesses)
         claims = []
         for host in world.hosts:
             if host.node is None or host.paused:
                 continue
-            if weaknesses and not attention(host):
+            if weaknesses and (asks_all or host in claimants) and not attention(host):
                 claims += [(FALSELY_WELL, host, weakness) for weakness in weaknesses]
             if (lagging := list(self._lagging(host, groups))) and is_ready(host):
                 claims += [(FALSELY_READY, host, weakness) for weakness in lagging]
@@ -189,8 +194,8 @@ class Health:
         """Yield the partitions in which the host's lost disk still counts as a voter."""
         maps = [other.node.state.map for other in self._world.hosts if other.node and other.node.state.map]
         newest = max(maps, key=lambda each: each.index, default=None)
-        if newest is None or newest.state(host.node_id) is NodeState.LEAVING:
-            return
+        if newest is None or newest.state(host.node_id) in (NodeState.LEAVING, NodeState.REMOVED):
+            return  # it is to take over nothing: the old disk has come back, or an operator has removed it
         for former in list(host.predecessors):
             if former in newest.removed:
                 host.predecessors.remove(former)

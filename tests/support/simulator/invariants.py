@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from simulator.disk import FaultyEngine
 
 LAG_MAX = 100  # entries: what a learner may lack of those before the one that gives it a vote
-COPIES_IN_MAX, COPIES_OUT_MAX = 1, 2  # at a time to a node and from a node, as the manual says
+COPIES_IN_MAX, COPIES_OUT_MAX = 1, 2  # at a time to a node and from a node
 
 
 class Group(NamedTuple):
@@ -279,6 +279,7 @@ class Invariants:
             each for each in intended if each.replica not in cluster_map.settled(each.partition).replicas.values()
         }
         over = self._copied | self._gone
+        over |= {(each.partition, each.replica) for each in coming if not self._has_sender(state, each.partition)}
         return Decision(
             raft.term,
             raft.log.last_index,
@@ -290,6 +291,13 @@ class Invariants:
             {node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE},
             silent,
         )
+
+    def _has_sender(self, state: State, partition: int) -> bool:
+        """Return whether a partition has a leader to copy from, and a controller is connected to most of its nodes."""
+        assert state.map is not None
+        nodes = state.map.settled(partition).nodes
+        connected = sum(node == state.me.id or state.peers.is_up(node) for node in nodes)
+        return self._world.leader(partition) is not None and connected >= majority(len(nodes))
 
     def _judge(self, decision: Decision, cluster_map: ClusterMap) -> None:
         def source(partition: int) -> str:

@@ -42,6 +42,7 @@ def miniature_shape(random: Random, shape: Shape) -> Shape:
 def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
     """Return a few of the ordinary faults, a few elastic ones, ambushes, the upgrades, perhaps a sequel."""
     hosts = shape.nodes + shape.late_nodes
+    last_us = max(FROM_US, shape.duration_us - LAST_US)
 
     def draw(kind: str, first_us: int, last_us: int) -> Fault:
         nodes, for_us = tuple(random.sample(range(hosts), hosts)), int(LONG_US * random.random() ** 2)
@@ -49,12 +50,12 @@ def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -
 
     faults = random.sample(ordinary, min(len(ordinary), random.randint(*ORDINARY_FAULTS)))
     for kind in random.choices(list(ELASTIC_KINDS), list(ELASTIC_KINDS.values()), k=random.randint(*ELASTIC_FAULTS)):
-        fault = draw(kind, shape.duration_us - LAST_US, shape.duration_us)
+        fault = draw(kind, last_us, shape.duration_us)
         if kind == "old-disk":  # among so few faults there would seldom be one
             faults.append(draw("replace", FROM_US, fault.at_us))
         faults.append(fault)
     ambushes = random.sample(list(AMBUSHES), random.randint(*AMBUSHING_FAULTS))
-    faults += [draw(kind, FROM_US, shape.duration_us - LAST_US) for kind in ambushes]
+    faults += [draw(kind, FROM_US, last_us) for kind in ambushes]
     if shape.old_level:
         faults += [replace(draw("upgrade", *UPGRADES_US), nodes=(number,)) for number in range(hosts)]
     if random.random() < SEQUEL_SHARE:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 START_US_MAX = 300_000  # the seeds are started by hand, one after the other
 LATE_START_US = (1_500_000, 8_000_000)
 MINIATURE_LATE_START_US = (2_000_000, 5_000_000)
+SHORT_LATE_START_US = (2_000_000, 3_500_000)
 SPARES = 1  # machines of an elastic cluster that stand empty, until an old disk is put into one
 LOOK_US = 10_000  # how often a condition is looked at
 HASHED_LINES = 2000
@@ -65,6 +66,7 @@ class World:
     def start(self) -> None:
         """Start the seeds and the clients, one shortly after the other, and later the late nodes."""
         late_us = MINIATURE_LATE_START_US if self.shape.miniature else LATE_START_US
+        late_us = SHORT_LATE_START_US if self.shape.short else late_us
         for host in self.hosts[: self.shape.nodes + self.shape.late_nodes]:
             start_us = (0, START_US_MAX) if host.is_seed else late_us
             self.at(self._random.randint(*start_us), host.start)

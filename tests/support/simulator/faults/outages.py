@@ -18,14 +18,11 @@ BEHIND_US = 1_500_000  # how long a node is down before it returns with a slow d
 SLOWNESS = (150, 400)  # commits take about half a second: the node answers, but hardly catches up
 
 
-def draw_outages(random: Random, shape: Shape, count: int) -> list[Fault]:
-    """Return `count` outages. Each ends before the run's faults do."""
-    faults = []
-    for kind in random.choices(list(OUTAGES), [weight for weight, _ in OUTAGES.values()], k=count):
-        at_us = random.randint(FIRST_US, max(FIRST_US, shape.duration_us - OUTAGE_US))
-        nodes = tuple(random.sample(range(shape.nodes), 2))
-        faults.append(Fault(at_us, kind, nodes, OUTAGE_US, random.getrandbits(32)))
-    return faults
+def draw_outage(random: Random, shape: Shape) -> Fault:
+    """Return an outage that ends before the run's faults do."""
+    (kind,) = random.choices(list(OUTAGES), [weight for weight, _ in OUTAGES.values()])
+    at_us = random.randint(FIRST_US, max(FIRST_US, shape.duration_us - OUTAGE_US))
+    return Fault(at_us, kind, tuple(random.sample(range(shape.nodes), 2)), OUTAGE_US, random.getrandbits(32))
 
 
 def block_dialling(it: Misfortune) -> None:
@@ -74,6 +71,6 @@ OUTAGES: Mapping[str, tuple[float, Callable[[Misfortune], None]]] = {
     "long-pause": (1, misfortunes.pause),
     "long-stuck-disk": (1, misfortunes.stuck_disk),
     "long-full-disk": (1, misfortunes.full_disk),
-    "new-disk": (5, new_disk),
+    "new-disk": (2, new_disk),
     "far-behind": (2, fall_behind),
 }

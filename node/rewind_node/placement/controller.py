@@ -33,6 +33,7 @@ class Controller:
         self._plan_us = 0
         self._planned_index = 0
         self._well_since_us = 0
+        state.silences.begin(state.now_us)  # else a node not heard since the start is silent since the machine's boot
 
     def work(self) -> None:
         """Take the next step in partition 0's own group, and write the next change."""

@@ -384,3 +384,18 @@ def test_whoever_crashes_while_replicas_move_nothing_is_lost_and_all_arrive(make
 
     assert all(len(holders(cluster, partition)) == 3 for partition in range(1, 5))
     assert all(cluster.client().read(f"order-{number}") == ["a", "b"] for number in range(15))
+
+
+def test_a_node_that_restarts_reports_no_work_for_a_peer_that_is_down_only_briefly(make_cluster):
+    cluster = make_cluster(3, partitions=1, level=levels.PROGRAM)
+    cluster.now_us = 86_400_000_000  # the machines have been up for a day
+    cluster.start().until(lambda: all(host.state.map.level == levels.PROGRAM for host in cluster.hosts))
+    cluster.turns(200)
+    restarted, _, down = cluster.hosts
+    down.crash()
+    restarted.crash()
+
+    restarted.start()
+    cluster.turns(1100)
+
+    assert status(restarted.state)["work"] == []

@@ -10,7 +10,8 @@ from real_program import RealProgram, flags_of
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import LocalNode, complaint_of
+from rewind_node.local.demo import free_port_base
+from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode, complaint_of
 
 pytestmark = pytest.mark.processes
 
@@ -104,3 +105,35 @@ def test_a_late_fourth_node_joins_and_leads_clients_to_the_others(
         "n4 learns partition 0",
     )
     assert late.terminate() == 0
+
+
+def test_a_sole_seed_that_bootstraps_on_a_new_disk_gives_that_up_when_its_cluster_is_back(
+    start_program: Callable[..., RealProgram], tmp_path: Path
+) -> None:
+    base = free_port_base(3)
+
+    def start(number: int) -> RealProgram:
+        name = f"n{number}"
+        return start_program(
+            *flags_of(base + PORTS_PER_NODE * (number - 1), tmp_path / name, name, seeds=f"127.0.0.1:{base + 1}")
+        )
+
+    def has_three_replicas() -> bool:
+        rows = store.status()["partitions"]
+        return all(sum(each["voter"] and each["in_sync"] for each in row["replicas"]) == 3 for row in rows)
+
+    nodes = [start(number) for number in (1, 2, 3)]
+    with rewind.connect(f"rewind://127.0.0.1:{base}", timeout=60) as store:
+        store.append("order-1", NewEvent("OrderPlaced", b""))
+        eventually(has_three_replicas, "the cluster has grown")
+    for node in nodes:
+        node.kill()
+    shutil.rmtree(tmp_path / "n1")
+    seed = start(1)
+    seed.wait_until(None)
+
+    start(2), start(3)
+
+    eventually(lambda: seed.said.count("joined a cluster") == 2, "the seed joins its cluster")
+    with rewind.connect(f"rewind://127.0.0.1:{base}", timeout=60) as store:
+        assert [event.type for event in store.read("order-1")] == ["OrderPlaced"]

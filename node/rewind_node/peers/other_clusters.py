@@ -40,7 +40,7 @@ class BootstrapRevoked(Exception):  # noqa: N818 - no error: the node starts ove
 
 class _Claim(NamedTuple):
     cluster_id: str
-    node: NodeInfo  # who made it
+    node: NodeInfo  # the first that made it, so that the message stays the same
     heard_us: int
 
 
@@ -75,9 +75,11 @@ class OtherClusters:
         state = self._state
         if state.me.name not in (hello.expected or ()):
             return
+        cluster_id, before = hello.cluster_id[:CLUSTER_ID_SHOWN_MAX], self._claim
         if _is_alone(state) and _is_unwritten(state):
-            raise BootstrapRevoked(f"cluster {hello.cluster_id[:CLUSTER_ID_SHOWN_MAX]} has this node as a member")
-        self._claim = _Claim(hello.cluster_id[:CLUSTER_ID_SHOWN_MAX], stranger, state.now_us)
+            raise BootstrapRevoked(f"cluster {cluster_id} has this node as a member")
+        first = before.node if before is not None and before.cluster_id == cluster_id else stranger
+        self._claim = _Claim(cluster_id, first, state.now_us)
         self._report()
 
     def maintain(self) -> None:

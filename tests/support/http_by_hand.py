@@ -30,6 +30,7 @@ def snapshot(*, reasons: tuple[str, ...] = (), tokens: Any = (), **status: objec
         "status": {"cluster_id": "c1", "nodes": [], "partitions": [], **status},
         "metrics": Metrics().snapshot(),
         "tokens": tokens,
+        "tokens_behind": "",
         "appended": {},
     }
 

@@ -60,6 +60,7 @@ class Connection:
         self.phase = Phase.DOWN
         self.node_id = ""
         self.name = ""
+        self.refusal_code = ""  # of the last refusal
         self.level = levels.FIRST  # that the node's program knows
         self.refusal = ""
         self.obstacle = ""  # why it cannot be made, as far as is known
@@ -91,6 +92,11 @@ class Connection:
             return self.rebuff[1]
         obstacle = self.obstacle if self.phase is Phase.DOWN else ""
         return f"{self.address}: {obstacle or self.refusal or self.phase.value}"
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the node answers, but has no cluster yet or has not caught up with it."""
+        return self.refusal_code == "founding" and self.phase is not Phase.DOWN and not self.ready
 
     def send(self, now_us: int, *frames: Frame) -> None:
         """Queue one message."""

@@ -167,9 +167,12 @@ class RequestQueue:
                 else:
                     deadlines.append(request.deadline_us)
         for request in past:
-            request.expire(
-                self._connections.add_leader(why, request.partition) if request.place is Place.LEADER else why
-            )
+            if self._connections.starting and not request.unanswered:
+                request.expire_unserved(why)
+            else:
+                request.expire(
+                    self._connections.add_leader(why, request.partition) if request.place is Place.LEADER else why
+                )
             self._done(request)
         return min(deadlines, default=None)
 

@@ -22,6 +22,7 @@ from rewind_node.admin.lookups import (
     PartitionLookup,
 )
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.peers.map_freshness import NOT_CURRENT, is_map_current
 from rewind_node.state import State
 
 OPENED_BYTES_MAX = 128 * 1024  # of records in one lookup, the last excepted: an eighth of what a client's read may take
@@ -32,6 +33,8 @@ def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
     """Return contexts with their partitions."""
     if state.map is None or (lookup.name is not None and lookup.name not in state.map.context_numbers):
         return _no_context(state, lookup.request, lookup.name)
+    if state.me.id not in state.map.nodes:  # it is joining, and the list would lack contexts
+        return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT)
     names = state.map.context_numbers if lookup.name is None else [lookup.name]
     contexts = [_context(state.map, name) for name in names]
     last = len(state.map.partitions)
@@ -75,6 +78,8 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
 def _no_context(state: State, request: int, name: str | None) -> NotFound:
     if state.map is None:
         return NotFound(request, HTTPStatus.SERVICE_UNAVAILABLE, "this node belongs to no cluster yet")
+    if not is_map_current(state):
+        return NotFound(request, HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT)
     return NotFound(request, HTTPStatus.NOT_FOUND, f"there is no context {name!r}: see rewind context list")
 
 

@@ -98,9 +98,12 @@ class Guard:
             self._refuse(request, HTTPStatus.FORBIDDEN, NOT_ENCRYPTED if self._options.tls else NO_CERTIFICATE)
 
     def _check_token(self, request: Request, challenge: str, command: str) -> Token:
-        if self._snapshot() is None:  # a 401 would make a browser forget a good token
+        snapshot = self._snapshot()
+        if snapshot is None:  # a 401 would make a browser forget a good token
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "the node has not reported yet")
         token = self._token(request)
+        if token is None and _secret(request) and snapshot["tokens_behind"]:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
         if token is None:
             why = "this node does not know the token" if _secret(request) else "this wants a token"
             text = f"{why}; an administrator makes one: {command}"

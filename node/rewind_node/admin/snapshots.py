@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from rewind_node.peers.map_freshness import NOT_CURRENT, is_map_current
 from rewind_node.state import State
 from rewind_node.status import status
 
@@ -20,5 +21,6 @@ def snapshot(state: State) -> dict[str, Any]:
         "status": document,
         "metrics": state.metrics.snapshot(),
         "tokens": list(state.map.access.tokens.values()) if state.map else [],
+        "tokens_behind": "" if is_map_current(state) else NOT_CURRENT,
         "appended": {**appended, state.me.id: [state.metrics.events_appended, state.now_us]},
     }

@@ -29,7 +29,7 @@ class Ports:
     def __init__(self, stack, *keys, **how):
         self.stack = stack
         self.keyring = Keyring(keys, **how)
-        self.keyring.access = Access()
+        self.keyring.access, self.keyring.access_is_current = Access(), True
         self.transport = Transport("127.0.0.1:0", "127.0.0.1:0", keyring=self.keyring)
         self.addresses = self.transport.addresses()
         self.context = zmq.Context()
@@ -198,3 +198,12 @@ def test_a_link_by_a_secret_ends_with_it_and_comes_back_with_it(make_ports):
     ports.keyring.keys = (KEY, OTHER)
 
     ports.until(lambda: ports.up and not ports.keyring.rebuffs, old)
+
+
+def test_an_unknown_key_gets_through_to_be_told_to_wait_while_the_users_are_not_current(ports):
+    ports.keyring.access_is_current = False
+
+    has_ended = ports.knock(ports.addresses[CLIENTS], Curve(KEY.clients_port.public, OTHER.administrator))
+    ports.until(lambda: ports.heard or has_ended())
+
+    assert ports.heard

@@ -168,17 +168,22 @@ class Connections:
 
     def complain(self, now_us: int, *, is_waited_for: bool) -> None:
         """Say once, and soon, that no node is reached and why: a call that waits for one says so only at its end."""
-        if not is_waited_for or any(each.phase is not Phase.DOWN for each in self.by_address.values()):
+        if not is_waited_for or any(each.phase is not Phase.DOWN and not each.is_starting for each in self):
             self._alone_us = 0
         elif self._alone_us == 0:
             self._alone_us = now_us
         elif (
             self._alone_us is not None
             and now_us - self._alone_us >= ALONE_US
-            and all(each.obstacle for each in self.by_address.values())
+            and all(each.obstacle or each.is_starting for each in self)
         ):
             self._alone_us = None
-            logger.warning("no node is reached, still trying: %s", self.troubles())
+            logger.warning("no node is %s, still trying: %s", "ready" if self.starting else "reached", self.troubles())
+
+    @property
+    def starting(self) -> bool:
+        """Whether nodes answer, but none of them serves clients yet."""
+        return not self.ready() and any(each.is_starting for each in self)
 
     def next_tick_us(self) -> int | None:
         """Return when `tick` is due."""

@@ -286,6 +286,7 @@ class Core:
 
     def _refused(self, connection: Connection, code: str, text: str, now_us: int) -> None:
         connection.refused(f"refused: {text}", now_us)
+        connection.refusal_code = code
         self._lose(connection)
         if code == "access" and self.keychain.said:
             self._connections.rebuffed(connection, Rebuff.UNKNOWN_KEY)

@@ -213,6 +213,11 @@ class Request(Call):
         else:
             self.error = Closed(f"{self._text}: the store was closed meanwhile")
 
+    def expire_unserved(self, why: str) -> None:
+        """End the request: its deadline has passed, and the nodes say that they are not ready for clients."""
+        error = DeadlineExceeded if self.kind is Kind.READ else Unavailable
+        self.error = error(f"{self._text}: no node is ready after {self.timeout_us / 1e6:g} s: {why}")
+
     def expire(self, why: str) -> None:
         """End the request: its deadline has passed. `why`: what is known of the nodes."""
         if self.last_refusal is not None:

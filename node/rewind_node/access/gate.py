@@ -80,8 +80,8 @@ class Gate:
         assert keyring.listening is not None
         if port == PEERS:
             return key == keyring.listening.node.public
-        # A node without a map says nothing but that. Whose the key is, is asked again at each `Hello`.
-        return keyring.access is None or keyring.user_of(key) is not None
+        # A node without a current map says nothing but that. Whose the key is, is asked again at each `Hello`.
+        return not keyring.access_is_current or keyring.user_of(key) is not None
 
     def failed(self, port: bytes, event: Frames) -> None:
         """Tell of a handshake that has failed before a key was shown. ZeroMQ does not say whose it was."""

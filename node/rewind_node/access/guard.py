@@ -18,6 +18,7 @@ from rewind_node.access.audit import Audit
 from rewind_node.access.rights import CHECKS, Denial
 from rewind_node.access.sightings import PROGRAM_SHOWN_MAX
 from rewind_node.clients.clients import Burst, Caller, Client, Frames
+from rewind_node.peers.map_freshness import NOT_CURRENT, is_map_current
 from rewind_node.state import State
 
 UNKNOWN_KEY = "this node does not know the client's key: ask for a new file: rewind user renew"
@@ -90,6 +91,8 @@ class Guard:
 
     def _deny(self, client: Client, message: Any, frames: Frames, denial: Denial) -> None:
         state = self._state
+        if denial[0] is Code.ACCESS_DENIED and not is_map_current(state):
+            denial = Code.NOT_READY, NOT_CURRENT
         code, text = denial
         if code is Code.ACCESS_DENIED:
             self.audit("denied a request", client, reason=text)

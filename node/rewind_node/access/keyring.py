@@ -42,6 +42,7 @@ class Keyring:
         self.locks_clients = bool(keys) and not insecure
         self.locks_peers = self.locks_clients or (bool(keys) and stage is Stage.SECURE)
         self.access: Access | None = None
+        self.access_is_current = False  # else a key that it lacks may be one that this node has not read of yet
         self.rebuffs: dict[str, Rebuff] = {}  # why other nodes' addresses do not let this one in
         self.file_trouble = ""
         self.new = ""  # these two as in `KeyFileContents`

@@ -10,6 +10,7 @@ from rewind_node.access.keyring import Stage
 from rewind_node.access.overview import current_reports, rebuff_lines
 from rewind_node.clients.client_protocol import ClientProtocol
 from rewind_node.exits import UsageError
+from rewind_node.peers.map_freshness import is_map_current
 from rewind_node.state import State
 
 REPORT_INTERVAL_US = 1_000_000
@@ -55,6 +56,7 @@ class Warden:
     def work(self) -> None:
         """Do what is due, ten times a second."""
         state = self._state
+        state.keyring.access_is_current = is_map_current(state)
         if state.keyring.rebuffs or self._rebuffs:
             before, self._rebuffs = self._rebuffs, rebuff_lines(state)
             for line in self._rebuffs:

@@ -64,6 +64,7 @@ from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.partition.contexts import absence, deletion
 from rewind_node.partition.data_partition import DataPartition, Read
 from rewind_node.partition.selection import Selection
+from rewind_node.peers.map_freshness import NOT_CURRENT, is_map_current
 from rewind_node.state import State
 from rewind_node.status import status
 
@@ -219,6 +220,8 @@ class ClientProtocol:
             self._refuse(route, "version", text)
         elif state.founding is None:
             self._refuse(route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.obstacles)}")
+        elif not self._guard.knows(caller) and not is_map_current(state):
+            self._refuse(route, "founding", NOT_CURRENT)
         elif not self._guard.knows(caller):
             self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
         elif message.cluster_id and message.cluster_id != state.cluster_id:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rewind.errors import Unavailable
-from rewind_cluster.client_messages import CLIENT_CODEC, Code, CreateContext, Failed
+from rewind_cluster.client_messages import CLIENT_CODEC, Code, CreateContext, Failed, Refused
 
 PUBLISHED = [f"published-{number}:7070" for number in (1, 2, 3)]
 
@@ -170,3 +170,22 @@ def test_a_write_that_is_sent_again_waits_for_its_first_attempt(lab: Any) -> Non
     lab.run(asked)
 
     assert (replies, asked.error) == ([], None)
+
+
+def test_why_a_node_is_not_ready_is_logged_soon_and_is_the_error_in_the_end(
+    make_lab: Callable[..., Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    lab = make_lab(seeds=1)
+    lab.cluster.nodes[0].answer = lambda *_: [Refused("founding", "seed c has not answered yet")]
+    asked = lab.calls.create_context("c", False, 3.0)
+    lab.core.request(asked, lab.now_us)
+
+    with caplog.at_level(logging.WARNING):
+        lab.advance(900_000)
+        early = list(caplog.messages)
+        lab.advance(3_000_000)
+
+    why = "host-1:7070: refused: seed c has not answered yet"
+    assert early == caplog.messages == [f"no node is ready, still trying: {why}"]
+    assert isinstance(asked.error, Unavailable)
+    assert str(asked.error).endswith(f"no node is ready after 3 s: {why}")

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.errors import InvalidArgumentError
 
 REPLICAS_MAX = 7  # of a partition: three failures at once are survived, and each more costs every append
@@ -25,7 +26,8 @@ class Settings:
     placed elsewhere, None for never. `spread`: labels that replicas should differ in, outermost first. `hold_level`:
     the cluster stays at its level. `balance`: replicas are being spread evenly. A node that comes, goes or changes its
     labels begins that, and the controller ends it when no move would help. `copy_share`: percent of a node's time that
-    copying and deleting replicas may take while it has work for clients.
+    copying and deleting replicas may take while it has work for clients. `clock_lead_us`: how far event timestamps may
+    be ahead of a node's clock before that needs attention.
     """
 
     replicas: int = 3
@@ -35,6 +37,7 @@ class Settings:
     hold_level: bool = False
     balance: bool = False
     key_age_us: int | None = None  # users' keys that are older need attention
+    clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000  # by default, more than a client's wrong clock can cause
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
@@ -52,6 +55,7 @@ class Settings:
             "copy-share": f"{self.copy_share}%",
             "hold-level": "yes" if self.hold_level else "no",
             "key-age": _duration_text(self.key_age_us),
+            "clock-lead": _duration_text(self.clock_lead_us),
         }
 
 
@@ -112,5 +116,6 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "copy-share": ("copy_share", _percent),
     "hold-level": ("hold_level", _yes),
     "key-age": ("key_age_us", _duration_us),
+    "clock-lead": ("clock_lead_us", _duration_us),
     "balance": ("balance", _yes),
 }

@@ -15,7 +15,7 @@ from rewind_cluster.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
-from rewind_node.admin.work import RELEASES, Work, is_former, work_of
+from rewind_node.admin.work import RELEASES, Work, is_former, upgrade_notes, work_of
 from rewind_node.health.attention import SAFE_REPLICAS, attention
 from rewind_node.health.failure_domains import DomainRisks, domain_risks
 from rewind_node.health.group_report import group_rows
@@ -76,7 +76,7 @@ def status(state: State) -> Status:
         "reasons": reasons,
         "well": not problems,
         "attention": problems,
-        "notes": risks.notes,
+        "notes": [*risks.notes, *(upgrade_notes(cluster_map) if cluster_map else ())],
         "nodes": nodes,
         "partitions": partitions,
         "work": work.lines,

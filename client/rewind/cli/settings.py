@@ -21,6 +21,8 @@ copy-share     of a node's time for copying and deleting replicas,
 hold-level     yes: the cluster does not begin with what a new version
                brings, so that nodes can go back to the older one
 key-age        users' keys that are older need attention: 90d, never
+clock-lead     event timestamps that are further ahead of a node's
+               clock need attention: 65s, 100d, never
 balance        no: end the balancing that is under way
 """
 

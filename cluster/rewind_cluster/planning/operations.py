@@ -233,6 +233,8 @@ def _balance(_layout: Layout) -> list[Change]:
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
     layout.settings.change(name, value)  # raises what is wrong with it
+    if name == "clock-lead" and (obstacle := level_obstacle(layout.situation.map, levels.V0_3)):
+        raise InvalidArgumentError(obstacle)  # older nodes would stop at a setting that they do not know
     return [SettingChange(name, value)]
 
 

@@ -65,6 +65,23 @@ def _upgrade(cluster_map: ClusterMap) -> list[str]:
     ]
 
 
+def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
+    """Return why a cluster that can move replicas lacks the feature level of its newest node."""
+    newest = max(node.level for node in cluster_map.nodes.values())
+    if not levels.PLACES <= cluster_map.level < newest:
+        return []
+    if old := [node.name for node in cluster_map.nodes.values() if node.level < newest]:
+        return [f"the new version's features begin when all nodes run it: upgrade {listed(old)}"]
+    if cluster_map.settings.hold_level:
+        return [LEVEL_HELD]
+    return [
+        (
+            "all nodes are upgraded: the feature level rises some ten minutes after the last one came, and no node can be "
+            "rolled back then; to put that off: rewind settings hold-level yes"
+        )
+    ]
+
+
 def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
     """Return whether another node holds this one's name: one that stays where this one leaves, or a later one."""
     namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]  # in the order of joining

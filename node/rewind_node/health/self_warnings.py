@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 
 from rewind_cluster.access.keys import without_secrets
-from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
+from rewind_cluster.clock import microseconds
 from rewind_cluster.planning.obstacles import shown_age
+from rewind_cluster.settings import Settings
 from rewind_node.state import State
 
 LINES_MAX = 10  # of one topic, and
 LINE_MAX = 500  # characters of one line: they are sent to every node each second
-TIMESTAMPS_AHEAD_MAX_US = CLOCK_AHEAD_MAX_US + 5_000_000  # beyond what a client with a wrong clock can cause
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:
@@ -32,9 +32,11 @@ def check_timestamps(state: State) -> None:
     ahead_us = max(0, microseconds(state.clock.latest) - state.wall_us)
     ahead_s = state.metrics.timestamps_ahead = ahead_us // 1_000_000
     lines = []
-    if ahead_us > TIMESTAMPS_AHEAD_MAX_US:
+    limit_us = (state.map.settings if state.map else Settings()).clock_lead_us
+    if limit_us is not None and ahead_us > limit_us:
         lines.append(
             f"event timestamps are {shown_age(ahead_s)} ahead of its clock: set the clock if it is behind; if it is "
-            "right, clocks were ahead earlier, and new events keep that time until the clocks reach it"
+            "right, clocks were ahead earlier, and new events keep that time until the clocks reach it; "
+            f"to accept that, run: rewind settings clock-lead {ahead_s // 86_400 + 1}d"
         )
     set_warnings(state, "clock", lines, log="clock" not in state.warnings)  # the figure in the line keeps changing

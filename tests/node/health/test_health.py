@@ -4,6 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from rewind_cluster import levels
+from rewind_cluster.client_messages import Operate
+from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.names import CONTROL
 from rewind_node.health import reports
@@ -244,3 +246,34 @@ def test_every_node_shows_the_commits_and_refusals_of_the_last_minute(well):
     assert recent["refusals"] == {"overloaded": 7}
     assert 500 <= recent["commit_p99_ms"] < 1000
     assert later["refusals"] == {}
+
+
+def change_setting(cluster, leader, name, value):
+    client = cluster.client()
+    client.hello(leader)
+    return client.ask(leader, Operate, "set", {"name": name, "value": value}, False, client.deadline_us)[0]
+
+
+def test_timestamps_that_are_ahead_for_months_can_be_accepted(make_cluster):
+    cluster = start(make_cluster, partitions=1)
+    host = cluster.leader(CONTROL)
+    host.state.clock.observe(host.state.clock.latest + (100 * 86_400_000_000 << COUNTER_BITS))
+    cluster.until(lambda: "event timestamps are" in lines(host))
+    *_, name, value = lines(host).split()
+
+    change_setting(cluster, host, name, value)
+
+    cluster.turns(2000)
+    assert all(map(is_well, cluster.hosts))
+
+
+def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_read(make_cluster):
+    cluster = make_cluster(3, partitions=1, level=levels.PROGRAM)
+    cluster.hosts[2].level = levels.MARKS
+    cluster.start().until(lambda: all(map(is_well, cluster.hosts)))
+    host = cluster.leader(CONTROL)
+
+    answer = change_setting(cluster, host, "clock-lead", "1d")
+
+    assert answer.text == "n3 cannot do this yet: upgrade first"
+    assert status(host.state)["notes"] == ["the new version's features begin when all nodes run it: upgrade n3"]

@@ -17,7 +17,7 @@ from chaos.faults.kinds import World
 from chaos.harness_client import HarnessClient
 from chaos.holdings import read_holding
 from chaos.journal import Told, read_journals
-from chaos.places import misplaced, voters_of
+from chaos.places import Status, misplaced, voters_of
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageError
 
@@ -35,6 +35,7 @@ FILE_BYTES_MAX = 16 << 20
 MEMORY_BYTES_MAX = 512 << 20  # nodes that had served some hundred thousand calls had a fifth of it
 HOPELESS = 0.1  # of all that patience
 LOOK_S = 0.1
+TIMESTAMPS_AHEAD = "event timestamps are"
 FOREVER_US = 1 << 62
 
 
@@ -132,7 +133,7 @@ def _see_all_well(verdict: Verdict, world: World, hope: float) -> None:
     """Wait until every node says `all is well`, unless damage has cost a node or a replica for good."""
     cluster, give_up = world.cluster, time.monotonic() + CATCH_UP_S * hope
     for node in cluster.alive:
-        while lines := (cluster.status_of(node) or {"attention": ["it does not answer"]})["attention"]:
+        while lines := _attention(world, cluster.status_of(node)):
             if cluster.mixed or any(each.lost or cluster.hopeless(each) for each in world.damaged):
                 return
             if time.monotonic() > give_up:
@@ -140,6 +141,12 @@ def _see_all_well(verdict: Verdict, world: World, hope: float) -> None:
                 return
             cluster.supervise()
             time.sleep(LOOK_S)
+
+
+def _attention(world: World, status: Status | None) -> list[str]:
+    """Return a node's attention lines, without the true one about timestamps that a wall clock has carried ahead."""
+    lines = status["attention"] if status else ["it does not answer"]
+    return [line for line in lines if not (world.wall_jumped and TIMESTAMPS_AHEAD in line)]
 
 
 def _see_memory(verdict: Verdict, world: World) -> None:

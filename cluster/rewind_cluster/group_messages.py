@@ -14,14 +14,18 @@ names:
 A position is *settled* when it needs no delivery any more: it was acknowledged, parked, or a filter took it out. The
 *checkpoint* is the position up to which all are settled. A *parked* event waits for an operator and holds nothing up.
 
+From feature level `V0_3` on the cluster also keeps what waits, see `Waits`: the delays of events that were given back,
+and the *backlogs* of streams that the owner has passed over so that other streams can go on.
+
 Theory: Gray and Cheriton, "Leases", 1989, for who may claim when; the epoch is the sequencer of Burrows, "The Chubby
 lock service for loosely-coupled distributed systems", 2006, so that safety does not rest on the lease.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
+from rewind_cluster import levels
 from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.errors import ProtocolError, TooLargeError
 from rewind_cluster.names import TYPES_MAX, check_identifier, check_stream_name, check_type_name
@@ -42,6 +46,10 @@ SETTLE_RANGES_MAX = GROUP_WINDOW  # in one message; with the limits below it sta
 SETTLE_ATTEMPTS_MAX = 256
 SETTLE_PARKS_MAX = 20
 SETTLE_REPLAYS_MAX = 256
+SETTLE_DELAYS_MAX = 256
+BACKLOGS_BYTES_MAX = 16 * 1024  # of a claim's backlogs, which go in one message: 57 with the longest names, 227 with 40
+BACKLOG_BYTES = 32  # of one on the wire, beside its stream's name
+DELAY_MAX_US = 86_400 * 1_000_000  # what waits holds its stream up, and a place in the window
 MEMBERS_MAX = 1024  # of one group: there are no more partitions
 COORDINATED_MAX = 1000  # groups with members at one coordinator
 LISTED_MAX = 500  # parked events in one answer
@@ -89,7 +97,9 @@ class AssignmentIs:
 class ClaimGroup:
     """Claims a partition for a member. A group that is new to it begins after position `start`.
 
-    An event whose consumers vanish `max_attempts` times is parked when the last of them is replaced.
+    An event whose consumers vanish `max_attempts` times is parked when the last of them is replaced. `level`: the
+    feature level that the member knows. A member below `V0_3` knows no backlogs, so for it the group goes back to the
+    first event of the earliest one.
     """
 
     request: int
@@ -100,6 +110,7 @@ class ClaimGroup:
     start: int
     max_attempts: int
     deadline_us: int
+    level: int = levels.FIRST
 
 
 @message(CLIENT_CODEC, 63)
@@ -109,6 +120,9 @@ class ClaimIs:
     `settled`: `[[first, last], …]` beyond the checkpoint; `attempts`: `[[position, attempts], …]` of unsettled ones;
     `replays`: parked positions that are to be delivered once more. All that has failed waits now: it MUST be said that
     one does not wait any more, and the answer be there, before it is delivered again.
+
+    `level`: the cluster's feature level. `delays`: rows as `Delay`, with the time that is left, which may be 0. A
+    failed position without a row was not given back: it may have ended its consumer. `backlogs`: rows as `Backlog`.
     """
 
     request: int
@@ -118,6 +132,9 @@ class ClaimIs:
     settled: list[Any]
     attempts: list[Any]
     replays: list[Any]
+    level: int = levels.FIRST
+    delays: list[Any] | None = None
+    backlogs: list[Any] | None = None
 
 
 @message(CLIENT_CODEC, 64)
@@ -127,7 +144,8 @@ class SettleGroup:
     `settled`: `[[first, last], …]`, ascending, that were acknowledged or filtered out. `attempts`: `[[position, count,
     waiting], …]` that failed so often; `waiting`: not in the application's hands until its delay is over. `parks`:
     `[[position, attempts, reason], …]`; parking settles. `replayed`: parked positions whose replay was acknowledged.
-    `release`: all of it is said, and the claim is given up.
+    `release`: all of it is said, and the claim is given up. `waits`: as `Waits`, once an answer has shown that the
+    cluster has the level for it.
     """
 
     request: int
@@ -141,13 +159,14 @@ class SettleGroup:
     replayed: list[Any]
     release: bool
     deadline_us: int
+    waits: list[Any] | None = None
 
 
 @message(CLIENT_CODEC, 65)
 class SettledIs:
     """Everything said was taken, but what is in `unparked`: positions for which there is no room among the parked.
 
-    Those are as unsettled as before. `replays` as in `ClaimIs`: those asked for and not yet acknowledged.
+    Those are as unsettled as before. `replays` and `level` as in `ClaimIs`.
     """
 
     request: int
@@ -155,6 +174,7 @@ class SettledIs:
     checkpoint: int
     unparked: list[Any]
     replays: list[Any]
+    level: int = levels.FIRST
 
 
 @message(CLIENT_CODEC, 66)
@@ -266,6 +286,40 @@ class Park(NamedTuple):
     reason: str
 
 
+class Delay(NamedTuple):
+    """How much longer a position that was given back waits. A duration, so that no client's wall clock matters."""
+
+    position: int
+    delay_us: int
+
+
+class Backlog(NamedTuple):
+    """The events of a stream from `version` to `last_version`: they are unsettled, even within settled ranges.
+
+    `position` is that of the first of them if `exact`, else a lower bound.
+    """
+
+    stream: str
+    version: int
+    last_version: int
+    position: int
+    exact: bool
+
+
+class Waits(NamedTuple):
+    """The part of a settlement that is about waiting events. It replaces what the owner has reported before.
+
+    `sequence` rises within a claim, so that a late copy replaces nothing. `blocked_below`: unsettled positions below it
+    are behind a waiting event of their stream, so the owner cannot die of them; 0 if nothing waits. `delays`: those
+    that are new. `backlogs`: all of them, or None if they are unchanged.
+    """
+
+    sequence: int
+    blocked_below: int
+    delays: Sequence[Delay]
+    backlogs: Sequence[Backlog] | None
+
+
 class ParkedRow(NamedTuple):
     """A row of `ParkedAre`. `replaying`: its replay was asked for and not yet acknowledged."""
 
@@ -330,10 +384,12 @@ class Wanted(NamedTuple):
         return text if len(text) <= WANTED_CHARACTERS_MAX else text[: WANTED_CHARACTERS_MAX - 1] + "…"
 
 
-R = TypeVar("R", Attempt, Park, ParkedRow, GroupRow, MemberRow)
+R = TypeVar("R", Attempt, Park, Delay, Backlog, ParkedRow, GroupRow, MemberRow)
 _KINDS: dict[type[Any], tuple[type, ...]] = {
     Attempt: (int, int, bool),
     Park: (int, int, str),
+    Delay: (int, int),
+    Backlog: (str, int, int, int, bool),
     ParkedRow: (int, int, str, bool),
     GroupRow: (str, bytes, int, int, int, int, int, int, int),
     MemberRow: (bytes, str, list, list, str),
@@ -351,6 +407,24 @@ def unpack_wanted(fields: Sequence[Any] | None) -> Wanted | None:
     return Wanted(
         None if takes_all else frozenset(map(check_type_name, types)), check_stream_name(prefix) if prefix else ""
     )
+
+
+def unpack_waits(fields: Sequence[Any]) -> Waits:
+    """Return the waits of a settlement, or raise `ProtocolError`."""
+    unchanged = fields[3:4] == [None]
+    kinds = (int, int, list, type(None) if unchanged else list)
+    sequence, blocked_below, delays, rows = check_shape("what waits", fields, *kinds)[: len(kinds)]
+    backlogs = None if unchanged else unpack_rows_of(Backlog, rows)
+    if min(sequence, blocked_below) < 0:
+        raise ProtocolError("what waits holds a number below 0")
+    if not all(each.position > 0 and 0 < each.version <= each.last_version for each in backlogs or ()):
+        raise ProtocolError("a backlog is empty, or begins at 0")
+    return Waits(sequence, blocked_below, unpack_rows_of(Delay, delays), backlogs)
+
+
+def backlog_bytes(streams: Iterable[str]) -> int:
+    """Return how much the backlogs of these streams count against `BACKLOGS_BYTES_MAX`."""
+    return sum(BACKLOG_BYTES + len(stream.encode()) for stream in streams)
 
 
 def check_group_name(name: object) -> str:

@@ -10,7 +10,16 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
-from rewind_cluster.group_messages import Attempt, Park, check_group_name, unpack_numbers, unpack_ranges, unpack_rows_of
+from rewind_cluster.group_messages import (
+    Attempt,
+    Park,
+    Waits,
+    check_group_name,
+    unpack_numbers,
+    unpack_ranges,
+    unpack_rows_of,
+    unpack_waits,
+)
 from rewind_cluster.names import CONTEXT_NUMBER_MAX
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.wire import UINT_MAX, check_shape
@@ -27,7 +36,10 @@ class GroupOperation(IntEnum):
 
 
 class Claim(NamedTuple):
-    """A member takes the partition: where nobody owns it, where it does itself, or from the claim `from_epoch`."""
+    """A member takes the partition: where nobody owns it, where it does itself, or from the claim `from_epoch`.
+
+    `knows_waits`: the member honours delays and backlogs.
+    """
 
     context: int
     group: str
@@ -35,10 +47,11 @@ class Claim(NamedTuple):
     start: int
     max_attempts: int
     from_epoch: int
+    knows_waits: bool = False
 
 
 class Settle(NamedTuple):
-    """How deliveries ended under the claim `epoch`; see `SettleGroup`."""
+    """How deliveries ended under the claim `epoch`; see `SettleGroup`. The delays count from `time_us`."""
 
     context: int
     group: str
@@ -48,6 +61,8 @@ class Settle(NamedTuple):
     parks: Sequence[Park]
     replayed: Sequence[int]
     release: bool
+    waits: Waits | None = None
+    time_us: int = 0
 
 
 class Reset(NamedTuple):
@@ -84,6 +99,7 @@ _SHAPES: dict[int, tuple[type[Any], tuple[type, ...]]] = {
     GroupOperation.DELETE: (Delete, (int, str, int)),
     GroupOperation.REPLAY: (Replay, (int, str, list, bool, bool)),  # positions, and whether all are meant, see below
 }
+_LATER_KINDS: dict[type[Any], tuple[type, ...]] = {Claim: (bool,), Settle: (list, int)}  # which older records lack
 _CODES = {made: GroupOperation(code) for code, (made, _) in _SHAPES.items()}
 
 
@@ -93,6 +109,10 @@ def pack_operation(operation: Operation) -> bytes:
     if isinstance(operation, Replay):
         every = operation.positions is None
         fields = (operation.context, operation.group, [] if every else operation.positions, every, operation.discard)
+    elif isinstance(operation, Settle) and operation.waits is None:
+        fields = operation[:-2]
+    elif isinstance(operation, Claim) and not operation.knows_waits:
+        fields = operation[:-1]
     return pack_record(RecordKind.GROUP, (int(_CODES[type(operation)]), *fields))
 
 
@@ -108,6 +128,8 @@ def unpack_operation(payload: Sequence[Any]) -> Operation:
 
 
 def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) -> Operation:
+    if len(payload) > len(kinds):
+        kinds += _LATER_KINDS.get(made, ())
     fields = check_shape(made.__name__, payload, *kinds)[: len(kinds)]
     if any(type(field) is int and not 0 <= field <= UINT_MAX for field in fields):
         raise ProtocolError(f"{made.__name__} holds a number below 0")
@@ -117,7 +139,7 @@ def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) ->
         )
     check_group_name(fields[1])
     if made is Settle:
-        context, group, epoch, settled, attempts, parks, replayed, release = fields
+        context, group, epoch, settled, attempts, parks, replayed, release, *later = fields
         return Settle(
             context,
             group,
@@ -127,6 +149,8 @@ def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) ->
             unpack_rows_of(Park, parks),
             unpack_numbers(replayed),
             release,
+            unpack_waits(later[0]) if later else None,
+            later[1] if later else 0,
         )
     if made is Replay:
         context, group, positions, every, discard = fields

@@ -2,11 +2,13 @@
 
 from collections.abc import Iterable
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 from rewind.blocking.group import Delivery
 from rewind.core.group_deliveries import Deliveries
 from rewind.events import ANY, Event, NewEvent
+from rewind_cluster.group_messages import GROUP_WINDOW
 
 
 class Worker:
@@ -19,7 +21,7 @@ class Worker:
         joining = lab.calls.group(name, max_attempts, options.get("after"), options.get("types"), "", None)
         for partition, request in joining.beginning.wanted():
             joining.beginning.accept(partition, lab.ask(request).result)
-        self.who = joining.membership()
+        self.who = replace(joining.membership(), window=options.get("window", GROUP_WINDOW))
         self.deliveries = Deliveries(
             nullcontext(), lambda: lab.now_us, lambda: None, lambda news: news(lab.now_us), lambda: None
         )

@@ -10,7 +10,7 @@ import asyncio
 import sys
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -19,12 +19,12 @@ from typing import Any, Self
 from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Claim, Held
-from rewind.core.group_deliveries import Deliveries
-from rewind.core.group_failures import check_reason
+from rewind.core.group_deliveries import VERDICT_WAIT_US, Deliveries
 from rewind.core.group_requests import Joining
 from rewind.core.inbox import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
+from rewind.group_failures import check_reason
 
 WITHOUT_WAITING_US = 100_000  # that a consumer goes on while there are events: then other tasks have their turn
 
@@ -32,13 +32,14 @@ WITHOUT_WAITING_US = 100_000  # that a consumer goes on while there are events: 
 class Verdict(Awaitable[bool]):
     """Whether a settlement was taken, as a truth value, or to be awaited.
 
-    Who awaits it learns the truth also where another member may have taken over the partition before; that may take a
-    moment.
+    Who awaits it learns the truth also where another member may have taken over the partition before; that may take
+    `wait_us`.
     """
 
-    __slots__ = ("_changed", "_claim", "_deliveries", "_said_us", "_taken")
+    __slots__ = ("_changed", "_claim", "_deliveries", "_said_us", "_taken", "_wait_us")
 
-    def __init__(self, taken: bool, claim: Claim, deliveries: Deliveries, changed: asyncio.Event) -> None:
+    def __init__(self, taken: bool, claim: Claim, deliveries: Deliveries, changed: asyncio.Event, wait_us: int) -> None:
+        self._wait_us = wait_us
         self._taken = taken
         self._claim = claim
         self._deliveries = deliveries
@@ -55,12 +56,14 @@ class Verdict(Awaitable[bool]):
         return self._learn().__await__()
 
     async def _learn(self) -> bool:
-        while self._taken and not (kept := self._deliveries.is_kept(self._claim, self._said_us)):
-            if kept is False:
-                self._taken = False
-            else:
-                self._changed.clear()
-                await self._changed.wait()
+        kept = self._deliveries.is_kept(self._claim, self._said_us)
+        if self._taken and kept is None:
+            with suppress(TimeoutError):
+                async with time_limit(self._wait_us):
+                    while (kept := self._deliveries.is_kept(self._claim, self._said_us)) is None:
+                        self._changed.clear()
+                        await self._changed.wait()
+        self._taken = self._taken and kept is not False
         return self._taken
 
 
@@ -69,12 +72,16 @@ class AsyncDelivery:
 
     `attempt`: 1 where it was not handed out before, as far as the cluster knows. Each of the three tells whether it was
     taken: not if another came first, or the partition has gone to another member, which delivers the event again.
-    After some seconds in which nothing was heard of the cluster that is not known: who awaits them waits until it is.
+    After some seconds in which nothing was heard of the cluster that is not known: who awaits them waits until it is,
+    for five seconds at most and no longer than the store's timeout, and gets True if it still is not.
     """
 
-    __slots__ = ("_changed", "_deliveries", "_group", "_held", "attempt", "event")
+    __slots__ = ("_changed", "_deliveries", "_group", "_held", "_wait_us", "attempt", "event")
 
-    def __init__(self, group: object, deliveries: Deliveries, held: Held, changed: asyncio.Event) -> None:
+    def __init__(
+        self, group: object, deliveries: Deliveries, held: Held, changed: asyncio.Event, wait_us: int = VERDICT_WAIT_US
+    ) -> None:
+        self._wait_us = wait_us
         self._group = group  # whose membership lasts for as long as anybody holds it, or an event of it
         self.event = held.event
         self.attempt = held.attempts + 1
@@ -101,7 +108,7 @@ class AsyncDelivery:
         return self._verdict(self._deliveries.park(self._held, self.attempt, check_reason(reason)))
 
     def _verdict(self, taken: bool) -> Verdict:
-        return Verdict(taken, self._held.claim, self._deliveries, self._changed)
+        return Verdict(taken, self._held.claim, self._deliveries, self._changed, self._wait_us)
 
 
 class AsyncGroup(AsyncIterator[AsyncDelivery]):
@@ -112,8 +119,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     before is settled. To iterate on settles nothing: what is neither acknowledged, given back nor parked stays in hand,
     1,024 events of a partition at most.
 
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, and the end of its
-    store (`Closed`); what does not work for long it complains of in the log.
+    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`, and
+    the end of its store (`Closed`); what does not work for long it complains of in the log.
 
     >>> (await store.append("order-1", NewEvent("OrderPlaced", b"{}"))).version
     1
@@ -183,7 +190,10 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 thread.watch_over(self._deliveries, partial(groups.join, self._joining.membership(), self._deliveries))
                 self._joined = True  # last: what has failed is begun again
 
-    async def __anext__(self) -> AsyncDelivery:
+    def __anext__(self) -> Coroutine[Any, Any, AsyncDelivery]:
+        return self._next(_this_task())  # here, because `asyncio.wait_for` may run the coroutine in a task of its own
+
+    async def _next(self, taker: int | None) -> AsyncDelivery:
         self._engine.check_here()
         if not self._joined:
             await self._begin()
@@ -193,7 +203,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             self._has_waited()
         while not self._deliveries.ended:
             with self._deliveries.lock:
-                held = self._deliveries.take()
+                held = self._deliveries.take(taker)
             if held is not None:
                 return self._deliver(held)
             self._changed.clear()
@@ -231,7 +241,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             async with time_limit(wait_us):
                 while not self._deliveries.ended:
                     with self._deliveries.lock:
-                        batch = self._deliveries.take_batch(max_events)
+                        batch = self._deliveries.take_batch(max_events, _this_task())
                     if batch:
                         return [self._deliver(held) for held in batch]
                     self._changed.clear()
@@ -243,7 +253,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     def _deliver(self, held: Held) -> AsyncDelivery:
         # What is written because of the event is stamped after it, though another core writes it.
         self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
-        return AsyncDelivery(self, self._deliveries, held, self._changed)
+        return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
 
     def _has_waited(self) -> None:
         self._in_a_row = 0
@@ -281,6 +291,13 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             pass  # the cluster will miss this member by itself
         finally:
             thread.tell(partial(groups.forget, self._deliveries))
+
+
+def _this_task() -> int | None:
+    try:
+        return id(asyncio.current_task())
+    except RuntimeError:  # no loop runs yet
+        return None
 
 
 class _Bell:

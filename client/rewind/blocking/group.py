@@ -10,14 +10,11 @@ from typing import Self
 
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Held
-from rewind.core.group_deliveries import Deliveries
-from rewind.core.group_failures import check_reason
+from rewind.core.group_deliveries import VERDICT_WAIT_US, Deliveries
 from rewind.core.group_requests import Membership
 from rewind.core.inbox import check_poll
 from rewind.engine.thread import Engine, now_us
-from rewind_cluster.group_messages import GROUP_LEASE_US
-
-VERDICT_WAIT_US = GROUP_LEASE_US  # a cluster that is silent for longer may be so because of who waits here
+from rewind.group_failures import check_reason
 
 
 class Delivery:
@@ -64,8 +61,8 @@ class Group(Iterator[Delivery]):
     a time, the next only once the one before is settled. To iterate on settles nothing: what is neither acknowledged,
     given back nor parked stays in hand, 1,024 events of a partition at most.
 
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, and the end of its
-    store (`Closed`); what does not work for long it complains of in the log.
+    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`, and
+    the end of its store (`Closed`); what does not work for long it complains of in the log.
 
     >>> store.append("order-1", NewEvent("OrderPlaced", b"{}")).version
     1
@@ -114,7 +111,7 @@ class Group(Iterator[Delivery]):
         self._engine.check_thread()
         with self._changed:
             while not self._deliveries.ended:
-                held = self._deliveries.take()
+                held = self._deliveries.take(threading.get_ident())
                 if held is not None:
                     return Delivery(self, self._deliveries, held)
                 self._changed.wait()
@@ -143,7 +140,7 @@ class Group(Iterator[Delivery]):
         deadline_us = now_us() + wait_us
         with self._changed:
             self._deliveries.check_open()
-            while not (batch := self._deliveries.take_batch(max_events)):
+            while not (batch := self._deliveries.take_batch(max_events, threading.get_ident())):
                 left_us = deadline_us - now_us()
                 if self._deliveries.error is not None:
                     raise self._deliveries.error

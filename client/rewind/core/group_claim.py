@@ -1,63 +1,45 @@
 """One partition in a member's hands: which of its events may be handed out now, and what became of those that were.
 
 Events of one stream are handed out one after the other, each when the one before is settled; the streams do not wait
-for each other. An event that was given back waits, and only its stream waits with it. After `max_attempts` it is parked
-and its stream goes on.
+for each other. An event that was given back waits, and only its stream waits with it, see `rewind.core.group_window`.
+After `max_attempts` it is parked and its stream goes on.
 
 An event may kill its consumer. The cluster counts that against the lowest position that is neither settled nor waiting,
 so that must be the guilty one: before an event is handed out again the cluster is told so and has confirmed it; and
-nothing else is handed out between the end of such an event and the confirmation of that end. For a moment after a
-claim with attempts, all events are treated so, one by one: any of them may be the one that killed the last owner.
+nothing else is handed out between the end of such an event and the confirmation of that end. A *suspect*, which may
+have ended an earlier owner, is isolated: for a moment the member hands out nothing else. For a moment after a claim
+with suspects, all its events go one by one, too: any of them may be the one that killed the last owner.
 
 What is settled under an old claim counts for nothing, whatever the clocks say.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from enum import Enum
 from heapq import heappop, heappush
 
 from rewind.core.feed import Batch
-from rewind.core.group_report import NEVER_US, Reporting, encodable
+from rewind.core.group_report import NEVER_US, Report, Reporting, encodable
+from rewind.core.group_window import OpenEvent, State, Window
 from rewind.core.intervals import Intervals
+from rewind.core.rows import Filter
 from rewind.events import Event
-from rewind_cluster.group_messages import GROUP_LEASE_US, GROUP_WINDOW, REASON_CHARACTERS_MAX, Attempt, Park
+from rewind.group_failures import Blame
+from rewind_cluster import levels
+from rewind_cluster.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
 
-OPEN_BYTES_MAX = 4 * 1024 * 1024  # of events that were begun and are not settled; as much again is on its way
 LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner that heard nothing for longer may have been replaced
 CAREFUL_US = 1_000_000  # some hundred events one by one: more than an owner settles between two reports
 UNPARKED_RETRY_US = 30_000_000  # an event that finds no room among the parked is parked again so much later
+SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
+SLOW_EVENTS = 100  # at a higher rate other streams soon have their turn, and reading events twice would only cost
 
 
-class State(Enum):
-    """Where an event stands that was begun and is not settled."""
-
-    QUEUED = "behind another event of its stream"
-    READY = "may be handed out"
-    IN_HAND = "with the application"
-    WAITING = "until its delay is over"
-    RETURNING = "the cluster is told that it will be handed out again"
-    PARKING = "the cluster is told that it is given up"
-    SETTLED = "dealt with"
-
-
-@dataclass(slots=True, eq=False)
-class Held:
-    """An event that was begun and is not settled. `attempts`: how often it has failed."""
+@dataclass(slots=True, eq=False, kw_only=True)
+class Held(OpenEvent):
+    """An open event, and the claim that it is held under."""
 
     claim: "Claim"
-    event: Event
-    attempts: int
-    replayed: bool
-    state: State = State.QUEUED
-    due_us: int = 0
-    reason: str | None = None  # why it is given up
-
-    @property
-    def position(self) -> int:
-        """The event's position."""
-        return self.event.position
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,24 +51,36 @@ class Granted:
     settled: Sequence[tuple[int, int]]
     attempts: Sequence[tuple[int, int]]
     replays: Sequence[int]
+    level: int
+    delays: Sequence[Delay]
+    backlogs: list[Backlog]
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The settings of a claim. `asked_us`: when its lease began at the earliest; `granted_us`: at the latest."""
+
+    max_attempts: int
+    window: int
+    asked_us: int
+    granted_us: int
 
 
 class Claim:
-    """A partition that a member holds. `spent` is called with each range whose last event was begun.
+    """A partition that a member holds. `spent` is called with each range whose last event was begun."""
 
-    `now_us`: when the claim was asked for, which is when its lease began at the earliest.
-    """
-
-    def __init__(
-        self, partition: int, granted: Granted, max_attempts: int, spent: Callable[[Batch], None], now_us: int
-    ) -> None:
+    def __init__(self, partition: int, granted: Granted, terms: Terms, spent: Callable[[Batch], None]) -> None:
         self.partition = partition
         self.epoch = granted.epoch
         self.checkpoint = granted.checkpoint
-        self.confirmed_us = now_us
-        self.reporting = Reporting(now_us)
+        self.confirmed_us = terms.asked_us
+        self.reporting = Reporting(terms.asked_us, granted.backlogs)
+        self.reporting.keeps_waits = granted.level >= levels.V0_3 or bool(granted.backlogs)
+        self.window = Window[Held](terms.window, granted.backlogs)
         self.replays = set(granted.replays)  # asked for, and not begun
         self.replaying: set[int] = set()  # begun, and not confirmed to be settled
+        self.reading: set[str] = set()  # streams of which evicted events are being read
+        self.wants_reads = False  # more of them may have to be read
         self.stop_by_us: int | None = None  # nothing is handed out any more; it is given up then at the latest
         self.releasing = False
         self.lost = False
@@ -94,23 +88,28 @@ class Claim:
         self.in_hand = 0
         self.looked_for_us = 0  # when the core will look at it
         self.full_since_us = 0  # since when nothing was settled while more could have been begun
-        self._max_attempts = max_attempts
+        self._max_attempts = terms.max_attempts
         self._spent = spent
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
-        self._attempts = dict(granted.attempts)
-        self._careful_until_us = NEVER_US if granted.attempts else 0  # it ends some time after the first event
+        self._attempts = dict(granted.attempts)  # of events that are not begun, like the next
+        self._due_us = {position: terms.granted_us + delay_us for position, delay_us in granted.delays}
+        has_suspects = self._attempts.keys() - self._due_us.keys() or granted.backlogs
+        self._careful_until_us = NEVER_US if has_suspects else 0  # it ends some time after the first event
         self._returning = 0  # how many events the cluster is being told of that will be handed out again
-        self._suspects: set[int] = set()  # not in hand any more; until that is confirmed nothing is handed out
+        self._unconfirmed: set[int] = set()  # not in hand any more; until that is confirmed nothing is handed out
+        self._suspects: deque[Held] = deque()  # that wait to be isolated
+        self._isolated: Held | None = None
+        self._isolated_until_us = NEVER_US
         self._batches: deque[Batch] = deque()
         self._current: Batch | None = None  # of which some events were begun
         self._left = 0  # events of it that were not
         self._events: Iterator[Event] = iter(())
         self._scanned = granted.checkpoint  # up to here events were begun, or found settled
-        self._lanes: dict[str, deque[Held]] = {}  # by stream; the first of each is the one that the others wait for
         self._ready: deque[Held] = deque()
         self._delayed: list[tuple[int, int, Held]] = []  # a heap
-        self._open: dict[int, Held] = {}
-        self._open_bytes = 0
+        self._loading: dict[Held, None] = {}  # due, and without their data
+        self._slow_us = NEVER_US  # when to see whether the full window moves on
+        self._settled_since = 0  # events, since that was set
 
     # ── what comes ──────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -127,30 +126,83 @@ class Claim:
 
     def put_replay(self, event: Event, now_us: int) -> None:
         """Take in a parked event that is to be delivered once more."""
-        self._enter(Held(self, event, 0, replayed=True), now_us)
+        self._enter(Held(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
+
+    def put_backlog(self, events: Sequence[Event], wanted: Filter, now_us: int) -> None:
+        """Queue the next events of a backlog, as many as there is room for."""
+        last = None
+        for event in events:
+            if last is not None and not self.window.has_room_to_read:
+                break
+            last = event
+            if event.stream.startswith(wanted.prefix) and (wanted.types is None or event.type in wanted.types):
+                self._enter_new(event, now_us)
+        assert last is not None
+        self.window.mark_read(last)
+
+    def put_data(self, held: Held, event: Event, now_us: int) -> None:
+        """Go on with an event whose data was read again."""
+        del self._loading[held]
+        self.window.load(held, event)
+        self._begin(held, now_us)
+
+    def to_read(self) -> list[Held | Backlog]:
+        """Return what was evicted and has its turn now: events without their data, and backlogs."""
+        window = self.window
+        due: list[Held | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
+        due += [each for name, each in window.unread.items() if name not in window.queues and name not in self.reading]
+        if due and not window.has_room_to_read:
+            self._evict_waiting()
+        return due if window.has_room_to_read else []
 
     # ── handing out ─────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self, now_us: int) -> Held | None:
-        """Return the next event to hand out, or None while there is none."""
-        while not self._is_held_back(now_us):
+    def take(self, now_us: int, *, in_batch: bool) -> Held | None:
+        """Return the next event to hand out, or None while there is none. `in_batch`: it would join others."""
+        while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
+            if self.is_isolating(now_us):
+                assert self._isolated is not None
+                if self._isolated.state is not State.READY:
+                    break
+                self._ready.remove(self._isolated)
+                self._isolated_until_us = now_us + CAREFUL_US
+                return self._hand_out(self._isolated, now_us)
             if self._ready:
-                held = self._ready.popleft()
-                held.state = State.IN_HAND
-                self.in_hand += 1
-                if self._careful_until_us == NEVER_US:
-                    self._careful_until_us = now_us + CAREFUL_US
-                return held
-            if not self._begin_next(now_us):
+                return self._hand_out(self._ready.popleft(), now_us)
+            if self._suspects:
+                self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + CAREFUL_US
+                self._announce(self._isolated, now_us)
+            elif not self._begin_next(now_us):
                 break
         return None
+
+    def _hand_out(self, held: Held, now_us: int) -> Held:
+        held.state = State.IN_HAND
+        self.in_hand += 1
+        if self._careful_until_us == NEVER_US:
+            self._careful_until_us = now_us + CAREFUL_US
+        return held
+
+    @property
+    def next_goes_alone(self) -> bool:
+        """Whether the next event must be a batch of its own, so that a failure of the batch proves its guilt."""
+        if self._ready:
+            return self._ready[0].suspect or self._ready[0].replayed
+        return bool(self._suspects)
+
+    def is_isolating(self, now_us: int) -> bool:
+        """Return whether the member must hand out nothing but this claim's suspect."""
+        held = self._isolated
+        if held is None or now_us >= self._isolated_until_us or self.lost:
+            return False
+        return held.state in (State.RETURNING, State.READY, State.IN_HAND) or held.position in self._unconfirmed
 
     def _is_held_back(self, now_us: int) -> bool:
         if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
             return True
         if now_us < self._careful_until_us and (self.in_hand or self._returning):
             return True
-        return bool(self._suspects)
+        return bool(self._unconfirmed)
 
     def is_ours(self, time_us: int) -> bool:
         """Return whether surely nobody else had the partition at a time, for all that was heard until now."""
@@ -164,15 +216,20 @@ class Claim:
             self._current = self._batches.popleft()
             self._events = iter(self._current.rows.events())
             self._left = self._current.rows.count
-        if not self.has_room:
+        if not self.window.has_room and not self._evict_waiting():
             self.full_since_us = self.full_since_us or now_us
+            if self._slow_us == NEVER_US:
+                self._slow_us, self._settled_since = now_us + SLOW_US, 0
             return False
         event = next(self._events)
         self._left -= 1
         self._pass_over(event.position - 1)
+        if event.stream in self.window.unread:
+            self.window.extend_backlog(event)
+            self._pass_over(event.position)
+        elif event.position not in self._settled:
+            self._enter_new(event, now_us)
         self._scanned = event.position
-        if event.position not in self._settled:
-            self._enter(Held(self, event, self._attempts.pop(event.position, 0), replayed=False), now_us)
         if not self._left:
             batch, self._current = self._current, None
             self._pass_over(batch.through)
@@ -180,65 +237,115 @@ class Claim:
         return True
 
     def _pass_over(self, through: int) -> None:
-        """Settle what a filter took out."""
+        """Report positions as settled that a filter took out, or that a backlog accounts for."""
         if through > self._scanned:
             self._settled.add(self._scanned + 1, through)
             self.reporting.filtered(self._scanned + 1, through)
             self._scanned = through
 
+    def _enter_new(self, event: Event, now_us: int) -> None:
+        held = Held(event, 0, claim=self, replayed=False)
+        if event.position in self._attempts:
+            held.attempts = self._attempts.pop(event.position)
+            held.suspect = event.position not in self._due_us
+            held.due_us = self._due_us.pop(event.position, 0)
+        self._enter(held, now_us)
+
     def _enter(self, held: Held, now_us: int) -> None:
-        self._open[held.position] = held
-        self._open_bytes += len(held.event.data)
-        lane = self._lanes.setdefault(held.event.stream, deque())
-        lane.append(held)
-        if len(lane) == 1:
+        if self.window.add(held):
             self._begin(held, now_us)
 
     def _begin(self, held: Held, now_us: int) -> None:
-        """Let an event be handed out for which nothing is to be waited for but the cluster."""
+        """Move an event that is the first of its stream toward being handed out."""
         if held.attempts >= self._max_attempts:
             self._give_up(held, f"failed {held.attempts} times", now_us)
-        elif held.attempts and not held.replayed:
-            held.state = State.RETURNING
-            self._returning += 1
-            self.reporting.attempted(Attempt(held.position, held.attempts, waiting=False), now_us, urgent=True)
+        elif held.due_us > now_us:
+            self._delay(held, held.due_us)
+        elif not held.loaded:
+            held.state = State.LOADING
+            self._loading[held] = None
+            self.wants_reads = True
+        elif held.suspect:
+            held.state = State.QUEUED
+            self._suspects.append(held)
+        elif not held.replayed and (held.attempts or (now_us < self._careful_until_us and self._has_blocked)):
+            self._announce(held, now_us)
         else:
+            if held.replayed and held.due_us:
+                self.reporting.delayed(held.position, now_us, now_us)  # from now on it can kill its consumer
             held.state = State.READY
             self._ready.append(held)
+
+    def _announce(self, held: Held, now_us: int) -> None:
+        held.state = State.RETURNING
+        self._returning += 1
+        self.reporting.attempted(Attempt(held.position, held.attempts, waiting=False), now_us, urgent=True)
+
+    # ── making room ─────────────────────────────────────────────────────────────────────────────────────────────────
+
+    @property
+    def _has_blocked(self) -> bool:
+        """Whether there may be unsettled events that cannot be handed out, and the cluster can be told so."""
+        return self.reporting.keeps_waits and bool(self._delayed or self.window.unread)
+
+    def _evict_waiting(self) -> bool:
+        """Evict what is behind waiting events, and their data if need be. Returns whether there is room now."""
+        self._evict([held.event.stream for _, _, held in self._delayed])
+        for _, _, held in self._delayed:
+            self.window.unload(held)
+        return self.window.has_room
+
+    def _evict(self, streams: Iterable[str]) -> None:
+        if not self.reporting.keeps_waits:
+            return
+        queues = self.window.queues
+        for stream in sorted((each for each in streams if len(queues[each]) > 1), key=lambda each: -len(queues[each])):
+            for held in self.window.evict(stream):
+                self.full_since_us = 0
+                self._settled.add(held.position, held.position)
+                self.reporting.filtered(held.position, held.position)
+                if held.attempts and held.position not in self.window.open:
+                    self._attempts[held.position] = held.attempts
 
     # ── what the application says ───────────────────────────────────────────────────────────────────────────────────
 
     def ack(self, held: Held, now_us: int) -> None:
         """Take in that an event was dealt with."""
-        suspect = self._take_back(held, now_us)
+        urgent = self._take_back(held, now_us)
         if held.replayed:
             self.reporting.replayed(held.position, now_us)
         else:
             self._settled.add(held.position, held.position)
-            self.reporting.settled(held.position, now_us, urgent=suspect)
+            self.reporting.settled(held.position, now_us, urgent=urgent)
         self._close(held, now_us)
 
     def nack(self, held: Held, retry_after_us: int, now_us: int) -> None:
         """Take in that an event is to be handed out again after a while; if it has failed too often, it is parked."""
-        suspect = self._take_back(held, now_us)
+        urgent = self._take_back(held, now_us)
         held.attempts += 1
+        held.suspect = False
         if held.attempts >= self._max_attempts:
             self._give_up(held, f"given back {held.attempts} times", now_us)
             return
         self._delay(held, now_us + retry_after_us)
         if not held.replayed:
-            attempt = Attempt(held.position, held.attempts, waiting=True)
-            self.reporting.attempted(attempt, now_us, urgent=suspect)
+            self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=urgent)
+        self.reporting.delayed(held.position, held.due_us, now_us)
 
-    def fail(self, held: Held, why: str, now_us: int) -> None:
-        """Take in that the application ends because of an event: the next owner delivers it, if it may fail again.
+    def fail(self, held: Held, why: str, blame: Blame, now_us: int) -> None:
+        """Record that the application ends, perhaps because of this event: the next owner isolates it as a suspect.
 
-        Of a replay only its end can be told, so it is parked again at its first failure.
+        Only certain blame parks it. Of a replay only its end can be told, so it is parked again at its first failure.
         """
-        if held.replayed or held.attempts + 1 >= self._max_attempts:
+        is_last = held.attempts + 1 >= self._max_attempts
+        if held.replayed or (is_last and blame is Blame.CERTAIN):
             self.park(held, f"its consumer ended with {why}", now_us)
-        else:
-            self.nack(held, GROUP_LEASE_US, now_us)  # by then this claim is over
+            return
+        self._take_back(held, now_us)
+        held.attempts += not is_last and blame is not Blame.SHARED
+        held.suspect = True
+        self._delay(held, now_us + GROUP_LEASE_US)  # by then this claim is over
+        self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=True)
 
     def park(self, held: Held, reason: str, now_us: int) -> None:
         """Take in that an event is given up."""
@@ -249,10 +356,10 @@ class Claim:
     def _take_back(self, held: Held, now_us: int) -> bool:
         """Note that an event is not in hand any more; returns whether the cluster believes that it is."""
         self.in_hand -= 1
-        suspect = not held.replayed and (held.attempts > 0 or now_us < self._careful_until_us)
-        if suspect:
-            self._suspects.add(held.position)
-        return suspect
+        is_watched = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._careful_until_us)
+        if is_watched:
+            self._unconfirmed.add(held.position)
+        return is_watched
 
     def _give_up(self, held: Held, reason: str, now_us: int) -> None:
         held.state = State.PARKING
@@ -267,18 +374,35 @@ class Claim:
     def _close(self, held: Held, now_us: int) -> None:
         """Let go of an event that is settled; the next of its stream may be handed out."""
         held.state = State.SETTLED
-        del self._open[held.position]
-        self._open_bytes -= len(held.event.data)
         self.full_since_us = 0
-        lane = self._lanes[held.event.stream]
-        first = lane.popleft()
-        assert first is held
-        if lane:
-            self._begin(lane[0], now_us)
-        else:
-            del self._lanes[held.event.stream]
+        self._settled_since += 1
+        following = self.window.remove(held)
+        if following is not None:
+            self._begin(following, now_us)
+        elif self.window.unread or self._loading:
+            self.wants_reads = True
 
     # ── what the cluster says ───────────────────────────────────────────────────────────────────────────────────────
+
+    def begin_report(self, now_us: int) -> Report:
+        """Return the next report, which is then under way."""
+        blocked_below = 0
+        if self._has_blocked:
+            firsts = (queue[0] for queue in self.window.queues.values())
+            going = [held.position for held in firsts if held.state is not State.WAITING and not held.replayed]
+            blocked_below = min([self._scanned + 1, *going])
+        return self.reporting.begin(now_us, blocked_below, self.window.backlogs())
+
+    def observe_level(self, level: int, now_us: int) -> None:
+        """Record the cluster's feature level: when an upgrade ends, it can keep the delays that are running."""
+        if level >= levels.V0_3 and not self.reporting.keeps_waits:
+            self.reporting.keeps_waits = True
+            self._report_delays(now_us)
+
+    def _report_delays(self, now_us: int) -> None:
+        for due_us, position, held in self._delayed:
+            if not held.suspect and held.reason is None:
+                self.reporting.delayed(position, due_us, now_us)
 
     def renew(self, asked_us: int) -> None:
         """Take in that the cluster knew this claim when it got what was sent then."""
@@ -290,7 +414,7 @@ class Claim:
         `replays`: the parked positions whose replay is wanted and not acknowledged. `asked_us`: when it was sent.
         """
         report = self.reporting.confirmed()
-        self._suspects = {each for each in self._suspects if not self.reporting.is_told(each)}
+        self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_told(each)}
         self.replaying.difference_update(report.replayed)
         for attempt in report.attempts:
             self._returned(attempt)
@@ -299,14 +423,14 @@ class Claim:
         return [held for held in refused if held is not None]
 
     def _returned(self, attempt: Attempt) -> None:
-        held = self._open.get(attempt.position)
+        held = self.window.open.get(attempt.position)
         if held is not None and not attempt.waiting and held.state is State.RETURNING:
             self._returning -= 1
             held.state = State.READY
             self._ready.append(held)
 
     def _parked(self, park: Park, unparked: bool, now_us: int) -> Held | None:
-        held = self._open[park.position]
+        held = self.window.open[park.position]
         assert held.state is State.PARKING
         if unparked:
             self._delay(held, now_us + UNPARKED_RETRY_US)
@@ -323,6 +447,12 @@ class Claim:
         due = self._next_tick_us() <= now_us
         if now_us >= self._careful_until_us:
             self._careful_until_us = 0
+        if now_us >= self._isolated_until_us:
+            self._isolated, self._isolated_until_us = None, NEVER_US
+        if now_us >= self._slow_us:
+            self._slow_us = NEVER_US
+            if self._settled_since < SLOW_EVENTS and not self.window.has_room:
+                self._evict(self.window.queues)
         while self._delayed and self._delayed[0][0] <= now_us:
             _, _, held = heappop(self._delayed)
             if held.reason is not None:
@@ -332,10 +462,13 @@ class Claim:
         return due
 
     def _next_tick_us(self) -> int:
-        return min(self._delayed[0][0] if self._delayed else NEVER_US, self._careful_until_us or NEVER_US)
+        delayed_us = self._delayed[0][0] if self._delayed else NEVER_US
+        return min(delayed_us, self._careful_until_us or NEVER_US, self._isolated_until_us, self._slow_us)
 
     def due_us(self) -> int:
         """Return when the core must look at it."""
+        if self.wants_reads:
+            return 0
         if self.reporting.under_way is not None:
             return self._next_tick_us()
         report_due_us = min(self.reporting.due_us, self.release_due_us)
@@ -348,15 +481,19 @@ class Claim:
             return NEVER_US
         return self.stop_by_us if self.in_hand and not self.releasing else 0
 
-    def stop(self, stop_by_us: int) -> None:
+    def stop(self, stop_by_us: int, now_us: int) -> None:
         """Hand out nothing any more. The claim is given up once nothing is in hand, or at `stop_by_us`."""
         self.stop_by_us = stop_by_us
+        self._report_delays(now_us)  # by our monotonic clock, whatever has happened to the nodes' clocks meanwhile
 
-    @property
-    def has_room(self) -> bool:
-        """Whether one more event may be begun."""
-        return len(self._open) < GROUP_WINDOW and self._open_bytes < OPEN_BYTES_MAX
+    def describe_queues(self) -> str:
+        """Return what fills the window, for the log."""
+        stream, queue = max(self.window.queues.items(), key=lambda item: len(item[1]), default=("", ()))
+        return (
+            f"its window is full: {self.in_hand} events are neither acknowledged, given back nor parked, "
+            f"{len(self._delayed)} wait for a retry, and the longest queue is that of stream {stream!r}, {len(queue)}"
+        )
 
     def events_in_hand(self) -> list[Held]:
         """Return the events that the application has, in the order in which they came."""
-        return [held for held in self._open.values() if held.state is State.IN_HAND]
+        return [held for held in self.window.open.values() if held.state is State.IN_HAND]

@@ -2,19 +2,23 @@
 
 Threads of the application and the one that runs the core meet here, under one lock; on an event loop there is none
 to take. Claims take turns, so that no partition waits for another.
+
+An exception that ends the member parks an event only if it surely came from that event. A batch fails as a whole, so
+its events become suspects, and the next owner hands each of them out alone.
 """
 
-import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import chain
 
 from rewind.core.feed import Batch
-from rewind.core.group_claim import Claim, Held, State
-from rewind.core.group_failures import Delivery, describe, find_failures, is_failure
+from rewind.core.group_claim import Claim, Held
+from rewind.core.group_window import State
 from rewind.errors import Closed, RewindError
+from rewind.group_failures import Blame, Delivery, Failure, describe, find_failures, is_failure
+from rewind_cluster.group_messages import GROUP_LEASE_US
 
-logger = logging.getLogger("rewind.client")
+VERDICT_WAIT_US = GROUP_LEASE_US  # a cluster that is silent for longer may be so because of who waits here
 
 
 class Deliveries:
@@ -41,34 +45,54 @@ class Deliveries:
         self.error: RewindError | None = None
         self.left = False  # everything was told that there was to tell, and the claims were given up, or lost
         self.holder: object = None  # what tells that nobody holds the member any more
-        self._clock = clock
+        self.clock = clock
         self.changed = changed
         self.tell = tell
         self._check = check
         self._wait_until = wait_until
         self.touched: Callable[[int], None] = lambda _: None  # what is told where the core should look
         self._turns: dict[Claim, None] = {}  # those that may have something to hand out
+        self._isolating: Claim | None = None  # the last one that has isolated a suspect
+        self._handed_out = 0
 
     # ── for the application ─────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self) -> Held | None:
-        """Return the next event to hand out, or None while there is none. Call it with the lock held."""
-        now_us = self._clock()
-        while self._turns and not self.ended:
-            claim = next(iter(self._turns))
-            del self._turns[claim]
-            held = claim.take(now_us)
+    def take(self, taker: int | None = None, *, in_batch: bool = False) -> Held | None:
+        """Return the next event to hand out, or None while there is none. Call it with the lock held.
+
+        `taker`: the thread or task that gets it. `in_batch`: it would join others.
+        """
+        now_us = self.clock()
+        while not self.ended and (claim := self._next_claim(now_us)) is not None:
+            held = claim.take(now_us, in_batch=in_batch)
             self._touch(claim)
+            if claim.is_isolating(now_us):
+                self._isolating = claim
             if held is not None:
+                self._turns.pop(claim, None)
                 self._turns[claim] = None
+                self._handed_out += 1
+                held.taker, held.number, held.polled = taker, self._handed_out, 0
                 return held
+            if claim is self._isolating or (in_batch and claim.next_goes_alone):
+                break  # it keeps its turn
+            del self._turns[claim]
         return None
 
-    def take_batch(self, count_max: int) -> list[Held]:
+    def _next_claim(self, now_us: int) -> Claim | None:
+        if self._isolating is not None and not self._isolating.is_isolating(now_us):
+            self._isolating = None
+        return self._isolating or next(iter(self._turns), None)
+
+    def take_batch(self, count_max: int, taker: int | None = None) -> list[Held]:
         """Return the events that can be handed out now, so many at most. Call it with the lock held."""
         batch: list[Held] = []
-        while len(batch) < count_max and (held := self.take()) is not None:
+        while len(batch) < count_max and (held := self.take(taker, in_batch=bool(batch))) is not None:
             batch.append(held)
+            if held.suspect or held.replayed:
+                break
+        for held in batch:
+            held.polled = len(batch)
         return batch
 
     def check_open(self) -> None:
@@ -96,17 +120,33 @@ class Deliveries:
         if error is None or not is_failure(error):
             return
         with self.lock:
-            failures = find_failures(error, list(chain.from_iterable(self._in_hand())), kind)
-            for held, why in failures.items():
-                held.claim.fail(held, why, self._clock())
+            in_hand = list(chain.from_iterable(self._in_hand()))
+            failures = find_failures(error, [held.event for held in in_hand], kind)
+            blamed = [(*each, failure.why) for failure in failures for each in _blame(failure, in_hand)]
+            self._fail_all(blamed)
             if guess and not failures:
                 self.suspect(describe(error))
 
     def suspect(self, why: str) -> None:
         """Count an attempt of the first event that is in hand of each partition, as the cluster does after a death."""
         with self.lock:
-            for events in self._in_hand():
-                events[0].claim.fail(events[0], why, self._clock())
+            by_partition = self._in_hand()
+            in_hand = list(chain.from_iterable(by_partition))
+            blamed = []
+            for first, *_ in by_partition:
+                batch = _taken_with(first, in_hand)
+                if not batch and first.polled <= 1:
+                    blamed.append((first, Blame.CERTAIN, why))
+                elif first.polled:
+                    blamed += [(held, Blame.SHARED, why) for held in (first, *batch)]
+                else:
+                    blamed.append((first, Blame.LIKELY, why))
+            self._fail_all(blamed)
+
+    def _fail_all(self, blamed: list[tuple[Held, Blame, str]]) -> None:
+        for held, blame, why in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
+            if held.state is State.IN_HAND:
+                held.claim.fail(held, why, blame, self.clock())
 
     def _in_hand(self) -> list[list[Held]]:
         """Return the events that the application has, by partition."""
@@ -117,9 +157,8 @@ class Deliveries:
         claim = held.claim
         with self.lock:
             if claim.lost or held.state is not State.IN_HAND or held.attempts + 1 != attempt:
-                logger.debug("partition %d: position %d was settled too late", claim.partition, held.position)
                 return False
-            now_us = self._clock()
+            now_us = self.clock()
             verdict(now_us)
             self.mark(claim)
             self._touch(claim)
@@ -174,3 +213,24 @@ class Deliveries:
                 self.ended = True
                 self.error = error
             self.changed()
+
+
+def _blame(failure: Failure, in_hand: list[Held]) -> list[tuple[Held, Blame]]:
+    """Return the events that a failure may have come from."""
+    named_ids, listed_ids = set(map(id, failure.named)), set(map(id, failure.listed))
+    shown = [held for held in in_hand if id(held.event) in named_ids or id(held.event) in listed_ids]
+    first, batch = shown[0], _taken_with(shown[0], in_hand)
+    if len(shown) == 1 and (failure.dedicated or (not batch and first.polled <= 1)):
+        return [(first, Blame.CERTAIN)]
+    if first.polled:
+        return [(held, Blame.SHARED) for held in (*shown, *batch)]
+    if len(shown) > 1:
+        # Not all of them: a loop that fills a batch would wait out the isolation of each.
+        return [(held, Blame.SHARED) for held in shown if held.replayed or id(held.event) in named_ids]
+    is_newest = all(held.number < first.number for held in batch)  # so a loop's variable has it, whatever has failed
+    return [(first, Blame.LIKELY if is_newest else Blame.CERTAIN)]
+
+
+def _taken_with(held: Held, in_hand: list[Held]) -> list[Held]:
+    """Return the other events that the same thread or task has taken and not settled."""
+    return [other for other in in_hand if other.taker == held.taker and other is not held]

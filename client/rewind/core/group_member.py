@@ -14,7 +14,7 @@ from functools import partial
 
 from rewind.core import group_requests
 from rewind.core.feed import Batch, Tail
-from rewind.core.group_claim import Claim, Granted
+from rewind.core.group_claim import Claim, Granted, Held, Terms
 from rewind.core.group_deliveries import Deliveries
 from rewind.core.group_requests import Membership, Settled
 from rewind.core.requests import FINAL_ERRORS, Request
@@ -22,14 +22,15 @@ from rewind.core.retrying import WARN_AGAIN_US, Patience
 from rewind.core.subscriptions import Feeds
 from rewind.errors import RewindError
 from rewind_cluster.client_messages import Code
-from rewind_cluster.group_messages import GROUP_HEARTBEAT_US
+from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
 
 STOP_PATIENCE_US = 5_000_000  # for what is in the application's hands when a partition goes to another member
 AGAIN_US = 200_000  # what failed is asked for again after so long; a claim that another holds, after up to twice that
 FULL_US = 30_000_000  # a full window in which nothing is settled for so long is worth a warning
 REPLAYS_MAX = 16  # parked events that are read or in hand at once, of one partition
-REPLAY_TIMEOUT_US = 5_000_000
+READS_MAX = 4  # of evicted events at once, of one partition: each answer has a megabyte, or one append
+READ_TIMEOUT_US = 5_000_000
 PASSING_CODES = frozenset({Code.FENCED, Code.HELD})  # they end a request, and not the member
 
 logger = logging.getLogger("rewind.client")
@@ -60,12 +61,23 @@ class Member:
         self._claim_after_us: dict[int, int] = {}
         self._tails: dict[Claim, Tail] = {}
         self._asked: dict[Request, Callable[[Request], None]] = {}
+        self._read_after_us = 0  # a read of evicted events has failed, and the next should not begin earlier
         self._attending = False
         self._attend_us = 0
         self.leaving = False
-        self._patience = Patience(self._what)
+        self._patience = Patience(self._what, self._log)
+        self._records: list[tuple[int, str, tuple[object, ...]]] = []
         self._warn_unlike_us = 0  # when to complain (again) of members that want other events
         deliveries.touched = self._touch
+
+    def _log(self, level: int, text: str, *values: object) -> None:
+        """Log once the lock is released: a handler may block, and the application's calls need the lock."""
+        self._records.append((level, text, values))
+
+    def _flush_log(self) -> None:
+        records, self._records = self._records, []
+        for level, text, values in records:
+            logger.log(level, text, *values)
 
     def _touch(self, _: int) -> None:
         self.due_us = 0
@@ -88,6 +100,7 @@ class Member:
             if self._may_attend:
                 due.append(self._attend_us)
             self.due_us = min(due, default=now_us + GROUP_HEARTBEAT_US)
+        self._flush_log()
 
     def leave(self, now_us: int) -> None:
         """Give up all claims, without waiting for what is in hand, and then the membership."""
@@ -117,6 +130,7 @@ class Member:
         else:
             with self.deliveries.lock:
                 accept(request)
+            self._flush_log()
         self.due_us = 0
         return True
 
@@ -164,7 +178,8 @@ class Member:
         """Complain where another member wants other events."""
         if unlike and now_us >= self._warn_unlike_us:
             self._warn_unlike_us = now_us + WARN_AGAIN_US
-            logger.warning(
+            self._log(
+                logging.WARNING,
                 "%s: its members want different events: this one wants %s, but %s; what a member does not want it "
                 "passes over for all, so partitions go to those that want all that any wants, if there are such: give "
                 "all members the same types and prefix",
@@ -191,9 +206,9 @@ class Member:
             self._patience.fails("claiming", number, str(request.error), asked_us)
 
     def _granted(self, number: int, granted: Granted, asked_us: int) -> None:
-        logger.info("%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
-        claim = Claim(number, granted, self._who.max_attempts, self._spent, asked_us)
-        self.deliveries.claims[number] = claim
+        self._log(logging.INFO, "%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
+        terms = Terms(self._who.max_attempts, self._who.window, asked_us, self.deliveries.clock())
+        self.deliveries.claims[number] = Claim(number, granted, terms, self._spent)
 
     def _spent(self, batch: Batch) -> None:
         self.deliveries.tell(partial(self._feeds.consumed, batch))
@@ -202,7 +217,7 @@ class Member:
 
     def _tend(self, held: Claim, now_us: int) -> None:
         if held.stop_by_us is None and held.partition not in self._assigned:
-            held.stop(now_us if self.leaving else now_us + STOP_PATIENCE_US)
+            held.stop(now_us if self.leaving else now_us + STOP_PATIENCE_US, now_us)
         if held.stop_by_us is not None:
             self._unfollow(held)
         else:
@@ -211,6 +226,7 @@ class Member:
             self._look_whether_full(held, now_us)
         if held.tick(now_us):
             self.deliveries.mark(held)
+        self._read_evicted(held, now_us)
         if held.reporting.under_way is None and held.due_us() <= now_us:
             self._settle(held, now_us)
         held.looked_for_us = held.due_us()
@@ -235,13 +251,12 @@ class Member:
     def _look_whether_full(self, held: Claim, now_us: int) -> None:
         what = "handing out events of"
         if held.full_since_us and now_us - held.full_since_us >= FULL_US:
-            why = "as many as there may be are neither acknowledged, given back nor parked"
-            self._patience.fails(what, held.partition, why, held.full_since_us)
+            self._patience.fails(what, held.partition, held.describe_queues(), held.full_since_us)
         else:
             self._patience.works(what, held.partition, now_us)
 
     def _settle(self, held: Claim, now_us: int) -> None:
-        report = held.reporting.begin(now_us)
+        report = held.begin_report(now_us)
         if held.release_due_us <= now_us and not held.reporting.has_news:
             held.releasing = held.lost = True
         request = group_requests.settle(self._who, held, report, release=held.releasing)
@@ -255,7 +270,7 @@ class Member:
             self._patience.works("settling", held.partition, request.sent_us)
             self._confirmed(held, request.result, request.sent_us)
         elif request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
-            logger.info("%s: lost partition %d: %s", self._what, held.partition, request.last_refusal.text)
+            self._log(logging.INFO, "%s: lost partition %d: %s", self._what, held.partition, request.last_refusal.text)
             held.reporting.confirmed()  # that it is over: this copy was refused as a whole
             self._drop(held)
         else:
@@ -265,14 +280,47 @@ class Member:
     def _confirmed(self, held: Claim, settled: Settled, asked_us: int) -> None:
         held.renew(asked_us)
         if held.releasing:
-            logger.info("%s: released partition %d", self._what, held.partition)
+            self._log(logging.INFO, "%s: released partition %d", self._what, held.partition)
             self._drop(held)
             return
+        held.observe_level(settled.level, asked_us)
         for refused in held.confirmed(settled.unparked, settled.replays, asked_us):
-            logger.warning(
+            self._log(
+                logging.WARNING,
                 "%s: no room to park position %d of partition %d (%s), so its stream waits; replay or discard some",
                 self._what, refused.position, held.partition, refused.reason,
             )  # fmt: skip
+        self.deliveries.mark(held)
+
+    # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
+
+    def _read_evicted(self, held: Claim, now_us: int) -> None:
+        held.wants_reads = False
+        if held.stop_by_us is not None or now_us < self._read_after_us:
+            return
+        for each in held.to_read()[: READS_MAX - len(held.reading)]:
+            if isinstance(each, Held):
+                held.reading.add(each.event.stream)
+                request = group_requests.read_event(self._who.origin, held.partition, each.position, READ_TIMEOUT_US)
+            else:
+                held.reading.add(each.stream)
+                request = group_requests.read_backlog(self._who.origin, held.partition, each, READ_TIMEOUT_US)
+            self._begin(request, partial(self._evicted_read, held, each), now_us)
+
+    def _evicted_read(self, held: Claim, wanted: Held | Backlog, request: Request) -> None:
+        held.reading.discard(wanted.event.stream if isinstance(wanted, Held) else wanted.stream)
+        if held.lost:
+            return
+        what, now_us = "reading waiting events of", self.deliveries.clock()
+        if request.error is not None:
+            self._failed(what, held.partition, request)
+            self._read_after_us = now_us + AGAIN_US
+            return
+        self._patience.works(what, held.partition, now_us)
+        if isinstance(wanted, Held):
+            held.put_data(wanted, request.result, now_us)
+        else:
+            held.put_backlog(request.result, self._who.wanted, now_us)
         self.deliveries.mark(held)
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -281,7 +329,7 @@ class Member:
         for position in sorted(held.replays)[: REPLAYS_MAX - len(held.replaying)]:
             held.replays.discard(position)
             held.replaying.add(position)
-            request = group_requests.read_event(self._who.origin, held.partition, position, REPLAY_TIMEOUT_US)
+            request = group_requests.read_event(self._who.origin, held.partition, position, READ_TIMEOUT_US)
             self._begin(request, partial(self._read_replay, held, position), now_us)
 
     def _read_replay(self, held: Claim, position: int, request: Request) -> None:

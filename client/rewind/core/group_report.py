@@ -12,11 +12,15 @@ from rewind.core.intervals import Intervals
 from rewind_cluster.group_messages import (
     GROUP_HEARTBEAT_US,
     SETTLE_ATTEMPTS_MAX,
+    SETTLE_DELAYS_MAX,
     SETTLE_PARKS_MAX,
     SETTLE_RANGES_MAX,
     SETTLE_REPLAYS_MAX,
     Attempt,
+    Backlog,
+    Delay,
     Park,
+    Waits,
 )
 
 SETTLE_DELAY_US = 50_000  # settlements are gathered so long: 20 small entries a second at most, and little comes twice
@@ -33,18 +37,28 @@ class Report:
     attempts: list[Attempt]
     parks: list[Park]
     replayed: list[int]
+    waits: Waits | None = None
 
 
 class Reporting:
-    """The news of one claim, and the report that is under way. `due_us`: when the next one should go out."""
+    """The news of one claim, and the report that is under way. `due_us`: when the next one should go out.
 
-    def __init__(self, now_us: int) -> None:
+    `backlogs`: those that the claim was granted with.
+    """
+
+    def __init__(self, now_us: int, backlogs: list[Backlog]) -> None:
+        self.keeps_waits = False  # the cluster has the feature level for delays and backlogs
         self.under_way: Report | None = None
         self.not_before_us = 0  # the last one failed, and the next should not go out earlier
         self._settled = Intervals()
         self._attempts: dict[int, Attempt] = {}
         self._parks: dict[int, Park] = {}
         self._replayed: set[int] = set()
+        self._delays: dict[int, int] = {}  # by position, when it ends
+        self._sequence = 0
+        self._begun_us = 0  # of the report under way
+        self._told_blocked: int | None = 0  # None, like the next: the cluster may have either of two
+        self._told_backlogs: list[Backlog] | None = backlogs
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
         self._news_due_us = NEVER_US
 
@@ -56,7 +70,7 @@ class Reporting:
     @property
     def has_news(self) -> bool:
         """Whether there is something to be told beyond the report under way."""
-        return bool(self._settled or self._attempts or self._parks or self._replayed)
+        return bool(self._settled or self._attempts or self._parks or self._replayed or self._delays)
 
     def is_told(self, position: int) -> bool:
         """Whether all that there is to be told of a position was told."""
@@ -77,6 +91,12 @@ class Reporting:
         self._attempts[attempt.position] = attempt
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 
+    def delayed(self, position: int, due_us: int, now_us: int) -> None:
+        """Note that a position waits until `due_us`, if the cluster can keep that."""
+        if self.keeps_waits:
+            self._delays[position] = due_us
+            self._due_by(now_us + SETTLE_DELAY_US)
+
     def parked(self, park: Park, now_us: int) -> None:
         """Note that a position is given up; its stream waits until that is confirmed."""
         self._parks[park.position] = park
@@ -93,19 +113,34 @@ class Reporting:
 
     # ── one at a time ───────────────────────────────────────────────────────────────────────────────────────────────
 
-    def begin(self, now_us: int) -> Report:
-        """Return the next report, which is then under way."""
+    def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
+        """Return the next report, which is then under way.
+
+        It has the `backlogs` as they are now, so the cluster never has a range without the backlogs that it covers.
+        """
         assert self.under_way is None
         self.under_way = Report(
             self._settled.take(SETTLE_RANGES_MAX),
             _take(self._attempts, SETTLE_ATTEMPTS_MAX),
             _take(self._parks, SETTLE_PARKS_MAX),
             sorted(self._replayed)[:SETTLE_REPLAYS_MAX],
+            self._take_waits(now_us, blocked_below, backlogs) if self.keeps_waits else None,
         )
         self._replayed.difference_update(self.under_way.replayed)
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
         self._news_due_us = now_us if self.has_news else NEVER_US
         return self.under_way
+
+    def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
+        # The cluster drops the delay of a position whose failure it has not been told of.
+        positions = sorted(self._delays.keys() - self._attempts.keys())[:SETTLE_DELAYS_MAX]
+        delays = [Delay(position, max(0, self._delays.pop(position) - now_us)) for position in positions]
+        changed = None if backlogs == self._told_backlogs else backlogs
+        if not delays and changed is None and blocked_below == self._told_blocked:
+            return None
+        self._sequence += 1
+        self._begun_us, self._told_blocked, self._told_backlogs = now_us, blocked_below, backlogs
+        return Waits(self._sequence, blocked_below, delays, changed)
 
     def confirmed(self) -> Report:
         """Take in that the report under way was taken, and return it."""
@@ -123,6 +158,10 @@ class Reporting:
         for park in report.parks:
             self._parks.setdefault(park.position, park)
         self._replayed.update(report.replayed)
+        if report.waits is not None:
+            self._told_blocked = self._told_backlogs = None
+            for position, delay_us in report.waits.delays:
+                self._delays.setdefault(position, self._begun_us + delay_us)
         self._news_due_us = self.not_before_us = again_us
 
 

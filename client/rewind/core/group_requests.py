@@ -1,4 +1,4 @@
-"""Who a group's member is, and its requests: attend, claim, settle, read a parked event."""
+"""Who a group's member is, and its requests: attend, claim, settle, read a parked event or a backlog."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -7,30 +7,38 @@ from typing import Any
 from rewind.core.feed import Beginning
 from rewind.core.group_claim import Claim, Granted
 from rewind.core.group_report import Report, encodable
+from rewind.core.reads import StreamRead
 from rewind.core.request_types import Range, View, read_range
 from rewind.core.requests import Place, Request
 from rewind.core.rows import Filter
+from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
+from rewind_cluster import levels
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.group_messages import (
+    GROUP_WINDOW,
     LABEL_CHARACTERS_MAX,
     WANTED_BYTES_MAX,
     AssignmentIs,
     AttendGroup,
+    Backlog,
     ClaimGroup,
     ClaimIs,
+    Delay,
     SettledIs,
     SettleGroup,
     Wanted,
     unpack_numbers,
     unpack_ranges,
+    unpack_rows_of,
 )
 from rewind_cluster.ranges import AllIs
 from rewind_cluster.wire import Frame, check_shape
 
 ATTEND_TIMEOUT_US = 3_000_000  # within a member's expiry: then it tells of what it holds by now
 EVENT_BYTES_MAX = 1024 * 1024
+BACKLOG_CHUNK_EVENTS = 128  # read at once: an eighth of a window, so that several backlogs go on side by side
 CLAIM_TIMEOUT_US = 5_000_000
 SETTLE_TIMEOUT_US = 5_000_000  # then all that happened meanwhile goes with it
 
@@ -49,6 +57,7 @@ class Membership:
     starts: Mapping[int, int]
     wanted: Filter
     max_attempts: int
+    window: int = GROUP_WINDOW
 
     @property
     def wants(self) -> Wanted:
@@ -83,6 +92,7 @@ class Settled:
 
     unparked: list[int]
     replays: list[int]
+    level: int
 
 
 def attend(who: Membership, holds: Sequence[int], *, leaving: bool) -> Request:
@@ -124,6 +134,7 @@ def claim(who: Membership, partition: int) -> Request:
             who.starts[partition],
             who.max_attempts,
             deadline_us,
+            levels.PROGRAM,
         )
 
     def accept(message: ClaimIs, _: Frames) -> Granted:
@@ -135,6 +146,9 @@ def claim(who: Membership, partition: int) -> Request:
             unpack_ranges(message.settled),
             [(position, count) for position, count in attempts],
             unpack_numbers(message.replays),
+            message.level,
+            unpack_rows_of(Delay, message.delays or ()),
+            unpack_rows_of(Backlog, message.backlogs or ()),
         )
 
     text = f"claiming partition {partition} for group {who.group!r}"
@@ -158,11 +172,12 @@ def settle(who: Membership, held: Claim, report: Report, *, release: bool) -> Re
             report.replayed,
             release,
             deadline_us,
+            None if report.waits is None else list(report.waits),
         )
 
     def accept(message: SettledIs, _: Frames) -> Settled:
         _check_partition(message.partition, partition)
-        return Settled(unpack_numbers(message.unparked), unpack_numbers(message.replays))
+        return Settled(unpack_numbers(message.unparked), unpack_numbers(message.replays), message.level)
 
     text = f"settling partition {partition} of group {who.group!r}"
     return _to_leader(text, SETTLE_TIMEOUT_US, make, SettledIs, accept, partition)
@@ -189,6 +204,30 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
             if event.position == position:
                 return event
         raise ProtocolError(f"a node does not send position {position}")
+
+    found.accept = accept
+    return found
+
+
+def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: int) -> Request:
+    """Return a request for the first events of a backlog, a list that is not empty."""
+    count = min(BACKLOG_CHUNK_EVENTS, backlog.last_version - backlog.version + 1)
+    newest = View(fresh=True, at_least=0)
+    read = StreamRead(
+        origin, partition, backlog.stream, newest, timeout_us, after=backlog.version - 1, limit=count, reverse=False
+    )
+    found = read.next_request()
+    assert found is not None
+    accept_chunk = found.accept
+
+    def accept(message: Any, frames: Frames) -> list[Event]:
+        try:
+            events = read.accept(accept_chunk(message, frames))
+        except RewindError as error:
+            raise ProtocolError(str(error)) from error
+        if not events:
+            raise ProtocolError(f"a node does not send version {backlog.version}")
+        return events
 
     found.accept = accept
     return found

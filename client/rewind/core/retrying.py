@@ -46,9 +46,10 @@ class _Trouble:
 
 
 class Patience:
-    """The troubles of one consumer, by what does not work, and with which partition."""
+    """The troubles of one consumer, by what does not work, and with which partition. `log`: as `Logger.log`."""
 
-    def __init__(self, who: str) -> None:
+    def __init__(self, who: str, log: Callable[..., None] = logger.log) -> None:
+        self._log = log
         self._who = who
         self._troubles: dict[tuple[str, int], _Trouble] = {}
 
@@ -61,7 +62,7 @@ class Patience:
         """Note that something works."""
         trouble = self._troubles.pop((what, partition), None)
         if trouble is not None and now_us - trouble.since_us >= PATIENCE_US:
-            logger.info("%s: %s partition %d works again", self._who, what, partition)
+            self._log(logging.INFO, "%s: %s partition %d works again", self._who, what, partition)
 
     def forget(self, partition: int) -> None:
         """Note that nothing is wanted of a partition any more."""
@@ -73,7 +74,7 @@ class Patience:
             if now_us >= trouble.warn_us:
                 trouble.warn_us = now_us + WARN_AGAIN_US
                 failed_s = (now_us - trouble.since_us) / 1e6
-                logger.warning(
-                    "%s: %s partition %d has failed for %.0f s, still trying; last: %s",
+                self._log(
+                    logging.WARNING, "%s: %s partition %d has failed for %.0f s, still trying; last: %s",
                     self._who, what, partition, failed_s, trouble.why,
                 )  # fmt: skip

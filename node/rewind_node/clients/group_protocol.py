@@ -8,11 +8,14 @@ from rewind_cluster.cluster_map import ContextInfo
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
 from rewind_cluster.group_messages import (
     ATTEMPTS_MAX,
+    BACKLOGS_BYTES_MAX,
+    DELAY_MAX_US,
     LABEL_CHARACTERS_MAX,
     MEMBER_BYTES,
     PARKED_MAX,
     REASON_CHARACTERS_MAX,
     SETTLE_ATTEMPTS_MAX,
+    SETTLE_DELAYS_MAX,
     SETTLE_PARKS_MAX,
     SETTLE_RANGES_MAX,
     SETTLE_REPLAYS_MAX,
@@ -25,8 +28,11 @@ from rewind_cluster.group_messages import (
     ReplayParked,
     ResetGroup,
     SettleGroup,
+    Waits,
+    backlog_bytes,
     check_group_name,
     unpack_rows_of,
+    unpack_waits,
     unpack_wanted,
 )
 from rewind_cluster.names import PARTITIONS_MAX, slot
@@ -71,7 +77,9 @@ class GroupProtocol:
             text = f"partition {message.partition} has no part in it, or does not coordinate group {message.group}"
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)
         else:
+            assert state.map is not None
             state.touch(replica)
+            desk.observe(state.map.level, state.clocks.agreed_us(state.now_us))
             self._dispatch(client, message, replica, desk)
 
     def _partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:
@@ -142,8 +150,19 @@ def _check(message: GroupRequest) -> None:
             _check_size("list of replayed events", message.replayed, SETTLE_REPLAYS_MAX)
             for park in unpack_rows_of(Park, message.parks):
                 _check_size("reason", park.reason, REASON_CHARACTERS_MAX)
+            if message.waits is not None:
+                _check_waits(unpack_waits(message.waits))
         case ReplayParked():
             _check_size("list of parked events", message.positions or (), PARKED_MAX)
+
+
+def _check_waits(waits: Waits) -> None:
+    _check_size("list of delays", waits.delays, SETTLE_DELAYS_MAX)
+    if any(delay.delay_us > DELAY_MAX_US for delay in waits.delays):
+        raise TooLargeError(f"a delay is over the limit of {DELAY_MAX_US // 1_000_000} seconds")
+    size = backlog_bytes(backlog.stream for backlog in waits.backlogs or ())
+    if size > BACKLOGS_BYTES_MAX:
+        raise TooLargeError(f"backlogs of {size} bytes are over the limit of {BACKLOGS_BYTES_MAX}")
 
 
 def _check_member(member: bytes) -> None:

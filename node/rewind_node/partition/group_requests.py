@@ -6,15 +6,17 @@ not know yet may stand in what is left to apply after an election, so its settle
 says. So does one whose claim may be about to end: the answer would renew its lease. Else a settlement that says nothing
 is a sign of life and not logged.
 
-The lease is the only thing here that knows of time: a claim is taken over from an owner that was silent for
-`GROUP_LEASE_US`, counted at the earliest from when this replica began to lead. It may be wrong about that. Then two
-members deliver the same events for a moment, and the epoch sees to it that one of them settles nothing.
+The delays of events are kept by the wall clock that most nodes agree on, because they must outlast this leader. The
+lease goes by the monotonic clock: a claim is taken over from an owner that was silent for `GROUP_LEASE_US`, counted at
+the earliest from when this replica began to lead. It may be wrong about that. Then two members deliver the same events
+for a moment, and the epoch sees to it that one of them settles nothing.
 """
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from rewind_cluster import levels
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
@@ -40,6 +42,7 @@ from rewind_cluster.group_messages import (
     unpack_numbers,
     unpack_ranges,
     unpack_rows_of,
+    unpack_waits,
 )
 from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle, pack_operation
 from rewind_node.clients.clients import Client, Outbox
@@ -90,6 +93,17 @@ class GroupDesk:
         self._ending: set[GroupKey] = set()  # groups of which a claim is being granted or ended
         self._waiting = 0
         self.coordinator = Coordinator(self._since_us)
+        self._level = levels.FIRST
+        self._wall_offset_us = 0
+
+    def observe(self, level: int, time_us: int) -> None:
+        """Record the cluster's feature level and wall-clock time; called before each request."""
+        self._level = level
+        self._wall_offset_us = time_us - self._now_us()
+
+    @property
+    def _time_us(self) -> int:
+        return max(0, self._now_us() + self._wall_offset_us)
 
     # Members and operators ask.
 
@@ -109,7 +123,9 @@ class GroupDesk:
                 text = f"member {state.owner.hex()} holds the partition and was heard {silent_ms} ms ago; ask again"
                 self._fail(client, message, Code.HELD, text)
                 return
-        claim = Claim(*key, message.member, message.start, message.max_attempts, from_epoch)
+        claim = Claim(
+            *key, message.member, message.start, message.max_attempts, from_epoch, message.level >= levels.V0_3
+        )
         self._log(client, message, claim)
 
     def settle(self, client: Client, message: SettleGroup) -> None:
@@ -124,6 +140,12 @@ class GroupDesk:
             unpack_numbers(message.replayed),
             message.release,
         )
+        if message.waits is not None:
+            settle = settle._replace(waits=unpack_waits(message.waits), time_us=self._time_us)
+            if self._level < levels.V0_3:  # older replicas would compute another state
+                text = f"delays and backlogs need level {levels.V0_3}, and this node knows of {self._level}; ask again"
+                self._fail(client, message, Code.NOT_READY, text)
+                return
         state = self._index.groups.find(*key)
         if state is not None and self._is_over(state, settle):
             text = f"the claim with epoch {message.epoch} is over; the newest is {state.epoch}"
@@ -134,7 +156,8 @@ class GroupDesk:
         if known or not up_to_date:  # its claim may be left to apply, and then the answer renews its lease
             self._heard_us[key] = self._now_us()
         stands = known and up_to_date and key not in self._ending
-        if stands and not (settle.settled or settle.attempts or settle.parks or settle.replayed or settle.release):
+        news = (settle.settled, settle.attempts, settle.parks, settle.replayed, settle.release, settle.waits)
+        if stands and not any(news):
             self._answer(client, message, key, Outcome(), 0)
         else:
             self._log(client, message, settle)
@@ -231,8 +254,10 @@ class GroupDesk:
             self._outbox.send(client, self._claim_is(message, key, index))
         elif isinstance(message, SettleGroup):
             state = self._index.groups.find(*key)
-            checkpoint, replays = (0, []) if state is None else (state.checkpoint, state.replays)
-            answer = SettledIs(message.request, message.partition, checkpoint, list(outcome.unparked), replays)
+            checkpoint, replays = (0, []) if state is None else (state.settled_through, state.replays)
+            answer = SettledIs(
+                message.request, message.partition, checkpoint, list(outcome.unparked), replays, self._level
+            )
             self._outbox.send(client, answer)
         else:
             if isinstance(message, DeleteGroup):
@@ -250,6 +275,9 @@ class GroupDesk:
             [list(span) for span in state.settled],
             [[position, failures.attempts] for position, failures in sorted(state.failed.items())],
             state.replays,
+            self._level,
+            [list(delay) for delay in state.delays(self._time_us)],
+            [list(backlog) for backlog in state.backlogs],
         )
 
     def _fail(self, client: Client, message: Any, code: Code, text: str) -> None:
@@ -271,13 +299,14 @@ class GroupDesk:
         state = self._index.groups.find(context, group)
         if state is None:
             return None
+        head = self._index.position(context)
         return GroupRow(
             group,
             state.owner,
             state.epoch,
-            state.checkpoint,
-            self._index.position(context),
-            state.settled_count,
+            state.settled_through,
+            head,
+            head - state.settled_through - state.lag(head),
             len(state.failed),
             len(state.parked),
             len(state.replays),

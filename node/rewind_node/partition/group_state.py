@@ -4,7 +4,10 @@ It changes by the operations of the log alone, so every replica that has applied
 operation takes effect as a whole, or raises `RefusedError` and changes nothing.
 
 Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; what has failed is
-not settled; what is parked is settled.
+not settled; what is parked is settled; a delay belongs to a failed position that waits, or to a replay.
+
+The events of a backlog are unsettled although the checkpoint or a range covers them. That keeps the state small however
+many events of other streams are settled between them.
 """
 
 from bisect import bisect_right
@@ -17,7 +20,7 @@ import msgpack
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ClusterError, DamagedError
-from rewind_cluster.group_messages import ATTEMPTS_MAX, GROUP_WINDOW, NO_MEMBER, PARKED_MAX, Park
+from rewind_cluster.group_messages import ATTEMPTS_MAX, GROUP_WINDOW, NO_MEMBER, PARKED_MAX, Backlog, Delay, Park, Waits
 from rewind_cluster.group_records import Claim, Replay, Settle
 
 Range = tuple[int, int]  # first and last position
@@ -46,9 +49,23 @@ class Parked(NamedTuple):
     replay: int
 
 
+class Timer(NamedTuple):
+    """A delay, and the time of the nodes' wall clocks at which it started."""
+
+    started_us: int
+    delay_us: int
+
+    def left_us(self, time_us: int) -> int:
+        """Return how much of it is left: never more than the whole, whatever has happened to the clocks."""
+        return max(0, self.delay_us - max(0, time_us - self.started_us))
+
+
 @dataclass(slots=True)
 class GroupState:
-    """One group in one partition. `epoch` is the index of the entry that granted the newest claim, or reset it all."""
+    """One group in one partition. `epoch` is the index of the entry that granted the newest claim, or reset it all.
+
+    `sequence` and `blocked_below` are those of the owner's newest `Waits`.
+    """
 
     checkpoint: int
     owner: bytes = NO_MEMBER
@@ -57,6 +74,10 @@ class GroupState:
     settled: list[Range] = field(default_factory=list)
     failed: dict[int, Failures] = field(default_factory=dict)
     parked: dict[int, Parked] = field(default_factory=dict)
+    timers: dict[int, Timer] = field(default_factory=dict)
+    backlogs: list[Backlog] = field(default_factory=list)
+    sequence: int = 0
+    blocked_below: int = 0
 
     @property
     def replays(self) -> list[int]:
@@ -68,9 +89,23 @@ class GroupState:
         """How many positions beyond the checkpoint are settled."""
         return sum(last - first + 1 for first, last in self.settled)
 
+    @property
+    def settled_through(self) -> int:
+        """The checkpoint as users see it: no event up to it is in a backlog."""
+        return min([self.checkpoint, *(backlog.position - 1 for backlog in self.backlogs)])
+
+    def lag(self, head: int) -> int:
+        """Return how many positions up to `head` are not settled."""
+        passed_over = sum(backlog.last_version - backlog.version + 1 for backlog in self.backlogs)
+        return min(head - self.checkpoint - self.settled_count + passed_over, head - self.settled_through)
+
+    def delays(self, time_us: int) -> list[Delay]:
+        """Return how much longer the positions wait that were given back."""
+        return [Delay(position, timer.left_us(time_us)) for position, timer in sorted(self.timers.items())]
+
     def is_settled(self, position: int) -> bool:
-        """Return whether a position needs no delivery."""
-        return _covers(self.checkpoint, self.settled, position)
+        """Return whether a position needs no delivery. Of a backlog only the first event is known by its position."""
+        return _covers(self.checkpoint, self.settled, position) and position not in _firsts(self.backlogs)
 
     # Claims.
 
@@ -87,6 +122,21 @@ class GroupState:
             self._charge_delivery(head)
             self._charge_replay()
         self.failed = {position: Failures(failures.attempts, True) for position, failures in self.failed.items()}
+        self.sequence = self.blocked_below = 0
+        if not claim.knows_waits:
+            self._drop_waits()
+        self._drop_timers()
+
+    def _drop_waits(self) -> None:
+        """Go back to the earliest backlog, as a reset does: a member that does not know backlogs would skip them."""
+        self.timers = {}
+        if not self.backlogs:
+            return
+        first = min(backlog.position for backlog in self.backlogs)
+        self.checkpoint, self.backlogs = self.settled_through, []
+        self.settled = [(low, min(high, first - 1)) for low, high in self.settled if low < first]
+        self.failed = {position: failures for position, failures in self.failed.items() if position <= first}
+        self.parked = {position: parked for position, parked in self.parked.items() if position < first}
 
     def _charge_delivery(self, head: int) -> None:
         """Count an attempt against the event that the vanished owner may have died of, and park it in the end.
@@ -106,18 +156,25 @@ class GroupState:
 
     def _lowest_in_hand(self, head: int) -> int | None:
         """Return the lowest position that needs delivery and did not wait for a later one, or None."""
-        position = self.checkpoint + 1
+        announced = [position for position, failures in self.failed.items() if not failures.waiting]
+        firsts = [each for each in _firsts(self.backlogs) if each >= self.blocked_below and each not in self.failed]
+        return min((*announced, *firsts, *self._lowest_uncovered(head)), default=None)
+
+    def _lowest_uncovered(self, head: int) -> list[int]:
+        """Return the same among the positions that no range covers, if there is one."""
+        position = max(self.checkpoint + 1, self.blocked_below)
         for first, last in (*self.settled, (head + 1, head + 1)):
             while position < first:
                 if position not in self.failed or not self.failed[position].waiting:
-                    return position
+                    return [position]
                 position += 1
-            position = last + 1
-        return None
+            position = max(position, last + 1)
+        return []
 
     def _charge_replay(self) -> None:
         """Count a vanished owner against the lowest replay, and withdraw it in the end."""
-        position = next(iter(self.replays), None)
+        delayed = {position for position, timer in self.timers.items() if timer.delay_us}
+        position = next((each for each in self.replays if each not in delayed), None)
         if position is None:
             return
         parked = self.parked[position]
@@ -134,10 +191,13 @@ class GroupState:
         if settle.epoch != self.epoch or (self.owner == NO_MEMBER and not settle.release):
             raise RefusedError(Code.FENCED, f"the claim with epoch {settle.epoch} is over; the newest is {self.epoch}")
         told = [*(span[1] for span in settle.settled), *(each.position for each in settle.attempts)]
-        highest = max((*told, *(park.position for park in settle.parks)), default=0)
+        waits = settle.waits if settle.waits is not None and settle.waits.sequence > self.sequence else None
+        backlogs = self.backlogs if waits is None or waits.backlogs is None else list(waits.backlogs)
+        firsts = _firsts(backlogs)
+        highest = max((*told, *firsts, *(park.position for park in settle.parks)), default=0)
         if highest > head:
             raise RefusedError(Code.BEYOND_HEAD, f"position {highest} is beyond the newest event, {head}")
-        parks, unparked = self._parks_with_room(settle.parks)
+        parks, unparked = self._parks_with_room(settle.parks, firsts)
         checkpoint, settled = _union(
             self.checkpoint, self.settled, settle.settled, ((park.position, park.position) for park in parks)
         )
@@ -145,23 +205,43 @@ class GroupState:
         for position, attempts, waiting in settle.attempts:
             if position not in failed or failed[position].attempts <= attempts:
                 failed[position] = Failures(min(ATTEMPTS_MAX, attempts), waiting)
-        failed = {each: failures for each, failures in failed.items() if not _covers(checkpoint, settled, each)}
+        firsts -= {park.position for park in parks}
+        failed = {
+            each: kept for each, kept in failed.items() if each in firsts or not _covers(checkpoint, settled, each)
+        }
         if len(settled) > max(GROUP_WINDOW, len(self.settled)) or len(failed) > max(GROUP_WINDOW, len(self.failed)):
             raise RefusedError(Code.TOO_LARGE, f"more than {GROUP_WINDOW} positions are unsettled among settled ones")
+        self.backlogs = backlogs
+        if waits is not None:
+            self._record_waits(waits, settle.time_us)
         for park in parks:
             self._park(park)
         for position in settle.replayed:
             self.parked.pop(position, None)
         self.checkpoint, self.settled, self.failed = checkpoint, settled, failed
+        self._drop_timers()
         if settle.release:
             self.owner = NO_MEMBER
         return unparked
 
-    def _parks_with_room(self, parks: Sequence[Park]) -> tuple[list[Park], list[int]]:
+    def _record_waits(self, waits: Waits, time_us: int) -> None:
+        self.sequence, self.blocked_below = waits.sequence, waits.blocked_below
+        self.timers |= {position: Timer(time_us, delay_us) for position, delay_us in waits.delays}
+
+    def _drop_timers(self) -> None:
+        """Drop the timers of positions that wait no more."""
+        self.timers = {position: timer for position, timer in self.timers.items() if self._waits(position)}
+
+    def _waits(self, position: int) -> bool:
+        if position in self.failed:
+            return self.failed[position].waiting
+        return position in self.parked and self.parked[position].replay > 0
+
+    def _parks_with_room(self, parks: Sequence[Park], firsts: set[int]) -> tuple[list[Park], list[int]]:
         """Return what can be parked, and the positions for which there is no room.
 
         A position that was acknowledged before is neither; one that is parked already, whose replay has failed, needs
-        no room.
+        no room. `firsts`: the first positions of backlogs.
         """
         taken: dict[int, Park] = {}
         unparked: list[int] = []
@@ -169,7 +249,7 @@ class GroupState:
         for park in parks:
             if park.position in self.parked or park.position in taken:
                 taken[park.position] = park
-            elif self.is_settled(park.position):
+            elif park.position not in firsts and _covers(self.checkpoint, self.settled, park.position):
                 continue
             elif room:
                 taken[park.position] = park
@@ -180,6 +260,13 @@ class GroupState:
 
     def _park(self, park: Park) -> None:
         self.parked[park.position] = Parked(min(ATTEMPTS_MAX, park.attempts), park.reason, 0)
+        advanced = [
+            each._replace(version=each.version + 1, position=each.position + 1, exact=False)
+            if each.exact and each.position == park.position
+            else each
+            for each in self.backlogs
+        ]
+        self.backlogs = [each for each in advanced if each.version <= each.last_version]
 
     def _settle(self, ranges: Sequence[Range]) -> None:
         self.checkpoint, self.settled = _union(self.checkpoint, self.settled, ranges)
@@ -188,13 +275,14 @@ class GroupState:
     def reset(self, checkpoint: int, index: int) -> None:
         """Put the checkpoint elsewhere, end the claim, and forget what will be delivered anew."""
         self.checkpoint, self.owner, self.epoch = checkpoint, NO_MEMBER, index
-        self.settled, self.failed = [], {}
+        self.settled, self.failed, self.timers, self.backlogs = [], {}, {}, []
         self.parked = {position: parked for position, parked in self.parked.items() if position <= checkpoint}
 
     def replay(self, replay: Replay) -> int:
         """Mark parked positions as to be delivered once more, or forget them, and return how many."""
         chosen = list(self.parked) if replay.positions is None else self.parked.keys() & set(replay.positions)
         for position in chosen:
+            self.timers.pop(position, None)
             if replay.discard:
                 del self.parked[position]
             else:
@@ -208,14 +296,17 @@ class GroupState:
         failed = [(position, *failures) for position, failures in self.failed.items()]
         parked = [(position, *parked) for position, parked in self.parked.items()]
         fields = (self.checkpoint, self.owner, self.epoch, self.max_attempts, self.settled, failed, parked)
-        packed: bytes = msgpack.packb(fields)
+        timers = [(position, *timer) for position, timer in self.timers.items()]
+        waits = (timers, self.backlogs, self.sequence, self.blocked_below)
+        packed: bytes = msgpack.packb((*fields, *waits) if any(waits) else fields)
         return packed
 
     @classmethod
     def unpack(cls, packed: bytes) -> "GroupState":
         """Return a stored state, or raise `DamagedError`."""
         try:
-            checkpoint, owner, epoch, max_attempts, settled, failed, parked = msgpack.unpackb(packed)[:7]
+            checkpoint, owner, epoch, max_attempts, settled, failed, parked, *waits = msgpack.unpackb(packed)
+            timers, backlogs, sequence, blocked_below = waits[:4] or ([], [], 0, 0)
             return cls(
                 checkpoint,
                 owner,
@@ -224,9 +315,18 @@ class GroupState:
                 [(first, last) for first, last in settled],
                 {position: Failures(*failures) for position, *failures in failed},
                 {position: Parked(*row) for position, *row in parked},
+                {position: Timer(*row) for position, *row in timers},
+                [Backlog(*row) for row in backlogs],
+                sequence,
+                blocked_below,
             )
         except Exception as error:  # its checksum was right, so this is a bug or a later version's
             raise DamagedError(f"a group's state cannot be read: {error}") from error
+
+
+def _firsts(backlogs: Iterable[Backlog]) -> set[int]:
+    """Return the positions of the backlogs' first events, where they are known."""
+    return {backlog.position for backlog in backlogs if backlog.exact}
 
 
 def _first(span: Range) -> int:

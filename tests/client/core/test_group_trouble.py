@@ -1,6 +1,7 @@
 """A member of a group whose window is full, or that nobody answers, in simulated time: bounded, and never silent."""
 
 import logging
+import threading
 from typing import Any
 
 import pytest
@@ -259,3 +260,18 @@ def test_a_verdict_that_was_taken_though_its_answer_was_lost_does_not_count_as_r
     assert taken == 1
     assert claim.lost
     assert worker.deliveries.is_kept(claim, said_us) is True
+
+
+def test_a_member_does_not_log_while_it_holds_the_lock_that_the_application_needs(
+    one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caplog.set_level("INFO", "rewind.client")
+    worker = make_worker(one)
+    lock = worker.deliveries.lock = threading.Lock()
+    locked: list[bool] = []
+    monkeypatch.setattr(caplog.handler, "emit", lambda _: locked.append(lock.locked()))
+
+    one.advance(SECOND_US)
+
+    assert worker.holds == [1]
+    assert set(locked) == {False}

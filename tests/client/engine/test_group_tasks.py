@@ -88,6 +88,25 @@ def test_a_verdict_from_another_thread_counts_and_wakes_a_waiting_task(server: A
     assert asyncio.run(run()) == (True, 2)
 
 
+def test_an_awaited_verdict_ends_by_the_timeout_while_the_cluster_is_silent(
+    server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rewind.aio.group.VERDICT_WAIT_US", 10_000)
+
+    async def run() -> bool:
+        async with rewind.connect_async(server.addresses) as store:
+            group = store.group("mailer")
+            await store.append("a", NewEvent("T", b""))
+            delivery = await anext(group)
+            for node in server.cluster.nodes:
+                node.paused = True
+            monkeypatch.setattr("rewind.core.group_claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
+            async with asyncio.timeout(PATIENCE_S):
+                return await delivery.ack()
+
+    assert asyncio.run(run())
+
+
 def test_a_worker_that_never_waits_leaves_others_their_turn(server: Any) -> None:
     async def run() -> list[int]:
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:

@@ -2,10 +2,21 @@
 
 import random
 
+import msgpack
 import pytest
 
 from rewind_cluster.client_messages import Code
-from rewind_cluster.group_messages import ATTEMPTS_MAX, GROUP_WINDOW, GROUPS_MAX, PARKED_MAX, Attempt, Park
+from rewind_cluster.group_messages import (
+    ATTEMPTS_MAX,
+    GROUP_WINDOW,
+    GROUPS_MAX,
+    PARKED_MAX,
+    Attempt,
+    Backlog,
+    Delay,
+    Park,
+    Waits,
+)
 from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle, pack_operation
 from rewind_cluster.records import unpack_record
 from rewind_node.partition.group_state import Failures, GroupState
@@ -35,15 +46,15 @@ class Log:
         assert state is not None
         return state
 
-    def claim(self, member: bytes = ONE, *, start: int = 0, max_attempts: int = 3) -> Outcome:
+    def claim(self, member: bytes = ONE, *, start: int = 0, max_attempts: int = 3, knows_waits: bool = True) -> Outcome:
         """Claim, replacing whoever holds the partition."""
         known = self.table.find(1, "g")
-        return self.apply(Claim(1, "g", member, start, max_attempts, known.epoch if known else 0))
+        return self.apply(Claim(1, "g", member, start, max_attempts, known.epoch if known else 0, knows_waits))
 
-    def settle(self, *settled, attempts=(), parks=(), replayed=(), release=False) -> Outcome:
+    def settle(self, *settled, attempts=(), parks=(), replayed=(), release=False, waits=None) -> Outcome:
         """Settle under the newest epoch."""
         attempts, parks = [Attempt(*each) for each in attempts], [Park(*each) for each in parks]
-        return self.apply(Settle(1, "g", self.state.epoch, settled, attempts, parks, replayed, release))
+        return self.apply(Settle(1, "g", self.state.epoch, settled, attempts, parks, replayed, release, waits))
 
 
 @pytest.fixture
@@ -326,3 +337,38 @@ def test_a_stored_state_comes_back_as_it_was(claimed):
     claimed.apply(Replay(1, "g", None, False))
 
     assert GroupState.unpack(claimed.state.pack()) == claimed.state
+
+
+# Delays and backlogs.
+
+
+def test_a_late_copy_of_a_settlement_does_not_shorten_a_backlog(log):
+    log.claim()
+    early = Waits(1, 0, [], [Backlog("a", 1, 5, 1, exact=True)])
+    log.settle((1, 20), waits=Waits(2, 0, [], [Backlog("a", 1, 10, 1, exact=True)]))
+
+    log.settle((1, 10), waits=early)
+
+    assert (log.state.lag(20), log.state.settled_through) == (10, 0)
+
+
+def test_for_a_member_that_knows_no_backlogs_the_group_goes_back_to_the_earliest(log):
+    log.claim()
+    backlogs = [Backlog("a", 1, 10, 9, exact=True), Backlog("b", 1, 3, 5, exact=True)]
+    waits = Waits(1, 0, [Delay(5, 1000)], backlogs)
+    log.settle((1, 1), (4, 30), attempts=[(5, 1, True)], parks=[(3, 1, "kept"), (31, 1, "comes again")], waits=waits)
+    log.settle(release=True)
+
+    log.claim(OTHER, knows_waits=False)
+
+    state = log.state
+    assert (state.checkpoint, state.settled, list(state.parked)) == (1, [(3, 4)], [3])
+    assert (state.failed, state.timers, state.backlogs) == ({5: Failures(1, True)}, {}, [])
+
+
+def test_a_state_without_waits_is_stored_as_version_0_2_stored_it():
+    stored = msgpack.packb([3, ONE, 7, 5, [[5, 6]], [[4, 1, True]], [[2, 1, "why", 0]]])
+
+    state = GroupState.unpack(stored)
+
+    assert (state.lag(6), state.failed, state.pack()) == (1, {4: Failures(1, True)}, stored)

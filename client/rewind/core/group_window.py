@@ -1,0 +1,165 @@
+"""The unsettled events of one claimed partition, in a queue for each stream, within a fixed amount of memory.
+
+A stream that does not move on must not fill the window, or it would stop the others. So all but the first of its events
+can be evicted. The stream then has a *backlog*: a range of versions that is read from the log again when its turn has
+come. Later events of the stream only extend that range. The first event, while it waits, can give up its data, too.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from enum import Enum
+from typing import Generic, TypeVar
+
+from rewind.events import Event
+from rewind_cluster.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_bytes
+
+OPEN_BYTES_MAX = 4 * 1024 * 1024  # of events that were begun and are not settled; as much again is on its way
+
+
+class State(Enum):
+    """Where an event stands that was begun and is not settled."""
+
+    QUEUED = "behind another event of its stream, or another suspect"
+    READY = "may be handed out"
+    IN_HAND = "with the application"
+    WAITING = "until its delay is over"
+    LOADING = "its data is read again"
+    RETURNING = "the cluster is told that it will be handed out again"
+    PARKING = "the cluster is told that it is given up"
+    SETTLED = "dealt with"
+
+
+@dataclass(slots=True, eq=False)
+class OpenEvent:
+    """An event that was begun and is not settled. `attempts`: how often it has failed."""
+
+    event: Event
+    attempts: int
+    replayed: bool
+    state: State = State.QUEUED
+    due_us: int = 0
+    reason: str | None = None  # why it is given up
+    suspect: bool = False  # it may have ended a consumer
+    loaded: bool = True  # `event` has its data
+    taker: int | None = None  # the thread or task that it was handed to
+    number: int = 0  # rises with each event that the member hands out
+    polled: int = 0  # the size of its batch, if `poll` has handed it out
+
+    @property
+    def position(self) -> int:
+        """The event's position."""
+        return self.event.position
+
+
+E = TypeVar("E", bound=OpenEvent)
+
+
+class Window(Generic[E]):
+    """The open events of a claim: about `size` at most, and twice as many while backlogs are read.
+
+    `queues`: by stream; the others wait for the first. `unread`: by stream, the part of its backlog that is in no
+    queue. That is empty, with `version` beyond `last_version`, while the last events of a backlog are in the queue.
+    """
+
+    def __init__(self, size: int, backlogs: list[Backlog]) -> None:
+        self.open: dict[int, E] = {}
+        self.queues: dict[str, deque[E]] = {}
+        self.unread = {backlog.stream: backlog for backlog in backlogs}
+        self._size = size
+        self._bytes = 0
+
+    @property
+    def has_room(self) -> bool:
+        """Whether one more event of the partition may be begun."""
+        return len(self.open) + len(self.unread) < self._size and self._bytes < OPEN_BYTES_MAX
+
+    @property
+    def has_room_to_read(self) -> bool:
+        """Whether evicted events may come back. They have room of their own: the rest may be full of waiting ones."""
+        return len(self.open) < 2 * self._size and self._bytes < 2 * OPEN_BYTES_MAX
+
+    def add(self, held: E) -> bool:
+        """Queue an event, and return whether it is the first of its stream."""
+        self.open[held.position] = held
+        self._bytes += len(held.event.data)
+        queue = self.queues.setdefault(held.event.stream, deque())
+        queue.append(held)
+        return len(queue) == 1
+
+    def remove(self, held: E) -> E | None:
+        """Remove a settled event, and return the next one of its stream if that is queued."""
+        stream = held.event.stream
+        self._forget(held)
+        queue = self.queues[stream]
+        first = queue.popleft()
+        assert first is held
+        if stream in self.unread:
+            self._end_backlog(stream)
+        if queue:
+            return queue[0]
+        del self.queues[stream]
+        return None
+
+    def _forget(self, held: E) -> None:
+        del self.open[held.position]
+        self._bytes -= len(held.event.data)
+
+    # ── backlogs ────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def evict(self, stream: str) -> list[E]:
+        """Make a stream's queued events part of its backlog, and return them. Only the first stays in the queue."""
+        queue = self.queues[stream]
+        events = [held for held in queue if not held.replayed]
+        evicted = events[1:]
+        known = self.unread.get(stream)
+        if not evicted or (known is None and backlog_bytes([*self.unread, stream]) > BACKLOGS_BYTES_MAX):
+            return []
+        first = evicted[0].event
+        last_version = evicted[-1].event.version if known is None else known.last_version
+        self.unread[stream] = Backlog(stream, first.version, last_version, first.position, exact=True)
+        self.queues[stream] = deque(held for held in queue if held.replayed or held.position < first.position)
+        for held in evicted:
+            self._forget(held)
+        return events
+
+    def extend_backlog(self, event: Event) -> None:
+        """Add an event to the backlog that its stream has."""
+        backlog = self.unread[event.stream]
+        if event.version > backlog.last_version:
+            self.unread[event.stream] = backlog._replace(last_version=event.version)
+
+    def mark_read(self, last: Event) -> None:
+        """Record that a backlog was read up to an event."""
+        backlog = self.unread[last.stream]
+        self.unread[last.stream] = backlog._replace(version=last.version + 1, position=last.position + 1, exact=False)
+        self._end_backlog(last.stream)
+
+    def _end_backlog(self, stream: str) -> None:
+        backlog = self.unread[stream]
+        if backlog.version > backlog.last_version and self._first_event(stream) is None:
+            del self.unread[stream]
+
+    def backlogs(self) -> list[Backlog]:
+        """Return the backlogs as the cluster keeps them: each from the first unsettled event of its stream on."""
+        return [
+            backlog
+            if (first := self._first_event(stream)) is None
+            else Backlog(stream, first.version, backlog.last_version, first.position, exact=True)
+            for stream, backlog in self.unread.items()
+        ]
+
+    def _first_event(self, stream: str) -> Event | None:
+        return next((held.event for held in self.queues.get(stream, ()) if not held.replayed), None)
+
+    # ── data of waiting events ──────────────────────────────────────────────────────────────────────────────────────
+
+    def unload(self, held: E) -> None:
+        """Drop the data of a waiting event, if it is bytes that the window is short of."""
+        if self._bytes >= OPEN_BYTES_MAX and held.event.data:
+            self._bytes -= len(held.event.data)
+            held.event, held.loaded = held.event._replace(data=b""), False
+
+    def load(self, held: E, event: Event) -> None:
+        """Give an event its data back."""
+        self._bytes += len(event.data)
+        held.event, held.loaded = event, True

@@ -1,0 +1,124 @@
+"""Which events an exception came from that ends a member of a consumer group, and how to word a failure.
+
+An exception knows the calls that it left. The innermost of them that had events at hand was dealing with them; what
+other threads and tasks had in hand at that moment is innocent. Ctrl-C, `SystemExit` and a cancelled task are somebody's
+wish and say nothing of any event.
+"""
+
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum
+from itertools import islice, pairwise
+from traceback import TracebackException, walk_tb
+from types import FrameType
+from typing import Protocol, cast
+
+from rewind.errors import InvalidArgument
+from rewind.events import Event
+from rewind_cluster.names import shown
+
+ITEMS_MAX = 4096  # looked at of each collection: enough to see that it is a batch
+
+
+class Delivery(Protocol):
+    """What an application holds of an event in its hands."""
+
+    event: Event
+
+
+class Blame(Enum):
+    """How sure it is that an event has ended its consumer."""
+
+    CERTAIN = "an attempt is counted, and the last one parks the event"
+    LIKELY = "an attempt is counted, but not the last one"
+    SHARED = "it was in a batch that failed; no attempt is counted"
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """An exception, and the events in hand that the innermost call with any had.
+
+    `named`: each in a variable of its own. `listed`: in collections. `dedicated`: the call is that of a task or a
+    pool's thread which was started for its one event.
+    """
+
+    why: str
+    named: list[Event]
+    listed: list[Event]
+    dedicated: bool
+
+
+def find_failures(error: BaseException, in_hand: Collection[Event], kind: type[Delivery]) -> list[Failure]:
+    """Return the failures within an exception that show any of these events. `kind`: the class of deliveries."""
+    by_id = {id(event): event for event in in_hand}
+    found = (_trace(each, by_id, kind, in_group=each is not error) for each in _failures(error))
+    return [failure for failure in found if failure is not None]
+
+
+def describe(error: BaseException) -> str:
+    """Return an exception as one line."""
+    described = TracebackException(type(error), error, None, compact=True)
+    described.__notes__ = None  # they would follow the line that names the error
+    *_, last = described.format_exception_only()
+    return " ".join(last.split())
+
+
+def check_reason(reason: object) -> str:
+    """Return why an event is parked, as text."""
+    if isinstance(reason, BaseException):
+        return describe(reason)
+    if not isinstance(reason, str):
+        raise InvalidArgument(f"reason {shown(reason)} is neither a text nor an exception")
+    return str.__str__(reason)  # a plain copy, whatever a subclass overrides
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether something went wrong, beyond that somebody wanted an end."""
+    return next(_failures(error), None) is not None
+
+
+def _failures(error: BaseException) -> Iterator[Exception]:
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _failures(each)
+    elif isinstance(error, Exception):
+        yield error
+
+
+def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[Delivery], *, in_group: bool) -> Failure | None:
+    def events(values: Iterable[object]) -> list[Event]:
+        # By class, not by attribute: what users hold may do anything when it is asked.
+        ids = (id(each.event if type(each) is kind else each) for each in values)
+        return [by_id[each] for each in dict.fromkeys(ids) if each in by_id]
+
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    for frame in reversed(frames):
+        values = list(frame.f_locals.values())
+        named, listed = events(values), events(item for value in values for item in _items(value))
+        if named or listed:
+            entry = _entry_frame(frames, in_group=in_group)
+            return Failure(describe(error), named, listed, entry is not None and events(_arguments(entry)) == named)
+    return None
+
+
+def _items(value: object) -> list[object]:
+    items: object = value.values() if type(value) is dict else value
+    if type(value) in (dict, list, tuple, set, deque):
+        with suppress(RuntimeError):  # another thread has changed it
+            return list(islice(cast("Iterable[object]", items), ITEMS_MAX))
+    return []
+
+
+def _entry_frame(frames: list[FrameType], *, in_group: bool) -> FrameType | None:
+    """Return the first call of the pool's thread or the task that an exception was raised in, if that is known."""
+    for caller, called in reversed(list(pairwise(frames))):
+        if caller.f_globals.get("__name__") == "concurrent.futures.thread":
+            return called
+    return frames[0] if in_group else None
+
+
+def _arguments(frame: FrameType) -> list[object]:
+    code = frame.f_code
+    return [frame.f_locals.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]

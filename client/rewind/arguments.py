@@ -12,7 +12,7 @@ from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
 from rewind_cluster.fast import shortcut
-from rewind_cluster.group_messages import ATTEMPTS_MAX, check_group_name
+from rewind_cluster.group_messages import ATTEMPTS_MAX, DELAY_MAX_US, check_group_name
 from rewind_cluster.names import (
     STREAM_BYTES_MAX,
     TYPES_MAX,
@@ -27,7 +27,7 @@ Consistency = Literal["linearizable", "any"]
 
 TIMEOUT_MAX_S = 3600.0  # nodes take no deadline that is further ahead
 RETRY_AFTER_S = 1.0  # unless told otherwise
-RETRY_AFTER_MAX_S = 86_400.0  # what waits holds its stream up, and a place in the window
+RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 ITEMS_MAX = 1 << 16  # taken from an iterable, which may have no end: far more than any argument may have
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 

@@ -83,7 +83,7 @@ def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
 
     def gather() -> None:
         for key, found in replica.index.groups.items():
-            lag = replica.index.position(key[0]) - found.checkpoint - found.settled_count
+            lag = found.lag(replica.index.position(key[0]))
             idle = found.owner == NO_MEMBER or (desk is not None and not desk.is_alive(key))
             rows.append(GroupReport(replica.partition, *key, lag, len(found.parked), idle))
 

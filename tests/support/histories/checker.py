@@ -51,11 +51,12 @@ def check(
     voters: int | None = None,
     copies: int | None = None,
     steady: bool = True,
+    timely: bool = False,
 ) -> list[Violation]:
     """Return every broken promise, by partition.
 
     `voters`: see `histories.replicas`. `copies`: on how many replicas each acknowledged append must stand, where more
-    is known than that they are committed. `steady`: see `histories.grouping`.
+    is known than that they are committed. `steady`, `timely`: see `histories.grouping`.
     """
     own: defaultdict[int, History] = defaultdict(History)
     for operation in history:
@@ -67,7 +68,7 @@ def check(
         violations += check_replicas(replicas, final)
         partition_check = _Partition(partition, final, own[partition])
         violations += partition_check.violations
-        violations += partition_check.group_violations(replicas, final, own[partition], steady=steady)
+        violations += partition_check.group_violations(replicas, final, own[partition], steady=steady, timely=timely)
         violations += check_marks(final, replicas, own[partition].marks)
         if copies is not None:
             violations += partition_check.missing_copies(replicas, final, copies)
@@ -106,12 +107,19 @@ class _Partition:
         ]
 
     def group_violations(
-        self, replicas: Sequence[StoredLog], final: Sequence[StoredEntry], history: History, *, steady: bool
+        self,
+        replicas: Sequence[StoredLog],
+        final: Sequence[StoredEntry],
+        history: History,
+        *,
+        steady: bool,
+        timely: bool,
     ) -> list[Violation]:
         """Return what is wrong with consumer groups, if there are any."""
         if not (history.members or history.said or any(entry.groups for entry in final)):
             return []
-        return Groups(final, replicas, self._stored, history.members, history.said, steady=steady).violations
+        groups = Groups(final, replicas, self._stored, history.members, history.said, steady=steady, timely=timely)
+        return groups.violations
 
     def missing_copies(
         self, replicas: Sequence[StoredLog], final: Sequence[StoredEntry], copies: int

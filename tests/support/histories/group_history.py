@@ -7,7 +7,7 @@ checker can hold them against each other: nothing may be told to the cluster tha
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rewind_cluster.group_messages import Attempt, Park
+from rewind_cluster.group_messages import Attempt, Park, unpack_waits
 from rewind_cluster.group_records import Claim, Replay, Reset, Settle
 
 ACK = "ack"
@@ -16,7 +16,10 @@ PARK = "park"
 
 
 class Handed(NamedTuple):
-    """One delivery. `verdict`: what the application said in the end, "" for nothing, and when; `counts`: the answer."""
+    """One delivery. `verdict`: what the application said in the end, "" for nothing, and when; `counts`: the answer.
+
+    `retry_after_us`: of an event that was given back. `kept`: the cluster had the feature level to keep that delay.
+    """
 
     epoch: int
     position: int
@@ -28,6 +31,8 @@ class Handed(NamedTuple):
     verdict: str = ""
     told_us: int = 0
     counts: bool = False
+    retry_after_us: int = 0
+    kept: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,5 +100,6 @@ def unpacked_said(packed: list[Any]) -> Said:
         fields[3] = [(first, last) for first, last in fields[3]]
         fields[4] = [Attempt(*row) for row in fields[4]]
         fields[5] = [Park(*row) for row in fields[5]]
+        fields[8:9] = [waits and unpack_waits(waits) for waits in fields[8:9]]
     said: Said = _SAID[name](*fields)
     return said

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from histories.logs import GroupView, GroupViews, StoredEntry
+from rewind_cluster.group_messages import Backlog, Waits
 from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle
 
 Key = tuple[int, str]  # context and group
@@ -21,7 +22,8 @@ class Reign:
 
     `usurped`: the epoch of the owner that it replaced without a release, 0 for none. `end`: the index at which it was
     over, None if it is the newest, and `ended_by` what. `settles`: those that count, with their indexes; `acked` and
-    `replayed`: positions that they name.
+    `replayed`: positions that they settle, and `newly` the first of these by settlement. `backlogged`: positions that
+    were in backlogs when it began. `given_back`: by position that waited then, the epoch under which it was given back.
     """
 
     epoch: int
@@ -30,6 +32,9 @@ class Reign:
     settled: frozenset[int]
     failed: dict[int, int]
     usurped: int
+    backlogged: frozenset[int] = frozenset()
+    given_back: dict[int, int] = field(default_factory=dict)
+    newly: list[set[int]] = field(default_factory=list)
     settles: list[tuple[int, Settle]] = field(default_factory=list)
     acked: set[int] = field(default_factory=set)
     parks: set[int] = field(default_factory=set)
@@ -44,12 +49,12 @@ class Reign:
 
     def had_settled(self, position: int) -> bool:
         """Return whether a position was settled when it began."""
-        return position <= self.checkpoint or position in self.settled
+        return (position <= self.checkpoint or position in self.settled) and position not in self.backlogged
 
 
 @dataclass(slots=True)
 class Group:
-    """A group: `settled` are positions beyond `base`, where it began or was put."""
+    """A group: `settled` are positions beyond `base`, where it began or was put, but for those in `backlogs`."""
 
     base: int
     owner: str = ""
@@ -58,10 +63,38 @@ class Group:
     settled: set[int] = field(default_factory=set)
     failed: dict[int, tuple[int, bool]] = field(default_factory=dict)
     parked: dict[int, tuple[int, int]] = field(default_factory=dict)
+    backlogs: list[Backlog] = field(default_factory=list)
+    sequence: int = 0
+    blocked_below: int = 0
+    given_back: dict[int, int] = field(default_factory=dict)
+    delayed_replays: set[int] = field(default_factory=set)
+
+    @property
+    def firsts(self) -> set[int]:
+        """The first positions of backlogs, where the owner has named them."""
+        return {backlog.position for backlog in self.backlogs if backlog.exact}
+
+    def record_waits(self, waits: Waits | None) -> None:
+        """Record what the owner says of waiting events, unless it has said something newer."""
+        if waits is None or waits.sequence <= self.sequence:
+            return
+        self.sequence, self.blocked_below = waits.sequence, waits.blocked_below
+        if waits.backlogs is not None:
+            self.backlogs = list(waits.backlogs)
+        for position, delay_us in waits.delays:
+            (self.delayed_replays.add if delay_us else self.delayed_replays.discard)(position)
+
+    def park(self, position: int, attempts: int) -> None:
+        """Give a position up; a backlog that begins with it goes on with the next version."""
+        self.parked[position] = (attempts, 0)
+        for backlog in [each for each in self.backlogs if each.exact and each.position == position]:
+            self.backlogs.remove(backlog)
+            if backlog.version < backlog.last_version:
+                self.backlogs.append(backlog._replace(version=backlog.version + 1, position=position + 1, exact=False))
 
     def is_settled(self, position: int) -> bool:
         """Return whether a position needs no delivery."""
-        return position <= self.base or position in self.settled
+        return (position <= self.base or position in self.settled) and position not in self.firsts
 
     @property
     def checkpoint(self) -> int:
@@ -79,16 +112,19 @@ class Group:
     def charge(self, head: int) -> None:
         """Count an attempt against what the vanished owner may have died of."""
         waiting = {position for position, (_, waits) in self.failed.items() if waits}
-        positions = range(self.base + 1, head + 1)
+        positions = sorted({*range(self.base + 1, head + 1), *self.firsts})
+        positions = [each for each in positions if each >= self.blocked_below or each in self.failed]
         suspect = next((each for each in positions if not self.is_settled(each) and each not in waiting), None)
         if suspect is not None:
             attempts = self.failed.get(suspect, (0, False))[0] + 1
             if attempts >= self.max_attempts:
-                self.parked[suspect] = (attempts, 0)
+                self.park(suspect, attempts)
                 self.settle([suspect])
             else:
                 self.failed[suspect] = (attempts, False)
-        replaying = min((position for position, (_, replay) in self.parked.items() if replay), default=None)
+        replaying = min(
+            {position for position, (_, replay) in self.parked.items() if replay} - self.delayed_replays, default=None
+        )
         if replaying is not None:
             attempts, replay = self.parked[replaying]
             self.parked[replaying] = (attempts, 0 if replay >= self.max_attempts else replay + 1)
@@ -101,7 +137,16 @@ class Group:
             joins = spans and spans[-1][1] + 1 == position
             spans[-1:] = [(spans[-1][0], position)] if joins else [*spans[-1:], (position, position)]
         failed, parked = dict(sorted(self.failed.items())), dict(sorted(self.parked.items()))
-        return GroupView(checkpoint, self.owner, self.epoch, self.max_attempts, tuple(spans), failed, parked)
+        return GroupView(
+            checkpoint,
+            self.owner,
+            self.epoch,
+            self.max_attempts,
+            tuple(spans),
+            failed,
+            parked,
+            tuple(sorted(self.backlogs)),
+        )
 
 
 class GroupModel:
@@ -113,12 +158,16 @@ class GroupModel:
         self.views: dict[int, GroupViews] = {}
         self._groups: dict[Key, Group] = {}
         self._heads: Counter[int] = Counter()
+        self._positions: dict[tuple[int, str, int], int] = {}  # by context, stream and version
         wanted = set(looks)
         self._look(0, wanted)
         for entry in entries:
             for append in entry.appends:
-                self._heads[entry.context] += len(append.ids)
-            for operation in entry.groups:
+                for version in range(append.first_version, append.first_version + len(append.ids)):
+                    self._heads[entry.context] += 1
+                    self._positions[entry.context, append.stream, version] = self._heads[entry.context]
+            for logged in entry.groups:
+                operation = logged._replace(time_us=0) if isinstance(logged, Settle) else logged  # as it was sent
                 key = (operation.context, operation.group)
                 self.operations.setdefault(key, []).append(operation)
                 self._apply(key, entry.index, operation)
@@ -149,6 +198,13 @@ class GroupModel:
         else:
             _replay(group, operation)
 
+    def _backlogged(self, key: Key, group: Group) -> set[int]:
+        return {
+            self._positions.get((key[0], backlog.stream, version), 0)
+            for backlog in group.backlogs
+            for version in range(backlog.version, backlog.last_version + 1)
+        }
+
     def _end(self, key: Key, epoch: int, index: int, operation: Operation) -> None:
         reign = self.reign(key, epoch)
         if reign is not None and reign.end is None:
@@ -170,10 +226,18 @@ class GroupModel:
         if vanished:
             group.charge(head)
         group.failed = {position: (attempts, True) for position, (attempts, _) in group.failed.items()}
+        group.sequence = group.blocked_below = 0
         failed = {position: attempts for position, (attempts, _) in group.failed.items()}
         checkpoint = group.checkpoint
         self.reigns.setdefault(key, {})[index] = Reign(
-            index, claim, checkpoint, frozenset(group.settled), failed, usurped
+            index,
+            claim,
+            checkpoint,
+            frozenset(group.settled),
+            failed,
+            usurped,
+            frozenset(self._backlogged(key, group)),
+            dict(group.given_back),
         )
 
     def _settle(self, key: Key, index: int, settle: Settle, group: Group) -> None:
@@ -183,6 +247,9 @@ class GroupModel:
         named = [*acked, *(each.position for each in settle.attempts), *(park.position for park in settle.parks)]
         if max(named, default=0) > self._heads[key[0]]:
             return
+        before = self._backlogged(key, group)
+        group.record_waits(settle.waits)
+        newly = (acked | before) - self._backlogged(key, group)
         parks = {
             park.position: park
             for park in settle.parks
@@ -191,14 +258,18 @@ class GroupModel:
         for position, attempts, waiting in settle.attempts:
             if group.failed.get(position, (0, False))[0] <= attempts and not group.is_settled(position):
                 group.failed[position] = (attempts, waiting)
+                group.given_back[position] = settle.epoch if waiting else 0
+        for position, park in parks.items():
+            group.park(position, park.attempts)
         group.settle(acked | parks.keys())
-        group.parked |= {position: (park.attempts, 0) for position, park in parks.items()}
         for position in settle.replayed:
             group.parked.pop(position, None)
+        group.delayed_replays &= {position for position, (_, replay) in group.parked.items() if replay}
         reign = self.reign(key, settle.epoch)
         if reign is not None:  # else it names the epoch of a reset, which is nobody's claim
             reign.settles.append((index, settle))
-            reign.acked |= acked
+            reign.newly.append(newly)
+            reign.acked |= newly
             reign.parks |= parks.keys()
             reign.replayed.update(settle.replayed)
         if settle.release:
@@ -219,6 +290,7 @@ class GroupModel:
 def _replay(group: Group, replay: Replay) -> None:
     chosen = list(group.parked) if replay.positions is None else group.parked.keys() & set(replay.positions)
     for position in chosen:
+        group.delayed_replays.discard(position)
         if replay.discard:
             del group.parked[position]
         else:

@@ -8,6 +8,8 @@
   Events whose replay was asked for stand outside of that order.
 * What is settled was acknowledged by the application before that was told, parked by it, or parked for its failures;
   or a filter took it out. So nothing is skipped: all that the checkpoint has passed is one of these.
+* A backlog holds its events unsettled, whatever ranges cover them: they leave it only in one of these ways.
+* Where no clock jumps, an event that was given back does not come again before its delay is over, at any owner.
 * Who releases a claim has told all that its application was told to count.
 * Where clocks go on at about the same rate, an owner that was given up hands out nothing once its successor does.
 
@@ -29,8 +31,8 @@ from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Settl
 class Groups:
     """All that concerns groups in one partition. `violations`: what is wrong.
 
-    `steady`: no clock went much faster than the others. A context whose positions have a hole is left out: the log
-    itself has been complained about.
+    `steady`: no clock went much faster than the others. `timely`: nor did a wall clock jump. A context whose positions
+    have a hole is left out: the log itself has been complained about.
     """
 
     def __init__(
@@ -42,6 +44,7 @@ class Groups:
         said: Sequence[GroupSaid],
         *,
         steady: bool,
+        timely: bool = False,
     ) -> None:
         self.violations: list[Violation] = []
         self._model = GroupModel(entries, [log.committed for log in replicas])
@@ -61,6 +64,9 @@ class Groups:
         self._add_idle(members)
         for (key, _), life in self._lives.items():
             self._check_life(key, life, steady=steady)
+            if timely:
+                lives = {epoch: other for (group, epoch), other in self._lives.items() if group == key}
+                self._found(life.early_problem(lives), life.done)
 
     def _found(self, problem: Problem | None, *operations: MemberDone | GroupSaid) -> None:
         if problem is not None:

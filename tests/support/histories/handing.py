@@ -11,6 +11,8 @@ from rewind_cluster.group_records import Settle
 
 Problem = tuple[Kind, str]
 EVER_US = 1 << 62
+DRIFT_SHARE = 5  # monotonic clocks that are a tenth too fast measure a delay, at most two after each other
+SKEW_US = 4_000_000  # between the wall clocks of two leaders
 
 
 @dataclass(slots=True)
@@ -71,22 +73,45 @@ class Life:
             return None
         return Kind.EVENT_ORDER, f"{what} before position {before} of the same stream was settled"
 
+    def early_problem(self, lives: Mapping[int, "Life"]) -> Problem | None:
+        """Return an event that came again before its delay was over. `lives`: those of the group, by epoch."""
+        last: dict[int, Handed] = {}
+        for position, epoch in self.reign.given_back.items():
+            earlier = [each for each in lives[epoch].handed if each.position == position] if epoch in lives else []
+            told = [each for each in earlier if each.kept and each.attempt == self.reign.failed.get(position)]
+            last.update((position, each) for each in told if not each.replayed)
+        for handed in self.handed:
+            before = last.get(handed.position)
+            if (
+                before is not None
+                and before.counts
+                and before.verdict == NACK
+                and not (before.replayed or handed.replayed)
+            ):
+                slack_us = before.retry_after_us // DRIFT_SHARE + (0 if before.epoch == handed.epoch else SKEW_US)
+                waited_us = handed.at_us - before.told_us
+                if waited_us < before.retry_after_us - slack_us:
+                    text = f"position {handed.position} was given back for {before.retry_after_us} us"
+                    return Kind.EARLY, f"{text}, and handed out under epoch {handed.epoch} after {waited_us}"
+            last[handed.position] = handed
+        return None
+
     # Settlements.
 
     def settlement_problems(self, sent: Mapping[str, GroupSaid]) -> Iterator[Problem]:
         """Yield what was settled without a reason. `sent`: by content, when each settlement was first sent."""
-        earned = set(self.reign.settled)
-        for index, settle in self.reign.settles:
+        earned: set[int] = set()
+        for (index, settle), newly in zip(self.reign.settles, self.reign.newly, strict=True):
             said = sent.get(repr(settle))
             if said is None and any(settle[3:]):  # a leader that does not know the claim yet logs signs of life, too
                 yield Kind.PHANTOM, f"entry {index} holds a settlement that nobody has sent"
             elif said is not None:
-                yield from self._unearned(settle, said.begun_us, earned)
+                yield from self._unearned(settle, newly, said.begun_us, earned)
 
-    def _unearned(self, settle: Settle, by_us: int, earned: set[int]) -> Iterator[Problem]:
+    def _unearned(self, settle: Settle, newly: set[int], by_us: int, earned: set[int]) -> Iterator[Problem]:
         under = f"under epoch {self.reign.epoch}"
-        for position in (each for first, last in settle.settled for each in range(first, last + 1)):
-            is_due = position in self.befores and position > self.reign.checkpoint and position not in earned
+        for position in sorted(newly):
+            is_due = position in self.befores and not self.reign.had_settled(position) and position not in earned
             if is_due and not self.count(position, ACK, by_us=by_us):
                 yield Kind.UNEARNED, f"position {position} was settled {under}, and had not been acknowledged"
             earned.add(position)

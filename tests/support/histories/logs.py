@@ -16,6 +16,7 @@ from histories.recording import digest_of
 from rewind_cluster.columns import ID_BYTES, Events, starts, unpack_events
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.group_messages import Backlog
 from rewind_cluster.group_records import Operation, unpack_operation
 from rewind_cluster.names import CONTROL
 from rewind_cluster.records import RecordKind, Run, iterate_body, unpack_marking, unpack_run
@@ -70,6 +71,7 @@ class GroupView(NamedTuple):
     settled: tuple[tuple[int, int], ...]
     failed: dict[int, tuple[int, bool]]
     parked: dict[int, tuple[int, int]]
+    backlogs: tuple[Backlog, ...] = ()
 
 
 GroupViews = dict[tuple[int, str], GroupView]  # by context and group
@@ -136,6 +138,7 @@ def views_of(table: GroupTable) -> GroupViews:
             tuple(state.settled),
             {position: (failures.attempts, failures.waiting) for position, failures in sorted(state.failed.items())},
             {position: (parked.attempts, parked.replay) for position, parked in sorted(state.parked.items())},
+            tuple(sorted(state.backlogs)),
         )
         for key, state in sorted(table.items())
     }

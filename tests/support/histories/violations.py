@@ -37,6 +37,7 @@ class Kind(StrEnum):
     UNEARNED = "unearned settlement"  # settled, and no application had dealt with it
     LOST_SETTLEMENT = "lost settlement"  # told to the application as counting, and released without it
     ATTEMPTS = "attempts"  # a delivery counts otherwise than what has failed before
+    EARLY = "early retry"  # an event that was given back came again before its delay was over
     MARK = "wrong mark"  # a tracking mark does not rise in the log, or a replica has another value than its log
     CONTEXT = "wrong context"  # a deleted context is still there, or one that was not deleted is gone
 

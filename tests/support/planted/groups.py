@@ -4,6 +4,7 @@ from planted.plant import Change, Plant
 from rewind.core.group_claim import Claim
 from rewind.core.group_member import Member
 from rewind.core.group_report import Reporting
+from rewind.core.group_window import Window
 from rewind_node.partition.group_coordinator import Coordinator
 from rewind_node.partition.group_requests import GroupDesk
 from rewind_node.partition.group_state import GroupState, _union
@@ -22,7 +23,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Claim.take,
+                Claim._hand_out,
                 """
                   self.in_hand += 1
                 + self.reporting.settled(held.position, now_us, urgent=False)
@@ -87,6 +88,57 @@ PLANTS = (
         in_groups=True,
     ),
     Plant(
+        "delay forgotten on takeover",
+        "a new owner is not told how long an event still waits",
+        "an event that was given back for long comes at once, and uses up its attempts",
+        7,
+        ("everything", "calm", "crashes", "cuts"),
+        (
+            Change(
+                GroupState.claim,
+                """
+                  self.sequence = self.blocked_below = 0
+                + self.timers = {}
+                """,
+            ),
+        ),
+        in_groups=True,
+    ),
+    Plant(
+        "backlog not extended",
+        "a member passes over the events of a stream that has a backlog, and does not add them to it",
+        "they are settled, and nobody has dealt with them",
+        7,
+        ("everything", "calm", "crashes", "cuts"),
+        (
+            Change(
+                Window.extend_backlog,
+                """
+                - if event.version > backlog.last_version:
+                + if False:
+                """,
+            ),
+        ),
+        in_groups=True,
+    ),
+    Plant(
+        "batch blamed on each of its events",
+        "the failure of a batch counts as that of each event in it",
+        "innocent events are parked",
+        7,
+        ("everything", "calm", "crashes", "cuts"),
+        (
+            Change(
+                Claim.fail,
+                """
+                - if held.replayed or (is_last and blame is Blame.CERTAIN):
+                + if held.replayed or is_last or blame is Blame.SHARED:
+                """,
+            ),
+        ),
+        in_groups=True,
+    ),
+    Plant(
         "release that tells nothing",
         "a member that gives a partition up does not tell what was settled since its last report",
         "what was acknowledged is delivered again, though nobody has failed",
@@ -130,20 +182,23 @@ PLANTS = (
             Change(
                 Claim._enter,
                 """
-                - if len(lane) == 1:
-                + if True:
+                - if self.window.add(held):
+                + if self.window.add(held) or True:
+                """,
+            ),
+            Change(
+                Window.remove,
+                """
+                - first = queue.popleft()
+                - assert first is held
+                + queue.remove(held)
                 """,
             ),
             Change(
                 Claim._close,
                 """
-                - first = lane.popleft()
-                - assert first is held
-                - if lane:
-                -     self._begin(lane[0], now_us)
-                - else:
-                + lane.remove(held)
-                + if not lane:
+                - if following is not None:
+                + if False:
                 """,
             ),
         ),

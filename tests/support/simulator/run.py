@@ -79,7 +79,8 @@ def _course(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
     verdict = Verdict(world, plan, workload)
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
-    violations = check(workload.history, verdict.logs(), steady=steady)
+    timely = steady and all(fault.kind != "clock-jump" for fault in plan.faults)
+    violations = check(workload.history, verdict.logs(), steady=steady, timely=timely)
     return [*verdict.findings, *map(of_violation, violations)]
 
 

@@ -14,6 +14,7 @@ from histories.group_history import ACK, NACK, PARK
 
 DEADLY = "deadly"
 DRAWN_OF = 10_000  # shares are parts of it
+LONG_RETRY_OF = 2  # one in so many failing events waits long, where its group has such delays
 SLOW_US = 6_000_000
 RETRIES_AFTER_US = (0, 100_000, 1_500_000)
 
@@ -26,7 +27,7 @@ class Fate(NamedTuple):
     retry_after_us: int = 0
 
 
-def fate_of(name: str, shares: Mapping[str, int], attempt: int, *, replayed: bool) -> Fate:
+def fate_of(name: str, shares: Mapping[str, int], attempt: int, *, replayed: bool, long_retry_us: int = 0) -> Fate:
     """Return what comes of the delivery of an event. `name` tells the event, `shares` how many are of each kind."""
     drawn = int.from_bytes(blake2b(name.encode(), digest_size=8).digest())
     chance, further = drawn % DRAWN_OF, drawn // DRAWN_OF
@@ -34,6 +35,8 @@ def fate_of(name: str, shares: Mapping[str, int], attempt: int, *, replayed: boo
     kind = next((kind for kind, bound in zip(shares, bounds, strict=True) if chance < bound), "")
     if replayed:
         return Fate(ACK if further % 2 else PARK)
+    if kind in ("flaky", "hopeless") and attempt == 1 and long_retry_us and further % LONG_RETRY_OF == 0:
+        return Fate(NACK, retry_after_us=long_retry_us)
     if kind == "hopeless" or (kind == "flaky" and attempt <= 1 + further % 2):
         return Fate(NACK, retry_after_us=RETRIES_AFTER_US[further % len(RETRIES_AFTER_US)])
     if kind == "bad":

@@ -6,6 +6,8 @@ new), `types`, `prefix`, `max_attempts`. Kinds, and what their arguments tell be
 - `member`: one member, through all its `lives`. A life is for how many ms, and how it ends, "close" or "kill"; None: to
   the end of the run. Between two it rests for `rest_ms`. `hands`: how many events it works on at a time; `work_ms`: how
   long on each. `fates`: how many events in 10,000 are flaky, hopeless, bad, slow, deadly (`simulator.clients.members`).
+  In half of the groups also `window`, so small that streams get backlogs, and `long_retry_ms`, a delay of some flaky
+  events that outlasts their owners.
 - `operate`: `what`: "replay" or "discard" all that is parked, or "reset" to `share` hundredths of what is known to be
   there.
 """
@@ -30,6 +32,9 @@ REPLAY_CHANCE = 0.6
 DISCARD_CHANCE = 0.2
 RESET_CHANCE = 0.25
 TIMEOUT_MS = 5_000
+WAITS_CHANCE = 0.5
+WINDOWS = (4, 8, 16)
+LONG_RETRY_MS = 12_000
 
 Drawn = tuple[int, int, str, dict[str, Any]]
 
@@ -46,6 +51,11 @@ def draw_group_operations(random: Random, shape: Shape, after: int) -> list[Oper
     drawn: list[Drawn] = []
     for name in NAMES[: 1 + (random.random() < SECOND_CHANCE)]:
         drawn += _draw_group(random, shape, name)
+    for name in NAMES:
+        if random.random() < WAITS_CHANCE:
+            waits = {"window": random.choice(WINDOWS), "long_retry_ms": LONG_RETRY_MS}
+            for _, _, kind, arguments in drawn:
+                arguments.update(waits if kind == "member" and arguments["group"] == name else {})
     return [Operation(number, *each) for number, each in enumerate(drawn, after + 1)]
 
 

@@ -19,7 +19,7 @@ from rewind.core.group_claim import Held
 from rewind.core.group_deliveries import Deliveries
 from rewind.core.group_requests import Joining, Membership
 from rewind.core.requests import Call
-from rewind_cluster.group_messages import MEMBER_BYTES
+from rewind_cluster.group_messages import GROUP_WINDOW, MEMBER_BYTES
 from simulator.clients.fates import DEADLY, Fate, fate_of
 from simulator.clients.recording import Tag
 from simulator.plan import Operation
@@ -105,7 +105,8 @@ class Worker:
         application.recorder.end_scan(tag)
         name = f"{application.seed}/{self._operation.number}/{tag}"
         member = blake2b(name.encode(), digest_size=MEMBER_BYTES).digest()
-        who = replace(joining.membership(), member=member, label=application.machine.name)
+        window = self._operation.arguments.get("window", GROUP_WINDOW)
+        who = replace(joining.membership(), member=member, label=application.machine.name, window=window)
         self.life = Life(self, application, self._operation, who, tag, begun_us)
         self.life.hurried = self._hurried
         if not self._hurried and self._lives[0] is not None:
@@ -137,6 +138,12 @@ class Worker:
             self._rest()
         elif life in self.leaving:
             self.leaving.remove(life)
+
+    def raised(self, life: "Life") -> None:
+        """Take in that an exception has left the member's `with` block: a supervisor starts it again."""
+        if self.life is life:
+            self._leave(life)
+            self._rest()
 
     def killed(self) -> None:
         """Take in that the machine goes down."""
@@ -187,6 +194,7 @@ class Life:
         self._dead = False
         self._visiting = False
         self._in_hand = 0
+        self._batch_size = 0
         self._handed: dict[int, list[Handed]] = {partition: [] for partition in who.starts}
         machine = application.machine
         self._groups = machine.core.groups
@@ -222,6 +230,7 @@ class Life:
         if self._polls and not self._in_hand and not self._over:
             for each in self.deliveries.take_batch(hands):
                 self._work_on(each)
+            self._batch_size = self._in_hand
         while not self._polls and self._in_hand < hands and not self._over and (held := self.deliveries.take()):
             self._work_on(held)
 
@@ -242,7 +251,8 @@ class Life:
     def _fate(self, held: Held, attempt: int) -> Fate:
         """Return what comes of a delivery. At the end of a run nobody dies, and what fails is soon tried again."""
         name = f"{self._application.seed}/{self._who.group}/{held.event.id.hex}"
-        fate = fate_of(name, self._arguments["fates"], attempt, replayed=held.replayed)
+        long_retry_us = self._arguments.get("long_retry_ms", 0) * 1000
+        fate = fate_of(name, self._arguments["fates"], attempt, replayed=held.replayed, long_retry_us=long_retry_us)
         if not self.hurried:
             return fate
         return Fate(ACK if fate.verdict == DEADLY else fate.verdict, retry_after_us=HURRIED_RETRY_US)
@@ -252,6 +262,9 @@ class Life:
             return
         if self._application.machine.paused:
             self._application.later(PAUSED_US, partial(self._done, held, place, fate))
+            return
+        if fate.verdict == DEADLY and self._polls and self._worker.life is self:
+            self._raise(held, place)
             return
         if fate.verdict == DEADLY:
             self.die()
@@ -270,8 +283,20 @@ class Life:
         handed = self._handed[held.claim.partition]
         now_us = self._application.world.now_us
         handed[place] = handed[place]._replace(verdict=fate.verdict, told_us=now_us, counts=counts)
+        if fate.verdict == NACK:
+            handed[place] = handed[place]._replace(
+                retry_after_us=fate.retry_after_us, kept=held.claim.reporting.keeps_waits
+            )
         self._in_hand -= 1
         self._changed()
+
+    def _raise(self, held: Held, place: int) -> None:
+        """End with an exception. The history has a failure only of an event that was a batch of its own."""
+        if self._batch_size == 1:
+            handed, now_us = self._handed[held.claim.partition], self._application.world.now_us
+            handed[place] = handed[place]._replace(verdict=NACK, told_us=now_us, counts=not held.claim.lost)
+        self.deliveries.suspect("a row is refused")
+        self._worker.raised(self)
 
     # Its end.
 

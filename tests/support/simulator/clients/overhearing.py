@@ -10,6 +10,7 @@ from typing import Any
 
 from histories.group_history import GroupSaid, Said
 
+from rewind_cluster import levels
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, Hello
 from rewind_cluster.group_messages import (
     Attempt,
@@ -23,6 +24,7 @@ from rewind_cluster.group_messages import (
     SettleGroup,
     unpack_ranges,
     unpack_rows_of,
+    unpack_waits,
 )
 from rewind_cluster.group_records import Claim, Replay, Reset, Settle
 
@@ -91,13 +93,14 @@ def _said(message: Any) -> Said | None:
     """Return what a message says as the log would have it, or None if it only says that a member lives."""
     key = message.context, message.group
     if isinstance(message, ClaimGroup):
-        return Claim(*key, message.member, message.start, message.max_attempts, 0)
+        return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= levels.V0_3)
     if isinstance(message, ResetGroup):
         return Reset(*key, message.checkpoint)
     if isinstance(message, ReplayParked):
         return Replay(*key, message.positions, message.discard)
     attempts, parks = unpack_rows_of(Attempt, message.attempts), unpack_rows_of(Park, message.parks)
     settled = unpack_ranges(message.settled)
-    if not (settled or attempts or parks or message.replayed or message.release):
+    waits = None if message.waits is None else unpack_waits(message.waits)
+    if not (settled or attempts or parks or message.replayed or message.release or waits):
         return None
-    return Settle(*key, message.epoch, settled, attempts, parks, list(message.replayed), message.release)
+    return Settle(*key, message.epoch, settled, attempts, parks, list(message.replayed), message.release, waits)

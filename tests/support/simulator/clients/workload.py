@@ -136,8 +136,8 @@ class Workload:
                     yield f"{where} has no state at a leader"
                 elif not state.owner:
                     yield f"{where} has no owner"
-                elif state.checkpoint < (head := replica.index.position(calls.origin.context)):
-                    yield f"{where}: its checkpoint is {state.checkpoint} of {head}"
+                elif state.settled_through < (head := replica.index.position(calls.origin.context)):
+                    yield f"{where}: its checkpoint is {state.settled_through} of {head}"
                 elif state.replays:
                     yield f"{where}: positions {state.replays} are not replayed"
 

@@ -38,6 +38,10 @@ class WallClocks:
         self._offset_us = wall_us - now_us
         return now_us + (self._agreed_us if self._is_ahead(self._offset_us) else self._offset_us)
 
+    def agreed_us(self, now_us: int) -> int:
+        """Return the time that most clocks show, whether ours is ahead of it or behind."""
+        return now_us + self._agreed_us
+
     def own_us(self, now_us: int) -> int:
         """Return what this node's wall clock shows, right or wrong, for the others."""
         return max(0, now_us + self._offset_us)

@@ -66,6 +66,8 @@ class RandomIds:
 
 INTEGER_MIN = -(1 << 63)  # what msgpack can hold
 INTEGER_MAX = (1 << 64) - 1
+_SCALARS = (int, float, NoneType)
+_CONTAINERS = (list, tuple, dict, Mapping)  # the abstract class last, because testing for it is slow
 EVENT_BYTES = 32  # of an event beside its type, data and metadata: its ID and what msgpack adds
 TYPES_CACHED_MAX = 1024  # an application has dozens of types and checks one with every event
 
@@ -221,7 +223,7 @@ def _data(data: object) -> bytes:
 
 
 def _metadata(metadata: object) -> bytes | None:
-    if metadata is None or (isinstance(metadata, Mapping) and not metadata):
+    if metadata is None or (isinstance(metadata, (dict, Mapping)) and not metadata):
         return None
     return pack_metadata(metadata)
 
@@ -234,7 +236,7 @@ def pack_metadata(metadata: object) -> bytes:
     """Return metadata, packed. Raises `InvalidArgument` or `TooLarge`."""
     if type(metadata) is PackedMetadata:
         return bytes(metadata)
-    if not isinstance(metadata, Mapping):
+    if not isinstance(metadata, (dict, Mapping)):
         raise InvalidArgument(f"an event's metadata {shown(metadata)} is not a mapping; nothing was sent")
     try:
         packed: bytes = msgpack.packb(_plain_json(metadata))
@@ -261,15 +263,15 @@ def _plain_json(metadata: Mapping[Any, object]) -> dict[str, object]:
         is_map = type(container) is dict
         for key, value in container.items() if is_map else enumerate(container):
             if is_map:
-                size += len(_key(key))
+                size += len(key if type(key) is str else _key(key))
             if isinstance(value, str):
                 size += len(value)
-            elif isinstance(value, list | tuple | Mapping):
-                size += len(value)  # a byte for each item
-                container[key] = inner = dict(value) if isinstance(value, Mapping) else list(value)
-                pending.append((inner, depth + 1))
-            else:
+            elif isinstance(value, _SCALARS) or not isinstance(value, _CONTAINERS):
                 _check_scalar(value)
+            else:
+                size += len(value)  # a byte for each item
+                container[key] = inner = list(value) if isinstance(value, (list, tuple)) else dict(value)
+                pending.append((inner, depth + 1))
             if size > METADATA_BYTES_MAX:
                 raise TooLarge(f"metadata is over the limit of {METADATA_BYTES_MAX} bytes; nothing was sent")
     return copy

@@ -124,7 +124,7 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
         # What it is instead may be a stranger's: too deep, or too long, to be shown.
         found = "empty" if isinstance(text, str) else f"of type {type(text).__name__}"
         raise InvalidArgumentError(f"{what} is {found}, not a text of 1 to {bytes_max} bytes")
-    text = str.__str__(text)  # a plain copy: the encoder knows no subclasses, and sends an enum's value
+    text = str.__str__(text)  # a plain copy: a subclass may override how it is encoded, hashed or compared
     try:
         size = len(text.encode())
     except UnicodeEncodeError:

@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -56,39 +57,51 @@ def port_of(program: subprocess.Popen[str]) -> int:
     return next(int(found[1]) for line in program.stderr if (found := re.search(r"running on \S+:(\d+)", line)))
 
 
-def ask(port: int, method: str, path: str) -> tuple[int, Any]:
+def ask(port: int, path: str, key: str | None = None, **body: object) -> tuple[int, Any]:
+    """Send a query, or with a key a command."""
     with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
-        connection.request(method, path)
+        if key is None:
+            connection.request("GET", path)
+        else:
+            headers = {"Idempotency-Key": key, "Content-Type": "application/json"}
+            connection.request("POST", path, json.dumps(body), headers)
         response = connection.getresponse()
         return response.status, json.load(response)
 
 
-def test_the_web_application_counts_others_votes_and_tells_of_failures(memory: MemoryCluster) -> None:
+def test_the_web_application_takes_a_command_once_and_reads_its_writes(memory: MemoryCluster) -> None:
     with running("web_application.py", f"{memory.url}?timeout=2", "--port=0") as program:
         port = port_of(program)
+        pay = partial(ask, port, "/orders/7/payments")
 
-        assert ask(port, "POST", "/votes/tea") == (201, {"tea": 1})
-        assert ask(port, "POST", "/votes/ink")[0] == 404
-        with memory.storage_full():
-            assert ask(port, "POST", "/votes/tea")[0] == 503
+        first = pay("a", cents=990)
+        assert ask(port, f"/orders/7?token={first[1]['token']}")[1]["paid_cents"] == 990
+        assert (first[0], pay("a", cents=990), pay("a", cents=1)[0]) == (201, first, 409)
+        with memory.outcome_unknown(written=True):
+            assert pay("b", cents=10)[0] == 503
+        assert ask(port, f"/orders/7?token={pay('b', cents=10)[1]['token']}")[1]["paid_cents"] == 1000
+        assert [ask(port, path)[0] for path in ("/orders/8", "/orders/7?token=wrong")] == [404, 400]
+
         with rewind.connect(memory.url) as store:
-            store.append("votes-water", rewind.NewEvent("Voted", b"{}"))
-        while len(votes := ask(port, "GET", "/votes")[1]) < 2:
-            pass
-        assert votes == {"tea": 1, "water": 1}
+            store.append("order-9", rewind.NewEvent("PaymentReceived", b"no JSON"))
+        while (status := ask(port, "/receipts/status")[1])["lag"] or ask(port, "/orders/7")[1]["receipts"] < 2:
+            assert program.poll() is None
+        assert [each["stream"] for each in status["parked"]] == ["order-9"]
+        assert ask(port, "/orders/7") == (200, {"paid_cents": 1000, "receipts": 2})
 
 
-def test_the_web_application_stopped_among_requests_ends_in_order_and_loses_no_vote(memory: MemoryCluster) -> None:
+def test_the_web_application_stopped_among_requests_ends_in_order_and_doubles_nothing(memory: MemoryCluster) -> None:
     source, taken = random.Random(1), 0
-    for stop in (signal.SIGTERM, signal.SIGINT, signal.SIGTERM):
+    for stop in (signal.SIGTERM, signal.SIGINT):
         with running("web_application.py", memory.url, "--port=0") as program:
             port = port_of(program)
-            assert ask(port, "GET", "/votes")[1].get("tea", 0) == taken
+            assert ask(port, "/orders/7/payments", "0", cents=1)[1]["version"] == 1
 
             threading.Timer(source.uniform(0, 0.1), program.send_signal, [stop]).start()
             with suppress(ConnectionError):
                 while True:
-                    assert ask(port, "POST", "/votes/tea") == (201, {"tea": taken + 1})
+                    token = ask(port, "/orders/7/payments", str(taken), cents=1)[1]["token"]
+                    assert ask(port, f"/orders/7?token={token}")[1]["paid_cents"] == taken + 1
                     taken += 1
 
             said = program.stderr.read()

@@ -1,0 +1,52 @@
+"""The recipes of client/README.md, run as they are written."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rewind
+from rewind import NewEvent
+from rewind_node.testing import MemoryCluster
+
+GUIDE = (Path(__file__).parents[2] / "client" / "README.md").read_text("utf-8")
+
+
+@pytest.fixture
+def names() -> Iterator[dict[str, Any]]:
+    with MemoryCluster(partitions=1) as cluster, rewind.connect(cluster.url) as store:
+        yield {"rewind": rewind, "NewEvent": NewEvent, "store": store}
+
+
+def run(heading: str, names: dict[str, Any], block: int = 0) -> None:
+    section = GUIDE.split(f"# {heading}\n")[1]
+    exec(re.findall(r"```python\n(.*?)```", section, re.DOTALL)[block], names)  # noqa: S102 - our own guide
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_the_loop_of_deciding_appends_its_decision_even_an_empty_one(names: dict[str, Any], count: int) -> None:
+    run("Appending", names | {"decide": lambda _: [NewEvent("T", b"")] * count}, block=1)
+
+    assert names["store"].version("order-1") == count
+
+
+def test_the_recipes_for_ids_write_each_event_once(names: dict[str, Any]) -> None:
+    run("Event IDs and idempotency", names)
+    run("Correlation and causation IDs", names)
+
+    [invoice] = names["store"].read("invoices-2")
+    assert invoice.metadata == {"correlation_id": "request-81", "causation_id": str(names["cause"].id)}
+
+
+def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -> None:
+    run("Snapshots", names)
+    states = []
+
+    for count in (120, 5):
+        names["store"].append("cart-1", [NewEvent("ItemAdded", b"")] * count)
+        states.append(names["load"]("cart-1"))
+
+    assert states == [(120, 120), (125, 125)]
+    assert names["store"].version("snapshot-cart-1") == 1

@@ -121,8 +121,8 @@ class AsyncStore:
         It has this store's timeout and tracing. Closing it ends its own subscriptions and groups, and need not be done;
         closing the store from `connect_async` closes all. Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
 
-        >>> context = await store.create_context("tenant-7")
-        >>> tenant = await store.with_context("tenant-7")
+        >>> context = await store.create_context("tenant-8")
+        >>> tenant = await store.with_context("tenant-8")
         >>> (await tenant.append("order-1", NewEvent("OrderPlaced", b"{}"))).version, await store.version("order-1")
         (1, 0)
         """

@@ -40,7 +40,16 @@ def runs(draw: st.DrawFn) -> Run:
 
 
 RUNS = runs()
-REFUSALS = st.builds(Refusal, NUMBERS, NUMBERS, NUMBERS, st.text(max_size=9), st.integers(-1, UINT_MAX), NUMBERS)
+REFUSALS = st.builds(
+    Refusal,
+    NUMBERS,
+    NUMBERS,
+    NUMBERS,
+    st.text(max_size=9),
+    st.integers(-1, UINT_MAX),
+    NUMBERS,
+    duplicate_id=st.just("") | st.uuids().map(lambda each: each.hex),
+)
 
 
 _POSITION = st.integers(1, 3) | st.integers(1, 3) | st.integers(0, 4)

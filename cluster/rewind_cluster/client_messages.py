@@ -10,11 +10,12 @@ their own, `rewind_cluster.ranges`, and so have consumer groups, `rewind_cluster
 from enum import IntEnum
 from typing import Any
 
-import msgpack
+import msgspec
 
+from rewind_cluster.columns import Column
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.levels import FIRST
-from rewind_cluster.wire import Codec, Frame, check_shape, message, unpack_frame
+from rewind_cluster.wire import ENCODER, Codec, Frame, message
 
 CLIENT_CODEC = Codec()
 ANY_VERSION = -1  # `expected` of an append that takes any version
@@ -413,17 +414,29 @@ def elsewhere(partition: int, leader: str) -> str:
     return f"the node asked does not lead partition {partition}{doubt}"
 
 
-def pack_chunk(rows: list[tuple[int, int, int, bytes]]) -> Frame:
+class ChunkRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One append in a `StreamIs`: version, position and timestamp of its first event, and its packed events.
+
+    Fields that a later version adds are ignored.
+    """
+
+    first_version: int
+    position: int
+    timestamp: int
+    events: bytes
+
+
+_decode_chunk = msgspec.msgpack.Decoder(Column[ChunkRow]).decode
+
+
+def pack_chunk(rows: list[ChunkRow]) -> Frame:
     """Return the second frame of a `StreamIs`."""
-    chunk: bytes = msgpack.packb(rows)
-    return chunk
+    return ENCODER.encode(rows)
 
 
-def unpack_chunk(frame: Frame) -> list[Any]:
-    """Return a chunk's `[first version, position, timestamp, events]` arrays, their shape verified."""
-    chunk = unpack_frame(frame)
-    if type(chunk) is not list:
-        raise ProtocolError("a chunk of a stream is not an array")
-    for row in chunk:
-        check_shape("a row of a chunk", row, int, int, int, bytes)
-    return chunk
+def unpack_chunk(frame: Frame) -> list[ChunkRow]:
+    """Return the rows of a chunk, their shape verified but not their events, or raise `ProtocolError`."""
+    try:
+        return _decode_chunk(frame)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolError(f"a chunk of a stream cannot be read: {error}") from error

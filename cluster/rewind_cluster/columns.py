@@ -13,10 +13,12 @@ a packed map each, or nil for all where no event has any.
 """
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgpack
 import msgspec
+from msgspec.structs import astuple
 
 from rewind_cluster import wire
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
@@ -52,10 +54,10 @@ class Events(NamedTuple):
         if metadatas is not None and not any(metadatas):
             metadatas = None  # it was a neighbour that had some
         ids = self.ids[start * ID_BYTES : stop * ID_BYTES]
-        return Events(ids, self.types[start:stop], self.datas[start:stop], metadatas)
+        return _new_events((ids, self.types[start:stop], self.datas[start:stop], metadatas))
 
 
-class _Columns(msgspec.Struct, array_like=True):
+class _Columns(msgspec.Struct, array_like=True, gc=False):
     """Events as they are packed. What a later version adds behind them is passed over."""
 
     ids: bytes
@@ -64,7 +66,8 @@ class _Columns(msgspec.Struct, array_like=True):
     metadatas: Column[bytes | None] | None
 
 
-_DECODER = msgspec.msgpack.Decoder(_Columns)
+_decode = msgspec.msgpack.Decoder(_Columns).decode
+_new_events = partial(tuple.__new__, Events)  # as `Events._make`, without a call of a Python function
 
 
 def size_of(counts: Counts, length: int) -> int:
@@ -123,13 +126,15 @@ def unpack_types(packed: bytes | memoryview, count: int) -> list[str]:
 
 def _read(packed: bytes | memoryview) -> Events:
     """Return events whose columns have the right types and lengths; raises `msgspec.MsgspecError` and `ValueError`."""
-    columns = _DECODER.decode(packed)
-    events = Events(columns.ids, columns.types, columns.datas, columns.metadatas)
-    count = len(events.types)
-    lengths = (len(events.ids), len(events.datas), count if events.metadatas is None else len(events.metadatas))
-    if lengths != (count * ID_BYTES, count, count) or not count:
+    ids, types, datas, metadatas = columns = astuple(_decode(packed))
+    count = len(types)
+    if (
+        not 0 < count == len(datas)
+        or len(ids) != count * ID_BYTES
+        or (metadatas is not None and len(metadatas) != count)
+    ):
         raise ValueError("they are not four columns of the same length")
-    return events
+    return _new_events(columns)
 
 
 def check_events(packed: bytes, count: int) -> Events:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 import msgspec
+from msgspec.structs import astuple
 from xxhash import xxh3_64_intdigest
 
 from rewind_cluster.columns import Counts, are_counts
@@ -127,7 +128,17 @@ class Marking(NamedTuple):
     marks: dict[str, int]
 
 
+class _PackedRecord(msgspec.Struct, array_like=True, gc=False):
+    """A record as it is stored. Fields that a later version adds are ignored."""
+
+    kind: int
+    checksum: int
+    payload: bytes
+    events: bytes
+
+
 _pack = msgspec.msgpack.Encoder().encode
+_decode_record = msgspec.msgpack.Decoder(_PackedRecord).decode
 
 
 def _checksum(packed: bytes, events: bytes) -> int:
@@ -159,10 +170,10 @@ def pack_refusal(refusal: Refusal) -> bytes:
 def unpack_record(record: bytes | memoryview) -> Record:
     """Return one record, its checksum verified, or raise `DamagedError`. Its `offset` is 0."""
     try:
-        kind, checksum, packed, events = msgpack.unpackb(record)[:4]
+        kind, checksum, packed, events = astuple(_decode_record(record))
         if _checksum(packed, events) != checksum:
             raise DamagedError("a record fails its checksum")
-        return Record(0, len(record), int(kind), list(msgpack.unpackb(packed)), bytes(events))
+        return Record(0, len(record), kind, list(msgpack.unpackb(packed)), events)
     except DamagedError:
         raise
     except Exception as error:

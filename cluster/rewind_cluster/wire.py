@@ -103,16 +103,6 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
     return register
 
 
-def unpack_frame(frame: Frame) -> Any:
-    """Return what a msgpack frame holds, or raise `ProtocolError`."""
-    if len(frame) > MESSAGE_BYTES_MAX:
-        raise ProtocolError(f"a frame of {len(frame)} bytes is over the limit of {MESSAGE_BYTES_MAX}")
-    try:
-        return unpack(frame)
-    except Exception as error:  # msgpack raises a dozen kinds, UnicodeDecodeError among them
-        raise ProtocolError(f"a frame is not msgpack: {error}") from error
-
-
 def unpack(packed: bytes, **hooks: Callable[..., Any]) -> Any:
     """Return what a stranger's msgpack holds; raises what msgpack does.
 

@@ -26,7 +26,7 @@ from fuzzing.material import (
 )
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from rewind_cluster.batches import (
     BATCH_APPENDS_MAX,
@@ -36,7 +36,7 @@ from rewind_cluster.batches import (
     pack_runs,
     unpack_runs,
 )
-from rewind_cluster.client_messages import CLIENT_CODEC, pack_chunk, unpack_chunk
+from rewind_cluster.client_messages import CLIENT_CODEC, ChunkRow, pack_chunk, unpack_chunk
 from rewind_cluster.columns import starts
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import ProtocolError
@@ -56,7 +56,7 @@ from rewind_cluster.raft.messages import (
     pack_envelope,
     unpack_envelope,
 )
-from rewind_cluster.wire import Codec, unpack_frame
+from rewind_cluster.wire import Codec, unpack
 from rewind_node.clients.client_protocol import REQUEST_BYTES_MAX
 from rewind_node.peers.peer_protocol import HEADER_BYTES_MAX
 
@@ -245,7 +245,11 @@ def test_any_chunk_of_a_stream_has_the_shape_of_appends_or_is_a_protocol_error(f
     except ProtocolError:
         return
 
-    assert all([type(item) for item in row[:4]] == [int, int, int, bytes] for row in rows)
+    assert all([type(item) for item in astuple(row)] == [int, int, int, bytes] for row in rows)
+
+
+def test_a_row_of_a_chunk_may_have_fields_of_a_later_version() -> None:
+    assert unpack_chunk(msgpack.packb([[1, 2, 3, b"events", {"later": [4]}]])) == [ChunkRow(1, 2, 3, b"events")]
 
 
 # Envelopes.
@@ -315,7 +319,11 @@ def broken_envelopes(draw: st.DrawFn) -> tuple[bytes, list[bytes]]:
 def test_any_envelope_is_what_consensus_may_trust_or_a_protocol_error(broken: tuple[bytes, list[bytes]]) -> None:
     packed, frames = broken
     try:
-        envelope = unpack_envelope(unpack_frame(packed), iter(frames))
+        fields = unpack(packed)
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return
+    try:
+        envelope = unpack_envelope(fields, iter(frames))
     except ProtocolError:
         return
 

@@ -270,7 +270,7 @@ PAIRS = st.one_of(  # key, value, how it is read, what comes out
     STREAM_ROWS.map(
         lambda row: (
             *pack_block(BLOCK_KEY, [b"s"], [ROW.pack(*row)], b""),
-            lambda key, value: Block(key, value).row(0),
+            lambda key, value: Block(key, value).rows(0, 1),
             row,
         )
     ),

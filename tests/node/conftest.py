@@ -483,8 +483,8 @@ class TestClient:
         if isinstance(answer, Failed):
             raise AssertionError(f"{Code(answer.code).name}: {answer.text}")
         datas: list[str] = []
-        for _, _, _, packed in unpack_chunk(frames[0]):
-            datas += [data.decode() for data in unpack_events(packed).datas]
+        for row in unpack_chunk(frames[0]):
+            datas += [data.decode() for data in unpack_events(row.events).datas]
         return datas
 
     def version(self, stream: str, *, host: Host | None = None) -> int:

@@ -55,7 +55,7 @@ def read_here(client: RawClient, request: int, context: int, stream: str, deadli
     answer, frames = client.receive(StreamIs | Failed, request=request)
     if isinstance(answer, Failed):
         return answer
-    return [data for row in unpack_chunk(frames[0]) for data in unpack_events(row[3]).datas]
+    return [data for row in unpack_chunk(frames[0]) for data in unpack_events(row.events).datas]
 
 
 def read_until_whole(node: LocalNode, stream: str) -> list[Failed]:

@@ -18,14 +18,14 @@ import heapq
 from collections import deque
 from collections.abc import Iterator
 
-from rewind.core.request_types import Chunk, Names, Range, StoredAppend, View, list_streams, read_chunk, read_range
+from rewind.core.request_types import Chunk, Names, Range, View, list_streams, read_chunk, read_range
 from rewind.core.requests import Request
 from rewind.core.rows import Cursor, Filter
 from rewind.core.starts import Seek, Start
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
-from rewind_cluster.columns import ID_BYTES
+from rewind_cluster.wire import UINT_MAX
 
 CHUNK_EVENTS_MAX = 1000  # one is being consumed and one is on its way: a reader holds two thousand events at most
 CHUNK_BYTES_TARGET = 1024 * 1024
@@ -86,7 +86,10 @@ class StreamRead:
 
     def accept(self, chunk: Chunk) -> list[Event]:
         """Return the events of a chunk that were asked for, in order. After a `ProtocolError` it is as if none came."""
-        events = [event for stored in chunk.appends for event in self._events(stored)][: self._left]
+        low, high = self._after, UINT_MAX  # versions beyond the one and up to the other are wanted
+        if self._last is not None:
+            low, high = (low, self._last - 1) if self._reverse else (self._last, high)
+        events = [event for event in chunk.events if low < event.version <= high][: self._left]
         if events:
             self._check_order(events)
         elif chunk.more and (self._last is not None or not self._reverse):
@@ -105,28 +108,6 @@ class StreamRead:
     def _begin(self, chunk: Chunk) -> None:
         """Note that whoever answers from now on must have got as far: one that lags would say there is no more."""
         self._view = self._view.from_here(chunk.position)
-
-    def _events(self, append: StoredAppend) -> list[Event]:
-        ids, types, datas, metadatas = append.events
-        first = append.first_version
-        low, high = max(first, self._after + 1), first + len(types) - 1
-        if self._last is not None:
-            low, high = (low, min(high, self._last - 1)) if self._reverse else (max(low, self._last + 1), high)
-        places = range(high - first, low - first - 1, -1) if self._reverse else range(low - first, high - first + 1)
-        return [
-            Event(
-                self._stream,
-                first + place,
-                types[place],
-                datas[place],
-                append.timestamp + place,
-                append.position + place,
-                self._partition,
-                ids[place * ID_BYTES : (place + 1) * ID_BYTES],
-                None if metadatas is None else metadatas[place],
-            )
-            for place in places
-        ]
 
     def _check_order(self, events: list[Event]) -> None:
         step = -1 if self._reverse else 1

@@ -4,9 +4,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec import Struct
+
 from rewind.core.requests import Kind, Place, Request
-from rewind.core.rows import Filter, Rows, accept_rows
-from rewind.events import Context
+from rewind.core.rows import Filter, Rows, accept_chunk, accept_rows
+from rewind.events import Context, Event
 from rewind.tokens import Origin
 from rewind_cluster import levels
 from rewind_cluster.client_messages import (
@@ -29,9 +31,7 @@ from rewind_cluster.client_messages import (
     StreamIs,
     StreamsAre,
     VersionIs,
-    unpack_chunk,
 )
-from rewind_cluster.columns import Events, unpack_events
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.ranges import AllIs, GetMarks, GetPosition, MarksAre, PositionIs, ReadAll
 from rewind_cluster.wire import Frame, check_shape
@@ -39,8 +39,7 @@ from rewind_cluster.wire import Frame, check_shape
 Frames = Sequence[Frame]
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(Struct, frozen=True):
     """How new a read must be: linearizable or not, and the position its partition must have reached.
 
     `begun`: a first answer has come, and nothing needs to be newer than that one was.
@@ -68,21 +67,10 @@ class View:
         return View(self.fresh, max(self.at_least, position), begun=True)
 
 
-@dataclass(frozen=True, slots=True)
-class StoredAppend:
-    """An append to a stream as a chunk holds it: its first event's version, position and timestamp."""
+class Chunk(Struct, frozen=True):
+    """The events of some whole appends in the order asked for, the context's newest position, and if there is more."""
 
-    first_version: int
-    position: int
-    timestamp: int
-    events: Events
-
-
-@dataclass(frozen=True, slots=True)
-class Chunk:
-    """A run of a stream's appends in the order asked for, the context's newest position, and whether there is more."""
-
-    appends: list[StoredAppend]
+    events: list[Event]
     position: int
     more: bool
 
@@ -251,8 +239,7 @@ def read_chunk(
         )
 
     def accept(message: StreamIs, frames: Frames) -> Chunk:
-        rows = unpack_chunk(frames[0]) if frames else []
-        return Chunk([_stored_append(row) for row in rows], message.position, message.more)
+        return Chunk(accept_chunk(partition, stream, frames, reverse=reverse), message.position, message.more)
 
     return Request(
         f"reading stream {stream!r} (partition {partition})",
@@ -263,11 +250,6 @@ def read_chunk(
         place=view.place,
         partition=partition,
     )
-
-
-def _stored_append(row: list[Any]) -> StoredAppend:
-    first_version, position, timestamp, packed = row[:4]
-    return StoredAppend(first_version, position, timestamp, unpack_events(packed))
 
 
 def list_streams(

@@ -13,10 +13,12 @@ from functools import partial
 from itertools import chain, islice, repeat
 
 import msgpack
+from msgspec.structs import astuple
 
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster import levels
+from rewind_cluster.client_messages import unpack_chunk
 from rewind_cluster.columns import ID_BYTES, Events, unpack_events
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.fast import shortcut
@@ -95,6 +97,22 @@ def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
     partitions: Iterable[int] = repeat(partition, len(ids))
     columns = (streams, versions, types, datas, timestamps, positions, partitions, ids)
     return list(map(_EVENT, zip(*columns, metadatas or repeat(None, len(ids)), strict=True)))
+
+
+def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, reverse: bool) -> list[Event]:
+    """Return the events of a stream's chunk, or raise `ProtocolError`, or `DamagedError` if they cannot be read."""
+    made: list[Event] = []
+    for row in unpack_chunk(frames[0]) if frames else ():
+        version, position, timestamp, packed = astuple(row)
+        ids, types, datas, metadatas = events = unpack_events(packed)
+        if len(types) == 1:
+            metadata = metadatas[0] if metadatas else None
+            made.append(_EVENT((stream, version, types[0], datas[0], timestamp, position, partition, ids, metadata)))
+        else:
+            run = EventRow(position, timestamp, None, [stream], [version], [len(types)], packed)
+            several = _make_events(partition, run, events)
+            made += reversed(several) if reverse else several
+    return made
 
 
 def accept_rows(

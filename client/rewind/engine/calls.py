@@ -5,7 +5,6 @@ Nothing here waits. What depends on the map reads it without a lock: it is repla
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from os import getpid, urandom
@@ -263,7 +262,7 @@ class Calls:
             self.origin,
             positions,
             {
-                partition: replace(view, at_least=max(view.at_least, positions[partition]))
+                partition: View(view.fresh, max(view.at_least, positions[partition]))
                 for partition, view in views.items()
             },
             self.timeout(timeout),

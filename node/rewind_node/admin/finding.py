@@ -8,6 +8,7 @@ from http import HTTPStatus
 from typing import Any
 
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
+from rewind_cluster.columns import unpack_events
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import check_stream_name, slot
 from rewind_node.admin.lookups import (
@@ -113,9 +114,11 @@ def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int
     newest = head if lookup.version is None else min(lookup.version, head)
     rows = []
     for append in replica.reader.chunk(context, lookup.stream, newest, count, OPENED_BYTES_MAX, reverse=True).appends:
-        for version in range(min(newest, append.last_version), max(newest - count, append.first_version - 1), -1):
+        events = unpack_events(append.events)
+        last_version = append.first_version + events.event_count - 1
+        for version in range(min(newest, last_version), max(newest - count, append.first_version - 1), -1):
             ahead = version - append.first_version
-            event_id, (event_type,), (data,), metadatas = append.events.slice(ahead, ahead + 1)
+            event_id, (event_type,), (data,), metadatas = events.slice(ahead, ahead + 1)
             rows.append(
                 EventRow(
                     version,

@@ -309,10 +309,9 @@ class DataPartition(Replica):
             max(1, min(message.bytes_max, CHUNK_BYTES_MAX)),
             reverse=message.reverse,
         )
-        rows = [(append.first_version, append.position, append.timestamp, append.packed) for append in chunk.appends]
         position = self.index.position(message.context)
         answer = StreamIs(message.request, chunk.version, position, chunk.more, self._clock.latest)
-        self._outbox.send(client, answer, pack_chunk(rows))
+        self._outbox.send(client, answer, pack_chunk(chunk.appends))
         self._outbox.bytes += chunk.opened_bytes  # a small event may stand in a large record
 
     def _serve_all(self, client: Client, message: ReadAll) -> None:

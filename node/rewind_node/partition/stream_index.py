@@ -21,7 +21,7 @@ from rewind_node.partition.sample_sort import SampleSort
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
-from rewind_node.storage.stream_blocks import ROW
+from rewind_node.storage.stream_blocks import ROW, new_row
 
 VERSION_MAX = (1 << 64) - 1
 ROWS_AT_ONCE = 256  # handed on with one call
@@ -87,6 +87,11 @@ def _put_first_rows(fresh: Table, frozen: Table, streams: Sequence[str], rows: l
         else:
             fresh[stream] = rows[place]
     return others
+
+
+def _unpacked(rows: list[bytes], places: range) -> Iterator[StreamRow]:
+    """Return some of the rows, each unpacked only when it is asked for."""
+    return map(new_row, map(ROW.unpack, map(rows.__getitem__, places)))
 
 
 def _first_version(row: bytes) -> int:
@@ -181,15 +186,15 @@ class StreamIndex:
         if reverse:
             for rows in reversed(held):
                 place = bisect_right(rows, after, key=_first_version)
-                yield from (StreamRow._make(ROW.unpack(rows[number])) for number in range(place - 1, -1, -1))
+                yield from _unpacked(rows, range(place - 1, -1, -1))
             yield from self.segments.rows(context, stream, after, reverse=True)
         else:
             if not held or after + 1 < _first_version(held[0][0]):
                 yield from self.segments.rows(context, stream, after, reverse=False)
             for rows in held:
                 place = max(0, bisect_right(rows, after, key=_first_version) - 1)
-                later = (StreamRow._make(ROW.unpack(rows[number])) for number in range(place, len(rows)))
-                yield from (row for row in later if row.last_version > after)
+                place += _last_version(rows[place]) <= after
+                yield from _unpacked(rows, range(place, len(rows)))
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
         """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on."""

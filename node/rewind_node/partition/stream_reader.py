@@ -4,18 +4,17 @@ Whatever is read is verified: the header's and the record's checksum, and that t
 promises. A mismatch is `DamagedError`, never served.
 """
 
-from collections import OrderedDict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from xxhash import xxh3_128_digest
 
-from rewind_cluster.client_messages import Code
-from rewind_cluster.columns import ID_BYTES, Events, pack_events, starts, unpack_events
+from rewind_cluster.client_messages import ChunkRow, Code
+from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, read_place
 from rewind_cluster.errors import ClusterError, DamagedError
-from rewind_cluster.records import RecordKind, Run, unpack_record, unpack_run
+from rewind_cluster.records import RecordKind, unpack_record, unpack_run
 from rewind_node.partition.applying import EventIndex
 from rewind_node.storage.store import Store, StreamRow
 
@@ -23,30 +22,13 @@ OPEN_RUNS_MAX = 8
 FINGERPRINT_BYTES = ID_BYTES + 16  # a refusal under way keeps these, not the events
 
 
-@dataclass(frozen=True, slots=True)
-class StoredAppend:
-    """An append to one stream as it stands in the log: its first event's version, position and timestamp."""
-
-    first_version: int
-    position: int
-    timestamp: int
-    events: Events
-    packed: bytes
-
-    @property
-    def last_version(self) -> int:
-        """The version of its last event."""
-        return self.first_version + self.events.event_count - 1
-
-
-@dataclass(frozen=True, slots=True)
-class Chunk:
+class Chunk(NamedTuple):
     """Some of a stream's appends, in the order asked for. `more`: the stream goes on beyond them.
 
     `opened_bytes`: of all records that had to be opened to get at them.
     """
 
-    appends: list[StoredAppend]
+    appends: list[ChunkRow]
     version: int
     more: bool
     opened_bytes: int
@@ -55,33 +37,42 @@ class Chunk:
 class StoredRun:
     """A record of appends, verified and unpacked: the parts of one stream are often found in one record."""
 
-    def __init__(self, data: bytes, row: StreamRow) -> None:
-        first_position, timestamp = read_place(data)
-        offset = HEADER_BYTES + row.offset
-        record = unpack_record(bytes(data[offset : offset + row.length]))
+    __slots__ = ("_events", "_numbers", "_packed", "_position", "_run", "_starts", "_timestamp")
+
+    def __init__(self, data: bytes, offset: int, length: int) -> None:
+        position, timestamp = read_place(data)
+        record = unpack_record(data[HEADER_BYTES + offset : HEADER_BYTES + offset + length])
         if record.kind != RecordKind.RUN:
             raise DamagedError("an index leads to a record that holds no appends")
-        self._run: Run = unpack_run(record.payload)
+        run = self._run = unpack_run(record.payload)
         self._events = unpack_events(record.events)
         self._packed = record.events
-        self._position = first_position + self._run.place
-        self._timestamp = timestamp + self._run.place
-        run = self._run
-        pieces = starts(run.counts, len(run.streams))
-        self._parts = dict(zip(zip(run.streams, run.first_versions, strict=True), pieces, strict=True))
+        self._position = position + run.place
+        self._timestamp = timestamp + run.place
+        # Where each part starts among the events, and where the last one stops.
+        self._starts = range(len(run.streams) + 1) if run.counts is None else [0, *accumulate(run.counts)]
+        self._numbers: dict[tuple[str, int], int] | None = None  # of the parts, by stream and first version
 
-    def part(self, stream: str, row: StreamRow) -> StoredAppend:
-        """Return one part, by its stream and row."""
-        found = self._parts.get((stream, row.first_version))
-        if found is None or found[1] - found[0] != row.event_count or found[1] > self._events.event_count:
+    def part(self, stream: str, first_version: int, event_count: int) -> ChunkRow:
+        """Return the part that an index row describes."""
+        number = self._find(stream, first_version)
+        start, stop = (0, 0) if number is None else (self._starts[number], self._starts[number + 1])
+        stored_count = len(self._events.types)
+        if not 0 < event_count == stop - start or stop > stored_count:
             raise DamagedError(f"the index of stream {stream!r} leads to another append")
-        start, stop = found
-        if len(self._parts) == 1:
-            events, packed = self._events, self._packed
-        else:
-            events = self._events.slice(start, stop)
-            packed = pack_events(events)
-        return StoredAppend(row.first_version, self._position + start, self._timestamp + start, events, packed)
+        packed = self._packed if event_count == stored_count else pack_events(self._events.slice(start, stop))
+        return ChunkRow(first_version, self._position + start, self._timestamp + start, packed)
+
+    def _find(self, stream: str, first_version: int) -> int | None:
+        """Return the number of a part. Most records are searched once, so only a second search builds a table."""
+        streams, versions = self._run.streams, self._run.first_versions
+        if self._numbers is None:
+            self._numbers = {}
+            if stream in streams and versions[number := streams.index(stream)] == first_version:
+                return number
+        if not self._numbers:
+            self._numbers = dict(zip(zip(streams, versions, strict=True), range(len(streams)), strict=True))
+        return self._numbers.get((stream, first_version))
 
 
 class StoredRuns:
@@ -89,20 +80,20 @@ class StoredRuns:
 
     def __init__(self) -> None:
         self.opened_bytes = 0
-        self._runs: OrderedDict[tuple[int, int], StoredRun] = OrderedDict()
+        self._runs: dict[tuple[int, int], StoredRun] = {}  # by entry and offset, the least recently used first
 
-    def open(self, store: Store, partition: int, row: StreamRow) -> StoredRun:
-        """Return the record that a row leads to, verified."""
-        place = (row.entry_index, row.offset)
-        run = self._runs.get(place)
+    def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
+        """Return the append that an index row leads to, verified."""
+        first_version, event_count, index, offset, length = row
+        runs = self._runs
+        run = runs.pop((index, offset), None)
         if run is None:
-            run = self._runs[place] = StoredRun(store.entry(partition, row.entry_index), row)
-            self.opened_bytes += row.length
-            if len(self._runs) > OPEN_RUNS_MAX:
-                self._runs.popitem(last=False)
-        else:
-            self._runs.move_to_end(place)
-        return run
+            run = StoredRun(store.entry(partition, index), offset, length)
+            self.opened_bytes += length
+            if len(runs) == OPEN_RUNS_MAX:
+                del runs[next(iter(runs))]
+        runs[index, offset] = run
+        return run.part(stream, first_version, event_count)
 
 
 class Part(NamedTuple):
@@ -142,38 +133,35 @@ class StreamReader:
         self, context: int, stream: str, after: int | None, count_max: int, bytes_max: int, *, reverse: bool
     ) -> Chunk:
         """Return appends that hold the events asked for, at least one, at most what the limits allow."""
-        version = self._index.head(context, stream)
-        start = after if after is not None else (version if reverse else 0)
-        appends: list[StoredAppend] = []
+        head = self._index.head(context, stream)
+        start = after if after is not None else (head if reverse else 0)
+        appends: list[ChunkRow] = []
         runs = StoredRuns()
-        count = 0
-        last = start
-        for append in self._appends(context, stream, start, runs, reverse=reverse):
-            appends.append(append)
-            if reverse:
-                count += min(append.last_version, start) - append.first_version + 1
-                last = append.first_version
-            else:
-                count += append.last_version - max(append.first_version, start + 1) + 1
-                last = append.last_version
-            if count >= count_max or runs.opened_bytes >= bytes_max:
+        left = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
+        enough = left - count_max
+        for row, beyond in self._rows(context, stream, start, head, reverse=reverse):
+            appends.append(runs.part(self._store, self._partition, stream, row))
+            left = beyond
+            if left <= enough or runs.opened_bytes >= bytes_max:
                 break
-        more = bool(appends) and (last > 1 if reverse else last < version)
-        return Chunk(appends, version, more, runs.opened_bytes)
+        return Chunk(appends, head, left > 0, runs.opened_bytes)
 
-    def _appends(
-        self, context: int, stream: str, start: int, runs: StoredRuns, *, reverse: bool
-    ) -> Iterator[StoredAppend]:
+    def _rows(
+        self, context: int, stream: str, start: int, head: int, *, reverse: bool
+    ) -> Iterator[tuple[StreamRow, int]]:
+        """Yield a stream's index rows, each with the number of events beyond it. A hole or an overlap is damage."""
         if reverse and start < 1:
             return
-        head = self._index.head(context, stream)
-        version = min(start, head) if reverse else start + 1  # what is told next
-        for number, row in enumerate(self._index.streams.rows(context, stream, start, reverse=reverse)):
-            joins = not number or version == (row.last_version if reverse else row.first_version)
-            if not joins or not row.first_version <= version <= row.last_version:
+        version = min(start, head) if reverse else start + 1  # of the next event
+        is_first = True  # the first row may begin before `start`
+        for row in self._index.streams.rows(context, stream, start, reverse=reverse):
+            first = row.first_version
+            last = first + row.event_count - 1
+            if not first <= version <= last or not (is_first or version == (last if reverse else first)):
                 raise _hole(stream, version)
-            version = row.first_version - 1 if reverse else row.last_version + 1
-            yield runs.open(self._store, self._partition, row).part(stream, row)
+            is_first = False
+            version = first - 1 if reverse else last + 1
+            yield row, version if reverse else head - last
         if version > 0 if reverse else version <= head:
             raise _hole(stream, version)
 
@@ -194,14 +182,16 @@ class StreamReader:
     def _place_of(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
         """Return version, position and timestamp of the last event of a part, if all of its events are stored."""
         stream, expected, wanted = part
-        if not 0 <= expected < self._index.head(context, stream):
+        head = self._index.head(context, stream)
+        if not 0 <= expected < head:
             return None
         last_version = expected + len(wanted) // FINGERPRINT_BYTES
         version = expected
-        for append in self._appends(context, stream, expected, runs, reverse=False):
+        for row, _ in self._rows(context, stream, expected, head, reverse=False):
+            append = runs.part(self._store, self._partition, stream, row)
             skipped = version + 1 - append.first_version
-            taken = min(append.last_version, last_version) - version
-            held = fingerprints(append.events.slice(skipped, skipped + taken))
+            taken = min(row.last_version, last_version) - version
+            held = fingerprints(unpack_events(append.events).slice(skipped, skipped + taken))
             start = (version - expected) * FINGERPRINT_BYTES
             if not _are_same(held, wanted[start : start + len(held)]):
                 return None

@@ -99,10 +99,8 @@ class StreamSegments:
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             _, block = found
-            start, stop = block.places(name)
-            for place in range(start, stop):
-                row = block.row(place)
-                if row.last_version > after:
+            for row in block.rows(*block.places(name)):
+                if row.first_version > after or row.last_version > after:  # the first test spares most rows a call
                     yield row
             found = blocks.after(block) if block.names[-1] <= name else None
 
@@ -111,9 +109,7 @@ class StreamSegments:
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             key, block = found
-            start, stop = block.places(name)
-            for place in reversed(range(start, stop)):
-                row = block.row(place)
+            for row in reversed(block.rows(*block.places(name))):
                 if row.first_version <= after:
                     yield row
             found = blocks.before(key) if block.names[0] >= name else None

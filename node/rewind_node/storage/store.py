@@ -152,7 +152,7 @@ class Store:
         data = self.engine.get(layout.log_table(partition), U64.pack(index))
         if data is None:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
-        return whole(self.engine, partition, index, data)
+        return data if len(data) != PIECE_BYTES else whole(self.engine, partition, index, data)
 
     def entry_place(self, partition: int, index: int) -> tuple[int, int]:
         """Return position and timestamp of an entry's first event, without gathering its pieces."""

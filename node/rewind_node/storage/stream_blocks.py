@@ -18,6 +18,7 @@ import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate
 from struct import Struct
 from zlib import crc32
@@ -43,6 +44,8 @@ _PATTERN_SHIFT = 20  # the highest 12 bits of a checksum say which bits of its w
 _SPREAD = 0x9E37_79B9_7F4A_7C15  # 2^64 over the golden ratio: multiples of it are spread evenly over the 64 bits
 _MIXER = _SPREAD >> 32  # short, as it is multiplied by for each row
 _MIXER_SHIFT = 15
+
+new_row = partial(tuple.__new__, StreamRow)  # as `StreamRow._make`, without a call of a Python function
 
 
 def _pattern(number: int) -> int:
@@ -111,15 +114,16 @@ class Block:
         """Return where a stream's rows start and stop."""
         return bisect_left(self.names, name), bisect_right(self.names, name)
 
-    def row(self, place: int) -> StreamRow:
-        """Return one row."""
-        return StreamRow._make(ROW.unpack_from(self._body, self._rows_start + place * ROW.size))
+    def rows(self, start: int, stop: int) -> list[StreamRow]:
+        """Return the rows from place `start` to before `stop`."""
+        packed = self._body[self._rows_start + start * ROW.size : self._rows_start + stop * ROW.size]
+        return [*map(new_row, ROW.iter_unpack(packed))]
 
     def row_at(self, name: bytes, version: int) -> StreamRow | None:
         """Return a stream's last row that begins at or before `version`, or None."""
         start, stop = self.places(name)
         place = bisect_right(range(stop), version, start, stop, key=self._first_version)
-        return self.row(place - 1) if place > start else None
+        return self.rows(place - 1, place)[0] if place > start else None
 
     def _first_version(self, place: int) -> int:
         version: int

@@ -67,7 +67,7 @@ def test_a_hole_between_chunks_is_never_passed_over(lab: Any) -> None:
     fill(lab, 1, 1, 1)
     read = lab.calls.read("s", 0, None, False, "linearizable", None, None)
     chunk = lab.ask(read.next_request()).result
-    with_hole = Chunk([chunk.appends[0], chunk.appends[2]], chunk.position, more=False)
+    with_hole = Chunk([chunk.events[0], chunk.events[2]], chunk.position, more=False)
 
     with pytest.raises(ProtocolError):
         read.accept(with_hole)

@@ -3,6 +3,7 @@
 import pytest
 from runs_by_hand import answers, run_of, send
 
+from rewind_cluster.columns import unpack_events
 from rewind_cluster.errors import DamagedError
 
 STREAM = "{read}"
@@ -50,7 +51,7 @@ def hide(replica, monkeypatch):
 
 def read(replica, after, *, reverse=False):
     chunk = replica.reader.chunk(1, STREAM, after, 1000, 1_000_000, reverse=reverse)
-    return [data.decode() for append in chunk.appends for data in append.events.datas]
+    return [data.decode() for append in chunk.appends for data in unpack_events(append.events).datas]
 
 
 def test_a_whole_index_is_read_from_anywhere_both_ways(replica, hide):
@@ -104,3 +105,24 @@ def test_an_earlier_answer_is_not_made_of_an_index_with_a_hole(cluster, replica,
     told = cluster.until(lambda: replica.damage)
 
     assert "hole" in told
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_appends_that_share_a_record_are_told_apart_by_stream_and_version(cluster, reverse):
+    client, partition = cluster.client(), cluster.partition_of(STREAM)
+    leader, other = cluster.leader(partition), f"{STREAM}-other"
+    parts = [(other, 0, ["x"]), (STREAM, 0, EVENTS[:2]), (other, 1, ["y", "z"]), (STREAM, 2, EVENTS[2:3])]
+    send(client, leader, partition, [run_of(1, [[part] for part in parts])])
+    answers(client, len(parts))
+
+    chunk = leader.state.replicas[partition].reader.chunk(1, STREAM, None, 1000, 1_000_000, reverse=reverse)
+
+    found = [(row.first_version, row.position, unpack_events(row.events).datas) for row in chunk.appends]
+    assert found == sorted([(1, 2, [b"e1", b"e2"]), (3, 6, [b"e3"])], reverse=reverse)
+
+
+@pytest.mark.parametrize(("after", "reverse", "versions"), [(1, False, [2, 3]), (4, True, [4, 3]), (9, True, [5, 4])])
+def test_a_chunk_ends_with_the_last_event_that_was_asked_for(replica, after, reverse, versions):
+    chunk = replica.reader.chunk(1, STREAM, after, 2, 1_000_000, reverse=reverse)
+
+    assert ([row.first_version for row in chunk.appends], chunk.more) == (versions, True)

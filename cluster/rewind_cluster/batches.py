@@ -117,8 +117,8 @@ def unpack_runs(frames: Sequence[Frame]) -> list[AppendRun]:
         raise ProtocolError(f"a batch is over the limit of {BATCH_APPENDS_MAX} runs or {BATCH_BYTES_MAX} bytes")
     runs: list[AppendRun] = []
     appends = events = last_sequence = 0
-    for head, packed in zip(frames[::2], frames[1::2], strict=True):
-        run = _unpack_run(head, packed)
+    for place in range(0, len(frames), FRAMES_PER_RUN):
+        run = _unpack_run(frames[place], frames[place + 1])
         appends += run.append_count
         events += run.event_count
         if appends > BATCH_APPENDS_MAX or events > BATCH_EVENTS_MAX:

@@ -29,7 +29,8 @@ class HybridClock:
 
     def observe_client(self, timestamp: int, wall_us: int) -> None:
         """Take in a timestamp from a client, at most `CLOCK_AHEAD_MAX_US` ahead of `wall_us`."""
-        self.latest = max(self.latest, min(timestamp, (wall_us + CLOCK_AHEAD_MAX_US) << COUNTER_BITS))
+        if timestamp > self.latest:
+            self.latest = max(self.latest, min(timestamp, (wall_us + CLOCK_AHEAD_MAX_US) << COUNTER_BITS))
 
 
 def microseconds(timestamp: int) -> int:

@@ -38,6 +38,7 @@ HEADER = Struct(">BBHIQQQIIQ16s16s")
 CHECKSUM = Struct(">I")
 SEALED_BYTES = HEADER.size + CHECKSUM.size  # what the header's checksum covers
 HEADER_BYTES = SEALED_BYTES + CHECKSUM.size
+_CHECKED_HEADER = Struct(HEADER.format + "4sI")  # with both checksums
 ENTRY_FORMAT = 1
 DIGEST_BYTES = 16
 NO_DIGEST = bytes(DIGEST_BYTES)  # what the first entry names as its predecessor's
@@ -49,6 +50,10 @@ class EntryKind(IntEnum):
     NOOP = 1  # a new leader's first entry
     MEMBERSHIP = 2  # the group's voters and learners from here on
     RECORDS = 3  # records, see `rewind_cluster.records`
+
+
+# For the hot path: in Python 3.11, looking up a member of an enum takes as long as a function call.
+MEMBERSHIP, RECORDS = EntryKind.MEMBERSHIP, EntryKind.RECORDS
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -114,7 +119,6 @@ class Entry(msgspec.Struct, frozen=True):
     @classmethod
     def decode(cls, data: bytes) -> "Entry":
         """Return the entry in `data`, its checksums and its body's digest verified, or raise `DamagedError`."""
-        header = memoryview(data)[: HEADER.size]
         (
             kind,
             entry_format,
@@ -128,19 +132,22 @@ class Entry(msgspec.Struct, frozen=True):
             timestamp,
             body_digest,
             previous,
+            body_checksum,
+            _,
         ) = _unpack_header(data)
         body = memoryview(data)[HEADER_BYTES:]
         if len(body) != body_bytes:
             raise DamagedError(f"entry {index} has a body of {len(body)} bytes, its header says {body_bytes}")
         stored_digest = digest(body)
-        if stored_digest[: CHECKSUM.size] != data[HEADER.size : SEALED_BYTES]:
+        if not stored_digest.startswith(body_checksum):
             raise DamagedError(f"the body of entry {index} fails its checksum")
         if stored_digest != body_digest:
             raise DamagedError(f"the body of entry {index} fails its digest")
         if entry_format != ENTRY_FORMAT or kind not in _KINDS:
             raise DamagedError(f"entry {index} has unknown kind {kind} or format {entry_format}; upgrade this node")
+        own_digest = digest(data[: HEADER.size])
         return cls(
-            _KINDS[kind], context, term, index, first_position, event_count, timestamp, previous, digest(header), data
+            _KINDS[kind], context, term, index, first_position, event_count, timestamp, previous, own_digest, data
         )
 
 
@@ -153,10 +160,10 @@ def read_place(data: bytes | memoryview) -> tuple[int, int]:
 def _unpack_header(data: bytes | memoryview) -> tuple[Any, ...]:
     if len(data) < HEADER_BYTES:
         raise DamagedError(f"an entry of {len(data)} bytes is shorter than its header")
-    (checksum,) = CHECKSUM.unpack_from(data, SEALED_BYTES)
-    if crc32(data[:SEALED_BYTES]) != checksum:
+    fields = _CHECKED_HEADER.unpack_from(data)
+    if crc32(data[:SEALED_BYTES]) != fields[-1]:
         raise DamagedError("an entry's header fails its checksum")
-    return HEADER.unpack_from(data)
+    return fields
 
 
 _KINDS = {int(kind): kind for kind in EntryKind}

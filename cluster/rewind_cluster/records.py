@@ -54,6 +54,9 @@ class RecordKind(IntEnum):
     CONTEXT_DELETION = 27
 
 
+RUN = int(RecordKind.RUN)  # for the hot path: a plain integer is quicker to look up, compare and pack
+
+
 class Record(msgspec.Struct, frozen=True):
     """One record of a body. `offset` and `length`: its bytes' place in it. `payload`: its fields, by kind."""
 
@@ -158,7 +161,7 @@ def pack_session(client_id: str) -> bytes:
 
 def pack_run(run: Run, events: bytes) -> bytes:
     """Return the bytes of a record of appends. `events` are packed."""
-    return pack_record(RecordKind.RUN, run, events)
+    return pack_record(RUN, run, events)
 
 
 def pack_refusal(refusal: Refusal) -> bytes:

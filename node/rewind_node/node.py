@@ -232,9 +232,11 @@ class Node:
         """Judge all timers, after everything that arrived has been taken in."""
         state = self.state
         now_us = state.now_us
-        for partition, deadline_us in self.replicas.deadlines.items():
-            if deadline_us <= now_us:
-                state.touch(state.replicas[partition])
+        deadlines = self.replicas.deadlines
+        if deadlines and min(deadlines.values()) <= now_us:
+            for partition, deadline_us in deadlines.items():
+                if deadline_us <= now_us:
+                    state.touch(state.replicas[partition])
         for replica in state.touched.values():  # to which what arrived may have given another deadline
             replica.raft.tick(now_us)
         if self._maintenance_us <= now_us:
@@ -309,7 +311,8 @@ class Node:
         """Answer for what has been committed; return whether that may leave, for no new appends come first."""
         leads = gathered = False
         for replica in self.state.touched.values():
-            replica.follow_role()
+            if replica.led_term != replica.raft.led_term:
+                replica.follow_role()
             if replica.led_term:
                 leads = True
                 gathered = replica.answer() or gathered
@@ -357,9 +360,13 @@ class Node:
         """Do what nobody waits for, and see who needs a turn when, and who leads."""
         state = self.state
         touched, state.touched = state.touched, {}
-        for replica in touched.values():
-            self._watch(replica)
-            if not self.replicas.end_turn(replica):
+        seen, deadlines = state.leaders.seen, self.replicas.deadlines
+        for partition, replica in touched.items():
+            if seen.get(partition) != (replica.raft.term, replica.raft.leader):
+                self._watch(replica)
+            deadlines[partition] = replica.end_turn(state.now_us)
+            if replica.damage is not None:
+                self.replicas.take_out(replica, replica.damage)
                 self._watch(replica)
 
     def _watch(self, replica: "Replica") -> None:

@@ -128,19 +128,15 @@ class Replicas:
         elif replica.raft.replica not in replica.raft.membership.voters:
             self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
 
-    def end_turn(self, replica: Replica) -> bool:
-        """Let a replica do what nobody waits for; return False if it has met damage, and is taken out for repair."""
+    def take_out(self, replica: Replica, damage: str) -> None:
+        """Take a replica that has met damage in this turn out of service, for repair."""
         partition = replica.partition
-        self.deadlines[partition] = replica.end_turn(self._state.now_us)
-        if replica.damage is None:
-            return True
         del self._state.replicas[partition], self.deadlines[partition]
         self._state.backlogs.pop(partition, None)
         if replica is self._state.control:
             self._state.control = None
         self._subscriptions.end_partition(partition, Code.DAMAGED, "this replica is under repair; ask another")
-        self.damaged.admit(partition, replica.damage)
-        return False
+        self.damaged.admit(partition, damage)
 
     # Other nodes.
 

@@ -7,7 +7,7 @@ added. The answer is to be sent when all of it is durable.
 
 from collections.abc import Sequence
 
-from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.entry import MEMBERSHIP, RECORDS, Entry
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership, MembershipHistory
 from rewind_cluster.raft.messages import Append, AppendReply
@@ -36,7 +36,7 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
 
 def append_entry(log: RaftLog, history: MembershipHistory, entry: Entry) -> None:
     """Add an entry to the log; a membership counts from here on."""
-    membership = Membership.unpack(entry.body) if entry.kind is EntryKind.MEMBERSHIP else None
+    membership = Membership.unpack(entry.body) if entry.kind is MEMBERSHIP else None
     log.append(entry)
     if membership is not None:
         history.adopt(membership, entry.index)
@@ -53,6 +53,6 @@ def _unknown(log: RaftLog, entries: Sequence[Entry]) -> Sequence[Entry]:
 def _without_events(entries: Sequence[Entry]) -> Sequence[Entry]:
     """Return the entries before the first one that may hold events."""
     for place, entry in enumerate(entries):
-        if entry.kind is EntryKind.RECORDS:
+        if entry.kind is RECORDS:
             return entries[:place]
     return entries

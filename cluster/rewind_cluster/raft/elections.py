@@ -38,6 +38,9 @@ class Role(Enum):
     LEADER = "leader"
 
 
+FOLLOWER = Role.FOLLOWER  # for the hot path: looking up a member of an enum is slow
+
+
 class Elector:
     """One replica's part in elections. `Raft` adds the log to it, and is what a driver uses."""
 
@@ -59,6 +62,7 @@ class Elector:
         self.log = log
         self.role = Role.FOLLOWER
         self.leader = NOBODY
+        self.led_term = 0  # the term while this replica is the leader, else 0
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.commit = commit
@@ -72,7 +76,7 @@ class Elector:
         self._leadership: Leadership | None = None
         self._votes: dict[ReplicaId, bool] = {}
         self._unconnected: set[ReplicaId] = set()
-        self._touched = False
+        self.has_output = False  # while it is False, `take` returns nothing
         if history.newest.voters == (replica,):
             self._timer.deadline_us = now_us  # A sole voter has nobody to wait for.
 
@@ -84,7 +88,7 @@ class Elector:
 
     def quarantine(self) -> None:
         """Promise nothing more: no votes, no acknowledgements, not even those of this turn. A leader steps down."""
-        self._touched = True
+        self.has_output = True
         self.quarantined = True
         self._become_follower(self.term)
         self._outbox.drain()  # to nobody
@@ -160,9 +164,9 @@ class Elector:
             if not self.quarantined:
                 self._outbox.send_late(sender, AppendReply(self.term, 0, True, 0, 0, self.storage_full))
             return False
-        if term == self.term and self.role is Role.LEADER:
+        if term == self.term and self.led_term:
             return False  # Nobody else leads in our term.
-        if term > self.term or self.role is not Role.FOLLOWER:
+        if term > self.term or self.role is not FOLLOWER:
             self._become_follower(term)
         self.leader = sender
         if sender not in self._unconnected:
@@ -225,7 +229,7 @@ class Elector:
             self.term, self.vote = term, NOBODY
             self._outbox.forget_answers()
         if self._leadership is not None:
-            self._leadership = None
+            self._leadership, self.led_term = None, 0
             self._timer.rearm(self._now_us)
         self.role = Role.FOLLOWER
         self.leader = NOBODY
@@ -233,7 +237,7 @@ class Elector:
 
     def _become_leader(self) -> None:
         self.role = Role.LEADER
-        self.leader = self.replica
+        self.leader, self.led_term = self.replica, self.term
         self._votes = {}
         self._leadership = Leadership(
             replica=self.replica,
@@ -255,25 +259,26 @@ class Elector:
         first_position: int = 0,
         event_count: int = 0,
     ) -> Entry:
-        assert timestamp > self.log.last_timestamp
+        log = self.log
+        assert timestamp > log.last_timestamp
         entry = Entry.build(
             kind,
             term=self.term,
-            index=self.log.last_index + 1,
+            index=log.last_index + 1,
             timestamp=timestamp,
-            previous_digest=self.log.last_digest,
+            previous_digest=log.last_digest,
             body=body,
             context=context,
             first_position=first_position,
             event_count=event_count,
         )
-        append_entry(self.log, self.memberships, entry)
-        self._touched = True
+        append_entry(log, self.memberships, entry)
+        self.has_output = True
         return entry
 
     def _enter(self, now_us: int) -> None:
         self._now_us = now_us
-        self._touched = True
+        self.has_output = True
 
     def _not_leading(self) -> NotLeaderError:
         return NotLeaderError(

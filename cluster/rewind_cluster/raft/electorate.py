@@ -4,10 +4,13 @@ A leader has one, or under a joint membership two. Then only that counts which h
 """
 
 from collections.abc import Collection, Mapping
+from operator import attrgetter
 
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.progress import Progress
 from rewind_cluster.raft.quorum import agreed_index, majority
+
+_MATCH, _ROUND = attrgetter("match"), attrgetter("round")
 
 
 class Electorate:
@@ -22,14 +25,14 @@ class Electorate:
 
     def agreed(self, persisted: int) -> int:
         """Return the highest index that is durable on a majority; `persisted` is the leader's."""
-        indexes = [progress.match for progress in self._others]
+        indexes = [*map(_MATCH, self._others)]
         if self._has_leader:
             indexes.append(persisted)
         return agreed_index(indexes)
 
     def answered(self, current: int) -> int:
         """Return the highest round that a majority has answered; `current` is the one that the leader began last."""
-        rounds = [progress.round for progress in self._others]
+        rounds = [*map(_ROUND, self._others)]
         if self._has_leader:
             rounds.append(current)
         return agreed_index(rounds)

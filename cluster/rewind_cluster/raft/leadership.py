@@ -9,6 +9,8 @@ gets at most a window of appends and one heartbeat. Theory: Raft paper, sections
 chapters 3, 4 and 10.
 """
 
+from operator import attrgetter
+
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.raft.electorate import Electorate
 from rewind_cluster.raft.log import RaftLog
@@ -25,11 +27,12 @@ from rewind_cluster.raft.messages import (
 )
 from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 from rewind_cluster.raft.outbox import Outbox
-from rewind_cluster.raft.progress import NEVER_US, Progress, ProgressState
+from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress, ProgressState
 from rewind_cluster.raft.read_rounds import ReadRounds
 from rewind_cluster.raft.reserve import Reserve
 
 COPY_GAIN = 2  # bytes that a copy is sent at least for each that its log grows by: so it ends, whatever its pace
+_FULL = attrgetter("full")
 
 
 class Leadership:
@@ -82,7 +85,9 @@ class Leadership:
     @property
     def deadline_us(self) -> int:
         """When `tick` is due."""
-        due_us = min(self._heartbeat_us, self._reserve.deadline_us)
+        due_us = self._reserve.deadline_us
+        if self._heartbeat_us < due_us:
+            due_us = self._heartbeat_us
         return due_us if self.transferee == NOBODY else min(due_us, self._transfer_us)
 
     def tick(self, now_us: int) -> None:
@@ -113,6 +118,8 @@ class Leadership:
 
     def quorum_full(self, *, full: bool) -> bool:
         """Return whether so many voters' storage is full, ours being so if `full`, that no majority takes events."""
+        if not full and not any(map(_FULL, self._voters)):
+            return False
         return True in [each.is_full(leader_full=full) for each in self._electorates]
 
     def append_answered(self, sender: ReplicaId, reply: AppendReply, now_us: int) -> bool:
@@ -154,13 +161,16 @@ class Leadership:
     def connected(self, replica: ReplicaId) -> None:
         """Learn that a follower can be reached again: probe it, and let it know that we lead."""
         if progress := self.followers.get(replica):
-            if progress.state is ProgressState.PROBE:
+            if progress.state is PROBE:
                 progress.paused = False
             progress.greeted = True
 
     def agreed(self) -> int:
         """Return the highest index that is durable on a majority of the voters."""
-        return min([each.agreed(self._log.persisted) for each in self._electorates])
+        agreed = self._electorates[0].agreed(self._log.persisted)
+        if len(self._electorates) > 1:
+            return min(agreed, self._electorates[1].agreed(self._log.persisted))
+        return agreed
 
     def confirmed_round(self) -> int | None:
         """Return the highest round newly answered by a majority, once something is committed in our term."""
@@ -198,36 +208,39 @@ class Leadership:
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
         """Send each follower what it is owed in this turn; with the last messages all that is known."""
+        log, reserve = self._log, self._reserve
         round_begun = self.rounds.requested
         if round_begun:
             self.rounds.begin()
         if is_last or round_begun:  # who begins to listen takes the round's heartbeat to name all that is committed
-            self._reserve.dissolve()
-        self._reserve.look(commit, now_us)
-        heartbeat_due, self._heartbeat_due = self._heartbeat_due, False
+            reserve.dissolve()
+        reserve.look(commit, now_us)
         for progress in self.followers.values():
-            appended = self._send_appends(progress, commit)
-            known = min(commit, progress.match)
-            if heartbeat_due or progress.greeted or (round_begun and progress.voter):
+            held_back = progress.replica in reserve.replicas and not progress.listening
+            last = log.first_cached - 1 if held_back else log.last_index  # a catch-up from disk is never held back
+            appended = False
+            if progress.state is PROBE:
+                appended = self._send_probe(progress, commit)
+            elif progress.next <= last or progress.nudged:
+                appended = self._send_appends(progress, last, commit)
+            is_waiting = progress.listening or is_last  # for the commit index
+            if self._heartbeat_due or progress.greeted or (round_begun and progress.voter):
                 progress.greeted = False
-                self._send_heartbeat(progress, known, self.rounds.current)
-            elif not appended and progress.commit_sent < known and (progress.listening or is_last):
-                self._send_heartbeat(progress, known, 0)
+                self._send_heartbeat(progress, commit, self.rounds.current)
+            elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
+                self._send_heartbeat(progress, commit, 0)
         self._appends.clear()
         if self._timeout_now_due and self.transferee != NOBODY:
             self._outbox.send_late(self.transferee, TimeoutNow(self._term))
-        self._timeout_now_due = False
+        self._heartbeat_due = self._timeout_now_due = False
 
     def _send_heartbeat(self, progress: Progress, commit: int, number: int) -> None:
-        progress.commit_sent = max(progress.commit_sent, commit)
-        self._outbox.send_early(progress.replica, Heartbeat(self._term, commit, number))
+        known = min(commit, progress.match)
+        progress.commit_sent = max(progress.commit_sent, known)
+        self._outbox.send_early(progress.replica, Heartbeat(self._term, known, number))
 
-    def _send_appends(self, progress: Progress, commit: int) -> bool:
-        if progress.state is ProgressState.PROBE:
-            progress.outrun_bytes = self._log.appended_bytes
-            return self._send_probe(progress, commit)
-        waits = progress.replica in self._reserve.replicas and not progress.listening
-        last = self._log.first_cached - 1 if waits else self._log.last_index  # who catches up from disk never waits
+    def _send_appends(self, progress: Progress, last: int, commit: int) -> bool:
+        """Send a follower entries while its window is open and it lacks some up to `last`; return whether any."""
         sent = False
         while progress.next <= last and progress.window_open(self._options):
             if not progress.voter and progress.next <= commit:
@@ -271,6 +284,7 @@ class Leadership:
         return progress.next > first
 
     def _send_probe(self, progress: Progress, commit: int) -> bool:
+        progress.outrun_bytes = self._log.appended_bytes
         if progress.paused:
             return False
         if progress.full:

@@ -58,12 +58,12 @@ class RaftLog:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, 0 for index 0, None beyond the end."""
+        if index == self.last_index:
+            return self.last_term
         if index > self.last_index or index < 0:
             return None
         if index == 0:
             return 0
-        if index >= self._starts[-1]:
-            return self._terms[-1]
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_index_of_terms_to(self, term: int, index: int) -> int:
@@ -85,6 +85,8 @@ class RaftLog:
         assert 1 <= first <= last <= self.last_index
         if first < self.first_cached:
             return self._slice_stored(first, min(last, self.first_cached - 1), bytes_max)
+        if first == last:
+            return [self._cache[first]]
         entries: list[Entry] = []
         size = 0
         for index in range(first, last + 1):
@@ -97,7 +99,8 @@ class RaftLog:
 
     def append(self, entry: Entry) -> None:
         """Add an entry to the end, or raise `DamagedError` if it does not continue the log."""
-        if entry.index != self.last_index + 1 or entry.term < self.last_term:
+        index, size = entry.index, len(entry.data)
+        if index != self.last_index + 1 or entry.term < self.last_term:
             raise DamagedError(
                 f"entry {entry.index} of term {entry.term} cannot follow "
                 f"entry {self.last_index} of term {self.last_term}"
@@ -110,11 +113,11 @@ class RaftLog:
             self._terms.append(entry.term)
             self._starts.append(entry.index)
             self.last_term = entry.term
-        self._cache[entry.index] = entry
+        self._cache[index] = entry
         self._unwritten.append(entry)
-        self._cache_bytes += len(entry.data)
-        self.appended_bytes += len(entry.data)
-        self.last_index = entry.index
+        self._cache_bytes += size
+        self.appended_bytes += size
+        self.last_index = index
         self.last_digest = entry.digest
         self.last_timestamp = entry.last_timestamp
 
@@ -148,14 +151,16 @@ class RaftLog:
     def mark_persisted(self, index: int) -> None:
         """Learn that the entries up to `index` are durable as they stand."""
         assert index <= self._handed_out
-        self.persisted = max(self.persisted, index)
+        if index > self.persisted:
+            self.persisted = index
         if self._cache_bytes > self._cache_bytes_max:
             self._evict()
 
     def mark_committed(self, index: int) -> None:
         """Learn that the entries up to `index` are committed."""
         assert index <= self.last_index
-        self._commit = max(self._commit, index)
+        if index > self._commit:
+            self._commit = index
         if self._cache_bytes > self._cache_bytes_max:
             self._evict()
 

@@ -9,6 +9,7 @@ its own. Readers accept longer arrays than they know.
 """
 
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Annotated, Any, NewType, TypeAlias
 
 from msgspec import Meta, Struct, ValidationError, convert
@@ -112,8 +113,8 @@ class _Address(Struct, frozen=True, array_like=True):
 
     kind: Annotated[int, Meta(ge=1, le=7)]
     partition: Number
-    sender: Annotated[int, Meta(ge=1)]  # replica 0 is nobody
-    to: Annotated[int, Meta(ge=1)]
+    sender: Annotated[ReplicaId, Meta(ge=1)]  # replica 0 is nobody
+    to: Annotated[ReplicaId, Meta(ge=1)]
 
 
 class _AppendHead(Struct, frozen=True, array_like=True):
@@ -128,18 +129,18 @@ class _AppendHead(Struct, frozen=True, array_like=True):
 
 _CLASSES: tuple[type[Any], ...] = (Vote, VoteReply, _AppendHead, AppendReply, Heartbeat, HeartbeatReply, TimeoutNow)
 _KINDS = {cls: kind for kind, cls in enumerate(_CLASSES, start=1)}
+_APPEND = _KINDS[_AppendHead]
 _ADDRESS_FIELDS = 4
+_DATA = attrgetter("data")
 
 
 def pack_envelope(envelope: Envelope) -> tuple[list[int | bool], list[bytes]]:
     """Return the envelope's array, ready for msgpack, and the bytes of its entries, one frame each."""
     message = envelope.message
-    frames: list[bytes] = []
-    fields: Any = message
-    if type(message) is Append:
-        frames = [entry.data for entry in message.entries]
-        fields = _AppendHead(message.term, message.prev_index, message.prev_term, message.commit, len(frames))
-    return [_KINDS[type(fields)], envelope.partition, envelope.sender, envelope.to, *astuple(fields)], frames
+    if type(message) is not Append:
+        return [_KINDS[type(message)], envelope.partition, envelope.sender, envelope.to, *astuple(message)], []
+    head = message.term, message.prev_index, message.prev_term, message.commit, len(message.entries)
+    return [_APPEND, envelope.partition, envelope.sender, envelope.to, *head], [*map(_DATA, message.entries)]
 
 
 def unpack_envelope(packed: Any, frames: Iterator[bytes]) -> Envelope:
@@ -152,7 +153,7 @@ def unpack_envelope(packed: Any, frames: Iterator[bytes]) -> Envelope:
     if type(message) is _AppendHead:
         entries = _unpack_entries(message, frames)
         message = Append(message.term, message.prev_index, message.prev_term, message.commit, entries)
-    return Envelope(address.partition, ReplicaId(address.sender), ReplicaId(address.to), message)
+    return Envelope(address.partition, address.sender, address.to, message)
 
 
 def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, ...]:

@@ -38,13 +38,13 @@ class Output(Struct):
     mark: Mark = NO_MARK
     early: list[Envelope] = field(default_factory=list)
     late: list[Envelope] = field(default_factory=list)
+    reads: list[tuple[int, int]] = field(default_factory=list)
     truncate_from: int | None = None
     entries: list[Entry] = field(default_factory=list)
+    writes: bool = False  # whether there is anything to make durable
     hard_state: HardState | None = None
     membership_changed: bool = False
-    reads: list[tuple[int, int]] = field(default_factory=list)
     damage: DamagedError | None = None  # found in this replica, which has quarantined itself
-    writes: bool = False  # whether there is anything to make durable
 
 
 class Outbox:
@@ -90,11 +90,15 @@ class Outbox:
 
     def drain(self) -> tuple[list[Envelope], list[Envelope]]:
         """Return the early and the late messages, once."""
-        early, late = self._early, self._late
+        if self._heartbeat_reply is not None:
+            self.send_early(self._leader, self._heartbeat_reply)
+            self._heartbeat_reply = None
+        if self._acknowledgement is not None:
+            self.send_late(self._leader, self._acknowledgement)
+            self._acknowledgement = None
+        if self._refusal is not None:
+            self.send_late(self._leader, self._refusal)
+            self._refusal = None
+        messages = self._early, self._late
         self._early, self._late = [], []
-        answers = (early, self._heartbeat_reply), (late, self._acknowledgement), (late, self._refusal)
-        self._heartbeat_reply = self._acknowledgement = self._refusal = None
-        for messages, reply in answers:
-            if reply is not None:
-                messages.append(Envelope(self._partition, self._replica, self._leader, reply))
-        return early, late
+        return messages

@@ -25,6 +25,9 @@ class ProgressState(Enum):
     REPLICATE = "replicate"
 
 
+PROBE = ProgressState.PROBE  # for the hot path: looking up a member of an enum is slow
+
+
 @dataclass(slots=True)
 class Progress:
     """One replica as its leader sees it."""
@@ -66,14 +69,15 @@ class Progress:
         if index < self.match:
             return  # An old answer, overtaken by a later one.
         self.match = index
-        self.next = max(self.next, index + 1)
+        if index >= self.next:
+            self.next = index + 1
         if full:
             self.full = True
             self.probe()
             self.paused = True
             return
         self.full = False
-        if self.state is ProgressState.PROBE:
+        if self.state is PROBE:
             self.state = ProgressState.REPLICATE
             self.paused = False
             self.next = index + 1
@@ -116,7 +120,7 @@ class Progress:
         if not self.stalled:
             return
         self.stalled = False
-        if self.state is ProgressState.PROBE:
+        if self.state is PROBE:
             self.paused = False
         else:
             self.nudged = True

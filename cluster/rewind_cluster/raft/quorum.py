@@ -28,7 +28,7 @@ def agreed_index(indexes: Collection[int]) -> int:
     """Return the highest index that a majority has reached, given one index per voter."""
     if not indexes:
         return 0
-    return sorted(indexes, reverse=True)[len(indexes) // 2]
+    return sorted(indexes)[(len(indexes) - 1) // 2]
 
 
 def count_votes(voters: Collection[Voter], votes: Mapping[Voter, bool]) -> VoteResult:

@@ -15,7 +15,7 @@ released. What a leader knows is in `Leadership`; how a follower takes entries, 
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.entry import RECORDS, Entry, EntryKind
 from rewind_cluster.errors import ChangeRefusedError, DamagedError, NotLeaderError
 from rewind_cluster.raft.acceptance import accept
 from rewind_cluster.raft.election_timer import Pick
@@ -108,9 +108,10 @@ class Raft(Elector):
         if envelope.partition != self.partition or envelope.to != self.replica:
             return
         self._now_us = now_us
-        self._touched = True
+        self.has_output = True
+        message = envelope.message
         try:
-            self._handlers[type(envelope.message)](envelope.sender, envelope.message)
+            self._handlers[type(message)](envelope.sender, message)
         except DamagedError as error:
             self._fail(error)
 
@@ -120,10 +121,10 @@ class Raft(Elector):
         leadership = self._leadership
         if leadership is None:
             if now_us >= self._timer.deadline_us:
-                self._touched = True
+                self.has_output = True
                 self._pre_campaign()
         elif now_us >= leadership.deadline_us:
-            self._touched = True
+            self.has_output = True
             leadership.tick(now_us)
             if not leadership.has_quorum(now_us):
                 self._become_follower(self.term)
@@ -169,7 +170,7 @@ class Raft(Elector):
         """Append an entry of records and return it, or raise `NotLeaderError`, also during a transfer."""
         self._proposing()
         return self._append(
-            EntryKind.RECORDS,
+            RECORDS,
             timestamp=timestamp,
             body=body,
             context=context,
@@ -198,7 +199,7 @@ class Raft(Elector):
         """Return the number of the read-index round that the next `take` begins, or raise `NotLeaderError`."""
         if self._leadership is None:
             raise self._not_leading()
-        self._touched = True
+        self.has_output = True
         return self._leadership.rounds.request()
 
     def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
@@ -226,22 +227,24 @@ class Raft(Elector):
 
     def take(self) -> Output:
         """Return what is to be sent and written since the last call."""
-        if not self._touched:
+        if not self.has_output:
             return _NOTHING
-        self._touched = False
+        self.has_output = False
+        log, written = self.log, self._written_state
         reads = [] if self._leadership is None else self._send(self._leadership)
-        truncate_from, entries = self.log.take_unwritten()
+        truncate_from, entries = log.take_unwritten()
         early, late = self._outbox.drain()
-        state = HardState(self.term, self.vote)
-        changed_state = state if state != self._written_state else None
-        self._written_state = state
-        membership_changed, self.memberships.changed = self.memberships.changed, False
-        damage, self._damage = self._damage, None
-        writes = bool(entries) or changed_state is not None or truncate_from is not None or membership_changed
-        mark = Mark(self.term, self.vote, self.log.last_index, self.log.last_term)
-        return Output(
-            mark, early, late, truncate_from, entries, changed_state, membership_changed, reads, damage, writes
-        )
+        mark = Mark(self.term, self.vote, log.last_index, log.last_term)
+        output = Output(mark, early, late, reads, truncate_from, entries, bool(entries) or truncate_from is not None)
+        if self.term != written.term or self.vote != written.vote:
+            output.hard_state = self._written_state = HardState(self.term, self.vote)
+            output.writes = True
+        if self.memberships.changed:
+            self.memberships.changed = False
+            output.membership_changed = output.writes = True
+        if self._damage is not None:
+            output.damage, self._damage = self._damage, None
+        return output
 
     def persisted(self, mark: Mark) -> None:
         """Learn that the output of `mark` is durable.
@@ -254,12 +257,12 @@ class Raft(Elector):
         if self.log.term_at(mark.index) == mark.index_term:
             self.log.mark_persisted(mark.index)
         try:
-            if self.role is Role.CANDIDATE and mark.vote == self.replica:
-                self._touched = True
+            if self._leadership is not None:
+                self._advance_commit(self._leadership)
+            elif mark.vote == self.replica and self.role is Role.CANDIDATE:
+                self.has_output = True
                 self._votes[self.replica] = True
                 self._count_votes()
-            elif self._leadership is not None:
-                self._advance_commit(self._leadership)
         except DamagedError as error:
             self._fail(error)
 
@@ -290,7 +293,7 @@ class Raft(Elector):
         """Have each `take` of this term send learners that catch up a slice, or with `wait` only what must be."""
         if self._leadership is not None:
             self._leadership.copies_wait = wait
-            self._touched |= not wait
+            self.has_output |= not wait
 
     def quorum_full(self) -> bool:
         """Return whether we lead and no majority of the voters can take events."""
@@ -365,7 +368,7 @@ class Raft(Elector):
     def _commit_to(self, index: int) -> None:
         self._asks = False
         if index > self.commit:
-            self._touched = True
+            self.has_output = True
             self.commit = index
             self.log.mark_committed(index)
 

@@ -396,9 +396,10 @@ class ClientProtocol:
         state = self._state
         runs = unpack_runs(frames)
         state.clock.observe_client(batch.clock, state.wall_us)
-        state.metrics.append_requests += sum([run.append_count for run in runs])
-        replica = self._data_partition(batch.partition)
-        if replica is None:
+        for run in runs:
+            state.metrics.append_requests += run.append_count
+        replica = state.replicas.get(batch.partition)
+        if type(replica) is not DataPartition:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, "no replica of the partition is here")
         elif state.conflict:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)

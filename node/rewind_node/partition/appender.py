@@ -21,6 +21,7 @@ from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError, Too
 from rewind_cluster.raft.raft import Raft
 from rewind_cluster.records import (
     NO_SESSION,
+    RUN,
     Marking,
     RecordKind,
     Run,
@@ -147,8 +148,10 @@ class Appender:
         """Return why nothing can be logged now, or None; without a text where another node is to be asked."""
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
-        gathered = sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
-        if self._overlay.tail_bytes + gathered > TAIL_BYTES_MAX or len(self._conflicts.open) > CONFLICTS_MAX:
+        uncommitted = self._overlay.tail_bytes
+        if self._drafts or self._closed:
+            uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
+        if uncommitted > TAIL_BYTES_MAX or len(self._conflicts.open) > CONFLICTS_MAX:
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
         if not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
@@ -165,7 +168,9 @@ class Appender:
     def _take_whole(self, burst: Burst, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
         """Take a run whose numbers are all new and whose appends are all as they should be; else do nothing."""
         first = run.first_sequence
-        if first <= max(tail.pending.last, self._conflicts.highest.get(burst.session, 0)) or first < tail.low:
+        if first <= tail.pending.last or first <= self._conflicts.highest.get(burst.session, 0):
+            return False
+        if first < tail.low:
             return False
         if run.last_sequence >= tail.low + SESSION_WINDOW or run.marks:
             return False
@@ -273,7 +278,7 @@ class Appender:
                 burst.session, first, tail.low, place, run.streams, judged.first_versions, run.counts, run.parts
             )
             pending = Pending(burst.session, first, last, waiters)
-            draft.add(pack_run(stored, run.events), run.event_count, RecordKind.RUN, stored, pending)
+            draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
             tail.pending.add(pending)
             self._overlay.heads[context].update(judged.heads)
         if run.marks:  # in the entry of its events: both are committed, or neither
@@ -300,6 +305,8 @@ class Appender:
 
     def close_turn(self, wall_us: int) -> None:
         """Propose what this turn has gathered, and begin the read-index round that its refusals wait for."""
+        if not (self._drafts or self._closed or self._opening or self._conflicts.fresh):
+            return
         if self._raft.transferring:
             return  # what was gathered before waits until the transfer has ended, one way or the other
         for draft in self._drafts.values():

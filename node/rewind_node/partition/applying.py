@@ -16,9 +16,18 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.records import Record, RecordKind, Run, iterate_body, unpack_marking, unpack_refusal, unpack_run
+from rewind_cluster.records import (
+    RUN,
+    Record,
+    RecordKind,
+    Run,
+    iterate_body,
+    unpack_marking,
+    unpack_refusal,
+    unpack_run,
+)
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
 from rewind_node.partition.marks import MarkTable
 from rewind_node.partition.position_index import PositionIndex
@@ -40,12 +49,9 @@ class Applied(msgspec.Struct, frozen=True):
     `groups`: how each operation on a consumer group ended.
     """
 
-    runs: Sequence[Run]
-    settled: Sequence[SessionRun | None]
-    groups: Sequence[Outcome]
-
-
-NOTHING = Applied((), (), ())
+    runs: list[Run]
+    settled: list[SessionRun | None]
+    groups: list[Outcome]
 
 
 @dataclass(slots=True)
@@ -86,15 +92,60 @@ class EventIndex:
 
     def apply(self, entry: Entry, records: Iterable[Record] | None = None) -> Applied:
         """Take in one committed entry and return what it held. `records`: its body's, where they are known already."""
-        applied = NOTHING
-        if entry.kind is EntryKind.RECORDS:
-            work = _Applying(self, entry)
-            work.run(iterate_body(entry.body) if records is None else records)
-            applied = Applied(work.runs, work.settled, work.groups)
-            if entry.event_count:
-                self.positions.add(entry.context, PositionRow(entry.first_position, entry.event_count, entry.index))
+        applied = Applied([], [], [])
+        if entry.kind is RECORDS:
+            place = 0
+            for record in iterate_body(entry.body) if records is None else records:
+                if record.kind == RUN:
+                    place = self._apply_run(entry, record, place, applied)
+                else:
+                    self._apply_other(entry, record, applied)
+            if place != entry.event_count:
+                raise self._mismatch(entry, f"it holds {place} events, its header says {entry.event_count}")
+            if place:
+                self.positions.add(entry.context, PositionRow(entry.first_position, place, entry.index))
         self.applied = entry.index
         return applied
+
+    def _apply_run(self, entry: Entry, record: Record, place: int, applied: Applied) -> int:
+        """Apply a run of appends that follows `place` events of its entry, and return the place after it."""
+        run = unpack_run(record.payload)
+        if run.place != place:
+            raise self._mismatch(entry, f"appends stand at {run.place}, after {place} events")
+        if not place and entry.first_position != self.positions.head(entry.context) + 1:
+            raise self._mismatch(entry, f"it begins at position {entry.first_position}, not after this replica's last")
+        place += run.event_count
+        if place > entry.event_count:  # known before rows are packed, which have no room for more
+            raise self._mismatch(entry, f"it holds {place} events or more, its header says {entry.event_count}")
+        self.streams.add(entry.context, run, entry.index, record.offset, record.length)
+        applied.runs.append(run)
+        applied.settled.append(self.sessions.settle(done(run, entry, record.offset)))
+        return place
+
+    def _apply_other(self, entry: Entry, record: Record, applied: Applied) -> None:
+        """Apply a record without events."""
+        if record.kind == RecordKind.SESSION:
+            self.sessions.opened(entry.index)
+        elif record.kind == RecordKind.REFUSAL:
+            refusal = unpack_refusal(record.payload)
+            session, sequence, low = refusal[:3]
+            answer = wrong_version(*refusal[3:], logged=True)
+            refused = SessionRun(session, sequence, 1, entry.index, record.offset, low, answer)
+            applied.settled.append(self.sessions.settle(refused))
+        elif record.kind == RecordKind.GROUP:
+            applied.groups.append(self.groups.apply(entry.index, record.payload, self.position))
+        elif record.kind == RecordKind.MARK:
+            marking = unpack_marking(record.payload)
+            self.marks.apply(entry.context, marking.marks)
+            applied.settled.append(self.sessions.settle(marked(marking, entry, record.offset)))
+        else:
+            raise DamagedError(
+                f"entry {entry.index} of partition {self.partition} holds a record of the unknown kind "
+                f"{record.kind}; upgrade this node"
+            )
+
+    def _mismatch(self, entry: Entry, what: str) -> DamagedError:
+        return DamagedError(f"entry {entry.index} of partition {self.partition} does not fit: {what}")
 
     # Checkpoints.
 
@@ -123,13 +174,13 @@ class EventIndex:
         Both follow the load: a replica that catches up must not gather rows faster than it writes them, nor segments
         faster than it merges them. When there is no load, the one is done after the other.
         """
-        added, self.streams.added = self.streams.added, 0
-        merged = MERGE_PACE * added
+        streams = self.streams
+        added, streams.added = streams.added, 0
         if self._checkpoint is not None:
             self.write_checkpoint(max(SLICE_ROWS, 2 * added))
-        else:
-            merged = max(SLICE_ROWS // 2, merged)
-        self.streams.segments.tidy(merged)
+            streams.segments.tidy(MERGE_PACE * added)
+        elif streams.segments.untidy:
+            streams.segments.tidy(max(SLICE_ROWS // 2, MERGE_PACE * added))
 
     def write_checkpoint(self, rows_max: int) -> bool:
         """Put a slice of the checkpoint into the store; return whether it is whole and `checkpointed` has moved."""
@@ -153,67 +204,9 @@ class EventIndex:
         return True
 
 
-class _Applying:
-    """One entry on its way into the index."""
-
-    def __init__(self, index: EventIndex, entry: Entry) -> None:
-        self.runs: list[Run] = []
-        self.settled: list[SessionRun | None] = []
-        self.groups: list[Outcome] = []
-        self._index = index
-        self._entry = entry
-        self._place = 0
-
-    def run(self, records: Iterable[Record]) -> None:
-        entry = self._entry
-        for record in records:
-            if record.kind == RecordKind.RUN:
-                self._append(record, unpack_run(record.payload))
-            elif record.kind == RecordKind.SESSION:
-                self._index.sessions.opened(entry.index)
-            elif record.kind == RecordKind.REFUSAL:
-                refusal = unpack_refusal(record.payload)
-                session, sequence, low = refusal[:3]
-                answer = wrong_version(*refusal[3:], logged=True)
-                self._settle(SessionRun(session, sequence, 1, entry.index, record.offset, low, answer))
-            elif record.kind == RecordKind.GROUP:
-                self.groups.append(self._index.groups.apply(entry.index, record.payload, self._index.position))
-            elif record.kind == RecordKind.MARK:
-                marking = unpack_marking(record.payload)
-                self._index.marks.apply(entry.context, marking.marks)
-                self._settle(marked(marking, entry, record.offset))
-            else:
-                raise DamagedError(
-                    f"entry {entry.index} of partition {self._index.partition} holds a record of the unknown kind "
-                    f"{record.kind}; upgrade this node"
-                )
-        if self._place != entry.event_count:
-            raise self._mismatch(f"it holds {self._place} events, its header says {entry.event_count}")
-
-    def _append(self, record: Record, run: Run) -> None:
-        entry, index = self._entry, self._index
-        place = run.place
-        if place != self._place:
-            raise self._mismatch(f"appends stand at {place}, after {self._place} events")
-        if not place and entry.first_position != index.positions.head(entry.context) + 1:
-            raise self._mismatch(f"it begins at position {entry.first_position}, not after this replica's last")
-        self._place = place + run.event_count
-        if self._place > entry.event_count:  # known before rows are packed, which have no room for more
-            raise self._mismatch(f"it holds {self._place} events or more, its header says {entry.event_count}")
-        index.streams.add(entry.context, run, entry.index, record.offset, record.length)
-        self.runs.append(run)
-        self._settle(done(run, entry, record.offset))
-
-    def _settle(self, run: SessionRun) -> None:
-        self.settled.append(run if self._index.sessions.settled(run) else None)
-
-    def _mismatch(self, what: str) -> DamagedError:
-        return DamagedError(f"entry {self._entry.index} of partition {self._index.partition} does not fit: {what}")
-
-
 def unpack_control(entry: Entry) -> list[tuple[int, Sequence[Any]]]:
     """Return kind and payload of each record of an entry of partition 0."""
-    if entry.kind is not EntryKind.RECORDS:
+    if entry.kind is not RECORDS:
         return []
     return [(record.kind, record.payload) for record in iterate_body(entry.body)]
 

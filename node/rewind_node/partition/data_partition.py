@@ -26,6 +26,7 @@ from rewind_cluster.client_messages import (
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.ranges import (
     AllIs,
@@ -134,7 +135,11 @@ class DataPartition(Replica):
         if client.refused.get(self.partition, -1) >= batch.epoch:
             code, detail = Code.EPOCH, list[Any]([""])
         elif self._appender is not None and self.leading:
-            if self.guard(self._appender.take, client, batch, runs):
+            try:
+                self._appender.take(client, batch, runs)
+            except DamagedError as error:
+                self.quarantine(str(error))
+            else:
                 return
             code, detail = Code.OPEN, [f"this replica is under repair: {self.damage}"]
         else:

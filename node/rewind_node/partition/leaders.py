@@ -29,7 +29,9 @@ class Leaders:
 
     def __init__(self) -> None:
         self.known: dict[int, tuple[int, str]] = {}
-        self._seen: dict[int, tuple[int, ReplicaId]] = {}  # term and leading replica, once the above tells its node
+        # Term and leading replica, once the above has its node. `watch` finds nothing new while these stay the same: a
+        # term has one leader, and a replica never moves.
+        self.seen: dict[int, tuple[int, ReplicaId]] = {}
         self._latest: dict[int, str] = {}  # who led last, while nobody does
 
     def of(self, partition: int) -> tuple[int, str]:
@@ -44,11 +46,9 @@ class Leaders:
     def watch(self, replica: "Replica", node_of: "Callable[[Replica, ReplicaId], str]") -> Change | None:
         """Take in what a replica knows after a turn, and return what has changed, if anything."""
         raft, partition = replica.raft, replica.partition
-        if self._seen.get(partition) == (raft.term, raft.leader):
-            return None  # A term has one leader, and a replica never moves: its node is still the same.
         leader = node_of(replica, raft.leader) if raft.leader else ""
         if leader or not raft.leader:
-            self._seen[partition] = raft.term, raft.leader
+            self.seen[partition] = raft.term, raft.leader
         before = self.of(partition)
         if (raft.term, leader) == before:
             return None

@@ -16,6 +16,7 @@ import msgspec
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.fast import twinned
 from rewind_cluster.records import (
+    RUN,
     Marking,
     Record,
     RecordKind,
@@ -92,7 +93,7 @@ class Overlay:
         if entry.kind is not EntryKind.RECORDS:
             return
         for record in iterate_body(entry.body):
-            if record.kind == RecordKind.RUN:
+            if record.kind == RUN:
                 run = unpack_run(record.payload)
                 self.heads[entry.context].update(zip(run.streams, run.last_versions, strict=True))
                 last = run.first_sequence + run.append_count - 1
@@ -160,11 +161,13 @@ class Overlay:
             if number not in self._waiters:
                 continue  # an entry of the consensus core's own
             waiters, entry = self._waiters[number]
-            for record, pending in zip(waiters.records, waiters.pending, strict=False):
-                if record.kind == RecordKind.RUN:
+            for place, record in enumerate(waiters.records):
+                if record.kind == RUN:
+                    waiting = waiters.pending[place].waiters
                     settled = done(unpack_run(record.payload), entry, record.offset)
-                    ended.extend(zip(pending.waiters, repeat(settled)))
-                    pending.waiters.clear()
+                    for waiter in waiting:
+                        ended.append((waiter, settled))  # noqa: PERF401 - nearly always one
+                    waiting.clear()
         self.answered = index
         return ended
 
@@ -173,10 +176,11 @@ class Overlay:
 
         Returns who still waited for appends and how they ended, and who for a session.
         """
-        waiters = Waiters()
         if entry.index in self._waiters:
             waiters, _ = self._waiters.pop(entry.index)
             self.tail_bytes -= len(entry.data)
+        else:
+            waiters = Waiters()
         self._opened.discard(entry.index)
         heads = self.heads[entry.context]
         for run in applied.runs:
@@ -186,7 +190,8 @@ class Overlay:
             tail = self._sessions.get(pending.session)
             if tail is not None:
                 tail.pending.remove(pending)
-            ended.extend(zip(pending.waiters, repeat(settled)))
+            if pending.waiters:
+                ended += zip(pending.waiters, repeat(settled))
         if len(self._sessions) > SESSIONS_MAX:
             self._sessions = {number: tail for number, tail in self._sessions.items() if tail.pending}
         return ended, waiters.sessions

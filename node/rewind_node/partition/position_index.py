@@ -36,7 +36,7 @@ class PositionIndex:
 
     def add(self, context: int, row: PositionRow) -> None:
         """Add the row of an entry that has been applied."""
-        self._heads[context] = row.last_position
+        self._heads[context] = row.first_position + row.count - 1
         self._fresh.setdefault(context, []).append(row)
 
     def rows(self, context: int, after: int, *, reverse: bool) -> Iterator[PositionRow]:

@@ -15,7 +15,6 @@ from typing import ParamSpec
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
 from rewind_cluster.raft.messages import Envelope, ReplicaId
@@ -135,11 +134,11 @@ class Replica(ABC):
     @property
     def leading(self) -> bool:
         """Whether this replica leads and may take requests."""
-        return self.led_term != 0 and self.raft.role is Role.LEADER and self.raft.term == self.led_term
+        return self.led_term != 0 and self.led_term == self.raft.led_term
 
     def follow_role(self) -> None:
         """Begin or end leading, as the consensus core says."""
-        due_term = self.raft.term if self.raft.role is Role.LEADER else 0
+        due_term = self.raft.led_term
         if self.led_term == due_term:
             return
         if self.led_term:
@@ -190,16 +189,15 @@ class Replica(ABC):
 
     def _take(self) -> list[Envelope]:
         output = self.raft.take()
-        for number, index in output.reads:
-            self.reads_ready(number)
-            for read in self._reads:
-                if read.index is None and read.round <= number:
-                    read.index = index
-        writes = output.writes
-        self._must_commit |= writes
-        self._state_changed |= output.hard_state is not None or output.membership_changed
-        if writes or output.late:
+        if output.reads:
+            self._confirm_reads(output.reads)
+        if output.writes:
             self.owed.append(output)
+            self._must_commit = True
+        elif output.late:
+            self.owed.append(output)
+        if output.hard_state is not None or output.membership_changed:
+            self._state_changed = True
         if output.damage is not None:
             self.quarantine(str(output.damage))
         return output.early
@@ -207,9 +205,9 @@ class Replica(ABC):
     def persist(self, now_us: int) -> bool:
         """Put what the turn owes into the store, apply what is committed; return whether it must be durable now."""
         must_commit, self._must_commit = self._must_commit, False
-        if must_commit and not self.guard(self._put_log):
-            self._withhold()
-        self._applies_late = must_commit and self.raft.role is not Role.LEADER and not self.raft.listens(now_us)
+        if must_commit:
+            self._put_log()
+        self._applies_late = must_commit and not self.raft.led_term and not self.raft.listens(now_us)
         if not self._applies_late:
             self._advance(now_us)
         if self._state_changed and not self.guard(self.put_state):
@@ -252,7 +250,7 @@ class Replica(ABC):
                 self._apply()
             if self.led_term:
                 self.settle_refusals()
-            elif self.raft.role is Role.LEADER:
+            elif self.raft.led_term:
                 self.follow_role()
                 self._step_aside(now_us)
             if self.damage is None:
@@ -268,23 +266,28 @@ class Replica(ABC):
         self._state_changed = False
 
     def _put_log(self) -> None:
-        for output in self.owed:
-            if output.truncate_from is not None:
-                assert output.truncate_from > self.applied
-                self.store.truncate(self.partition, output.truncate_from)
-            if output.entries:
-                self.store.append_entries(self.partition, output.entries)
-                for entry in output.entries:
-                    self.logged_bytes += len(entry.data)
+        try:
+            for output in self.owed:
+                if output.truncate_from is not None:
+                    assert output.truncate_from > self.applied
+                    self.store.truncate(self.partition, output.truncate_from)
+                if output.entries:
+                    self.store.append_entries(self.partition, output.entries)
+                    for entry in output.entries:
+                        self.logged_bytes += len(entry.data)
+        except DamagedError as error:
+            self.quarantine(str(error))
+            self._withhold()
 
     def persisted(self) -> list[Envelope]:
         """Return what may leave now that the store has committed what was put."""
         owed, self.owed = self.owed, []
         envelopes: list[Envelope] = []
         for output in owed:
-            envelopes.extend(output.late)
+            envelopes += output.late
             self.raft.persisted(output.mark)
-        envelopes.extend(self._take())
+        if self.raft.has_output:
+            envelopes += self._take()
         return envelopes
 
     def put_state(self) -> None:
@@ -378,6 +381,14 @@ class Replica(ABC):
     def reads_waiting(self) -> bool:
         """Whether reads wait here."""
         return bool(self._reads)
+
+    def _confirm_reads(self, rounds: list[tuple[int, int]]) -> None:
+        """Give the reads that waited for these read-index rounds the index to wait for."""
+        for number, index in rounds:
+            self.reads_ready(number)
+            for read in self._reads:
+                if read.index is None and read.round <= number:
+                    read.index = index
 
     def _serve_reads(self, now_us: int) -> bool:
         """Serve the reads that may be, as many as fit into a turn, and return whether others may be in the next one."""

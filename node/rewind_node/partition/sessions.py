@@ -19,6 +19,7 @@ from rewind_node.storage.store import SessionRun
 
 SESSIONS_MAX = 4096  # per partition; with a full window each they take some 100 MB, with a usual one a few
 SessionKey = tuple[int, int]  # session, first sequence number of a run
+_OK = int(Code.OK)
 
 
 class HasNumbers(Protocol):
@@ -56,10 +57,12 @@ class Numbered(Generic[R]):
 
     def add(self, run: R) -> None:
         """Take in a run: nearly always one beyond all others."""
-        if run.first_sequence not in self._by_first:
-            insort(self._firsts, run.first_sequence)
-        self._by_first[run.first_sequence] = run
-        self.last = max(self.last, run.last_sequence)
+        first, last = run.first_sequence, run.last_sequence
+        if first not in self._by_first:
+            insort(self._firsts, first)
+        self._by_first[first] = run
+        if last > self.last:
+            self.last = last
 
     def find(self, sequence: int) -> R | None:
         """Return the run that holds a number, or None."""
@@ -75,36 +78,38 @@ class Numbered(Generic[R]):
 
 
 class Session:
-    """One session. `runs` are how its appends ended, in log order."""
+    """One session. `runs` are how its appends ended, in log order; `last` is the highest number that was settled."""
 
-    __slots__ = ("_numbers", "low", "runs")
+    __slots__ = ("_numbers", "last", "low", "runs")
 
     def __init__(self) -> None:
         self.low = 1
+        self.last = 0
         self.runs: deque[SessionRun] = deque()
-        self._numbers: Numbered[SessionRun] = Numbered()
-
-    @property
-    def last(self) -> int:
-        """The highest number that has been settled."""
-        return self._numbers.last
+        self._numbers: Numbered[SessionRun] | None = None  # built on demand, because only retries need it
 
     def add(self, run: SessionRun) -> None:
-        """Take in a run."""
+        """Add the newest run."""
         self.runs.append(run)
-        if run.count:
-            self._numbers.add(run)
+        self._numbers = None
+        last = run.first_sequence + run.count - 1
+        if last > self.last:
+            self.last = last
 
-    def drop_first(self) -> SessionRun:
-        """Forget the run that came first in the log, and return it."""
-        run = self.runs.popleft()
-        if run.count:
-            self._numbers.remove(run)
-        return run
+    def find(self, sequence: int) -> SessionRun | None:
+        """Return the run that has settled a number, if it is remembered."""
+        if not self.low <= sequence <= self.last:
+            return None
+        if self._numbers is None:
+            self._numbers = Numbered()
+            for run in self.runs:
+                if run.count:
+                    self._numbers.add(run)
+        return self._numbers.find(sequence)
 
     def answer(self, sequence: int) -> Answer | None:
         """Return what was answered under a number, if it is remembered."""
-        run = self._numbers.find(sequence) if sequence >= self.low else None
+        run = self.find(sequence)
         return None if run is None else answer_of(run, sequence, sequence)
 
 
@@ -131,31 +136,31 @@ class SessionTable:
     def opened(self, index: int) -> None:
         """Take in a record that opened a session, and evict the least recently used beyond `SESSIONS_MAX`."""
         session = self._sessions[index] = Session()
-        self._keep(session, SessionRun(index, 0, 0, index, 0, session.low, []))
+        opening = self._put[index, 0] = SessionRun(index, 0, 0, index, 0, session.low, [])
+        session.add(opening)
         while len(self._sessions) > SESSIONS_MAX:
             evicted, gone = self._sessions.popitem(last=False)
             for run in gone.runs:
                 self._drop((evicted, run.first_sequence))
 
-    def settled(self, run: SessionRun) -> bool:
-        """Take in how a run of a session's appends ended; return False if the session has been evicted.
+    def settle(self, run: SessionRun) -> SessionRun | None:
+        """Record how a run of a session's appends ended and return it, or None if the session has been evicted.
 
         Appends of an evicted session keep their events and lose their answers: no number is taken again.
         """
-        session = self._sessions.get(run.session)
+        number, low = run.session, run.low
+        session = self._sessions.get(number)
         if session is None:
-            return False
-        self._sessions.move_to_end(run.session)
-        self._keep(session, run)
-        if run.low > session.low:
-            session.low = run.low
-            while len(session.runs) > 1 and session.runs[0].last_sequence < run.low:
-                self._drop((run.session, session.drop_first().first_sequence))
-        return True
-
-    def _keep(self, session: Session, run: SessionRun) -> None:
+            return None
+        self._sessions.move_to_end(number)
+        self._put[number, run.first_sequence] = run
         session.add(run)
-        self._put[run.session, run.first_sequence] = run
+        if low > session.low:
+            session.low = low
+            runs = session.runs
+            while (oldest := runs[0]) is not run and oldest.first_sequence + oldest.count <= low:
+                self._drop((number, runs.popleft().first_sequence))
+        return run
 
     def _drop(self, key: SessionKey) -> None:
         if self._put.pop(key, None) is None:
@@ -170,14 +175,15 @@ class SessionTable:
 
 def done(run: Run, entry: Entry, offset: int) -> SessionRun:
     """Return how a run of appends ends by the entry that holds it, in the record at `offset`, being committed."""
-    position, timestamp = entry.first_position + run.place, entry.timestamp + run.place
-    answer = [int(Code.OK), run.last_versions, position, timestamp, run.counts, run.parts]
-    return SessionRun(run.session, run.first_sequence, run.append_count, entry.index, offset, run.low, answer)
+    session, first_sequence, low, place, streams, versions, counts, parts = run
+    last_versions = versions if counts is None else run.last_versions
+    answer = [_OK, last_versions, entry.first_position + place, entry.timestamp + place, counts, parts]
+    return SessionRun(session, first_sequence, len(parts or streams), entry.index, offset, low, answer)
 
 
 def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
     """Return how an append of marks alone ends: as one of no part."""
-    answer = [int(Code.OK), [], 0, entry.timestamp, None, [0]]
+    answer = [_OK, [], 0, entry.timestamp, None, [0]]
     return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
 
 

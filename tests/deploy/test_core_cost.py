@@ -1,0 +1,21 @@
+"""The benchmark of the Python work in one append."""
+
+import re
+
+import core_cost
+from click.testing import CliRunner
+
+
+def calls_of_nodes(*options: str) -> float:
+    result = CliRunner().invoke(core_cost.main, ["--partitions", "2", "--rounds", "3", *options])
+    assert result.exit_code == 0, result.output
+    found = re.match(r"nodes: [\d.]+ µs, ([\d.]+) calls, \d+ bytecodes an append\nclient: ", result.output)
+    assert found, result.output
+    return float(found[1])
+
+
+def test_appends_that_share_an_entry_share_its_calls() -> None:
+    alone = calls_of_nodes("--appends", "1")
+    together = calls_of_nodes("--appends", "40", "--events", "2", "--read")
+
+    assert 0 < together < alone

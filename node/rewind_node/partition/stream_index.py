@@ -68,13 +68,12 @@ def _slices_of_several(names: Sequence[bytes], held: Sequence[Held]) -> Iterator
         yield of_streams, rows
 
 
-def _pack_rows(run: Run, *record: int) -> list[bytes]:
-    """Return a row for each part of a run. `record`: the index of its entry, its offset there, and its length."""
-    versions = run.first_versions
-    if run.counts is None and versions.count(versions[0]) == len(versions):
-        return [ROW.pack(versions[0], 1, *record)] * len(versions)
-    counts = repeat(1) if run.counts is None else run.counts
-    return list(map(ROW.pack, versions, counts, *map(repeat, record)))
+def _pack_rows(run: Run, index: int, offset: int, length: int) -> list[bytes]:
+    """Return a row for each part of a run, whose record has `length` bytes at `offset` of entry `index`."""
+    versions, counts = run.first_versions, run.counts
+    if counts is None and versions.count(versions[0]) == len(versions):
+        return [ROW.pack(versions[0], 1, index, offset, length)] * len(versions)
+    return list(map(ROW.pack, versions, counts or repeat(1), repeat(index), repeat(offset), repeat(length)))
 
 
 @twinned()
@@ -118,18 +117,14 @@ class StreamIndex:
     """The rows of one partition's streams. `segments`: those that are stored."""
 
     def __init__(self, partition: int, store: Store, applied: int) -> None:
-        self._row_counts: dict[int, int] = {}  # by context: rows in memory that no checkpoint has begun to write
+        self.row_count = 0  # rows in memory that no checkpoint has begun to write
+        self._row_counts: dict[int, int] = {}  # the same by context
         self.added = 0  # rows since the index was asked last
         self.segments = StreamSegments(partition, store.engine, applied)
         self._fresh: dict[int, Table] = {}  # by context
         self._frozen: dict[int, Table] = {}
         self._writing: list[_Writing] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # by context and table: its streams, sorted for a listing
-
-    @property
-    def row_count(self) -> int:
-        """Rows in memory that no checkpoint has begun to write."""
-        return sum(self._row_counts.values())
 
     def add(self, context: int, run: Run, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
@@ -142,11 +137,14 @@ class StreamIndex:
         fresh = self._fresh.get(context)
         if fresh is None:
             fresh = self._fresh[context] = _new_table()
+            self._row_counts[context] = 0
         frozen = self._frozen.get(context, _NOTHING)
-        streams = run.streams
-        self._row_counts[context] = self._row_counts.get(context, 0) + len(streams)
-        self.added += len(streams)
-        for stream, row in _put_first_rows(fresh, frozen, streams, _pack_rows(run, index, offset, length)):
+        rows = _pack_rows(run, index, offset, length)
+        count = len(rows)
+        self._row_counts[context] += count
+        self.row_count += count
+        self.added += count
+        for stream, row in _put_first_rows(fresh, frozen, run.streams, rows):
             held = fresh.get(stream)
             version = _last_version(_rows(held or frozen[stream])[-1])
             if version + 1 != _first_version(row):
@@ -225,7 +223,7 @@ class StreamIndex:
             sorting = SampleSort(table)  # text sorts by code points, which is the order of its UTF-8
             slices = self._slices(context, table, sorting.in_order())
             self._writing.append(_Writing(context, sorting, slices, writer))
-        self._frozen, self._fresh, self._row_counts = self._fresh, {}, {}
+        self._frozen, self._fresh, self._row_counts, self.row_count = self._fresh, {}, {}, 0
 
     def write(self, count_max: int) -> bool:
         """Put the next slice of a checkpoint's rows into the store; return whether that was the last.

@@ -74,7 +74,7 @@ PLANTS = (
                 Appender._answered,
                 """
                   answer = None if applied is None else applied.answer(sequence)
-                + run = None if applied is None else applied._numbers.find(sequence)
+                + run = None if applied is None else applied.find(sequence)
                 + if run is not None and self._raft.log.term_at(run.index) != self.term:
                 +     answer = None
                 """,
@@ -114,8 +114,8 @@ PLANTS = (
             Change(
                 Appender._take_whole,
                 """
-                - if first <= max(tail.pending.last, self._conflicts.highest.get(burst.session, 0)) or first < tail.low:
-                + if first <= max(tail.pending.last, self._conflicts.highest.get(burst.session, 0)):
+                - if first < tail.low:
+                + if False:
                 """,
             ),
         ),
@@ -209,7 +209,7 @@ PLANTS = (
             Change(
                 Elector._append,
                 """
-                - assert timestamp > self.log.last_timestamp
+                - assert timestamp > log.last_timestamp
                 """,
             ),
             Change(

@@ -151,10 +151,17 @@ PLANTS = (
         ("elections", "crashes", "cuts"),
         (
             Change(
-                Leadership.messages,
+                Leadership._send_heartbeat,
                 """
                 - known = min(commit, progress.match)
                 + known = commit
+                """,
+            ),
+            Change(
+                Leadership.messages,
+                """
+                - elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
+                + elif is_waiting and not appended and progress.commit_sent < commit:
                 """,
             ),
             Change(

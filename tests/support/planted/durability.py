@@ -50,8 +50,8 @@ PLANTS = (
             Change(
                 Raft.take,
                 """
-                + writes = writes and changed_state is None
-                  mark = Mark(self.term, self.vote, self.log.last_index, self.log.last_term)
+                + output.writes = output.writes and output.hard_state is None
+                  return output
                 """,
             ),
         ),

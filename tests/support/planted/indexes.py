@@ -54,7 +54,7 @@ PLANTS = (
                 """
                 - while self.applied < self.raft.commit and size < APPLY_BYTES_MAX:
                 -     for entry in self.raft.log.slice(self.applied + 1, self.raft.commit, APPLY_BYTES_MAX):
-                + end = self.raft.commit if self.raft.role is Role.LEADER else self.raft.log.last_index
+                + end = self.raft.commit if self.raft.led_term else self.raft.log.last_index
                 + while self.applied < end and size < APPLY_BYTES_MAX:
                 +     for entry in self.raft.log.slice(self.applied + 1, end, APPLY_BYTES_MAX):
                 """,
@@ -74,7 +74,7 @@ PLANTS = (
                   self.sessions = SessionTable(store.session_runs(partition))
                 + for session in self.sessions._sessions.values():
                 +     session.runs.clear()
-                +     session._numbers = type(session._numbers)()
+                +     session.last = 0
                 """,
             ),
         ),

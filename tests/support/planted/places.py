@@ -119,8 +119,8 @@ PLANTS = (
             Change(
                 Leadership.agreed,
                 """
-                - return min([each.agreed(self._log.persisted) for each in self._electorates])
-                + return self._electorates[-1].agreed(self._log.persisted)
+                - return min(agreed, self._electorates[1].agreed(self._log.persisted))
+                + return self._electorates[1].agreed(self._log.persisted)
                 """,
             ),
         ),

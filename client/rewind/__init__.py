@@ -44,6 +44,7 @@ from rewind.errors import (
 from rewind.events import ANY, NO_STREAM, AppendResult, Context, Event, NewEvent
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind.tokens import has_reached
+from rewind_cluster.status import Status
 
 __all__ = [
     "ANY",
@@ -79,6 +80,7 @@ __all__ = [
     "ProtocolError",
     "RewindError",
     "StaleMark",
+    "Status",
     "StorageFull",
     "Store",
     "Subscription",

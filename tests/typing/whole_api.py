@@ -37,6 +37,7 @@ from rewind import (
     NewEvent,
     OutcomeUnknown,
     ParkedEvent,
+    Status,
     Store,
     Subscription,
     connect,
@@ -203,7 +204,8 @@ def the_cluster(store: Store) -> None:
     assert_type(store.with_context("ledger", timeout=1), Store)
     store.delete_context("ledger", timeout=1)
     assert_type(store.contexts(timeout=1), list[Context])
-    assert_type(store.status(timeout=1), dict[str, Any])
+    assert_type(store.status(timeout=1), Status)
+    assert_type(store.status()["nodes"][0]["room"], int | None)
 
 
 async def appending_async() -> None:
@@ -293,7 +295,7 @@ async def the_cluster_async(store: AsyncStore) -> None:
         assert_type(ledger, AsyncStore)
     await store.delete_context("ledger", timeout=1)
     assert_type(await store.contexts(timeout=1), list[Context])
-    assert_type(await store.status(timeout=1), dict[str, Any])
+    assert_type(await store.status(timeout=1), Status)
 
 
 async def tracing(event: Event) -> None:

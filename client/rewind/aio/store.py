@@ -26,6 +26,7 @@ from rewind.events import ANY, AppendResult, Context
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
+from rewind_cluster.status import Status
 
 
 def connect_async(
@@ -644,10 +645,10 @@ class AsyncStore:
         """
         return await self._ask(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
-    async def status(self, *, timeout: float | None = None) -> dict[str, Any]:  # noqa: ASYNC109 - the same
-        """Return what a node knows of the cluster, as `/api/status` tells it; no quorum is needed.
+    async def status(self, *, timeout: float | None = None) -> Status:  # noqa: ASYNC109 - the same
+        """Return what a node knows of the cluster, as `/api/status` has it; no quorum is needed.
 
-        Raises `DeadlineExceeded`.
+        The result is a plain `dict`. A node of an older version leaves out the newer fields. Raises `DeadlineExceeded`.
 
         >>> sorted(node["state"] for node in (await store.status())["nodes"])
         ['up', 'up', 'up']

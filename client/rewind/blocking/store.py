@@ -5,7 +5,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from os import PathLike
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import NoReturn, Self
 
 from rewind.arguments import Consistency, check_context, check_stream, check_timeout, check_tracing
 from rewind.blocking.group import Group
@@ -24,6 +24,7 @@ from rewind.events import ANY, AppendResult, Context
 from rewind.group_status import GroupStatus, ParkedEvent
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
+from rewind_cluster.status import Status
 
 INTERRUPT_PATIENCE_S = 1.0  # for what is being written when Ctrl-C comes
 
@@ -580,10 +581,10 @@ class Store:
         """
         return self._engine.ask(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
-    def status(self, *, timeout: float | None = None) -> dict[str, Any]:
-        """Return what a node knows of the cluster, as `/api/status` tells it; no quorum is needed.
+    def status(self, *, timeout: float | None = None) -> Status:
+        """Return what a node knows of the cluster, as `/api/status` has it; no quorum is needed.
 
-        Raises `DeadlineExceeded`.
+        The result is a plain `dict`. A node of an older version leaves out the newer fields. Raises `DeadlineExceeded`.
 
         >>> sorted(node["state"] for node in store.status()["nodes"])
         ['up', 'up', 'up']

@@ -18,7 +18,7 @@ from rewind_cluster.wire import Frame
 
 OTHER_NODE_US = 1_000_000  # for a node that may know more to answer: the status at hand will do, too
 
-Status = dict[str, Any]
+Status = dict[str, Any]  # a `rewind.Status` from a node of any version, so fields may be missing
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class ClusterOperator(Store):
 
     def nodes(self) -> list[dict[str, Any]]:
         """Return the nodes of a status: amid an upgrade from 0.1 as a newer node tells them, which knows more."""
-        status = self.status()
+        status: Status = dict(self.status())
         rows: list[dict[str, Any]] = status["nodes"]
         if "map_index" in status:
             return rows
@@ -60,7 +60,7 @@ class ClusterOperator(Store):
 
     def health(self, timeout: float | None = None) -> Status:
         """Return a status, during an upgrade from a node of 0.3.0 or later: older ones say `all is well` too early."""
-        status = self.status(timeout=timeout)
+        status: Status = dict(self.status(timeout=timeout))
         if "well" not in status:
             for row in status["nodes"]:
                 may_know = row["state"] == "up" and row.get("level", levels.V0_3) >= levels.V0_3
@@ -78,7 +78,7 @@ class ClusterOperator(Store):
 
     def operate(self, operation: Operation, *, dry_run: bool) -> Plan:
         """Have an operation begin, or with `dry_run` only be told what would follow."""
-        _check_leader(self.status())
+        _check_leader(dict(self.status()))
         request = _operate(operation, self._calls.timeout_us, dry_run=dry_run)
         try:
             plan: Plan = self._engine.ask(request)

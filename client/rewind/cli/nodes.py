@@ -3,6 +3,7 @@
 There is no command to add one: a node that is started with any member's address as a seed joins, and gets its share.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -64,7 +65,7 @@ def _cells(row: dict[str, Any]) -> list[str]:
     ]
 
 
-def node_name(row: dict[str, Any]) -> str:
+def node_name(row: Mapping[str, Any]) -> str:
     """Return a node's name, set apart from that of the node that replaces it."""
     return f"former {row['name']}" if row.get("former") else str(row.get("name"))
 

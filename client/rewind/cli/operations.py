@@ -94,7 +94,7 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
 def _status(operator: ClusterOperator) -> Status | None:
     """Return a status, None where no node answers at the moment: the work goes on without this program."""
     try:
-        return operator.status()
+        return dict(operator.status())
     except RewindError as error:
         if not error.retriable:
             raise

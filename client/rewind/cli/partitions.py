@@ -6,11 +6,12 @@ import click
 from rich.text import Text
 
 from rewind.cli.cluster_operator import Operation, Status
-from rewind.cli.nodes import is_quiet
+from rewind.cli.nodes import is_quiet, node_name
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, result_table, shown_text
 from rewind.cli.sizes import size_text
+from rewind_cluster.status import PartitionStatus
 
 
 @click.group()
@@ -23,25 +24,27 @@ def partition() -> None:
 def list_partitions(options: Options) -> None:
     """List the partitions, where they are and what moves."""
     with options.cluster() as store:
-        partitions = store.status()["partitions"]
+        status = store.status()
+    partitions = status["partitions"]
     if options.as_json:
         for row in partitions:
             print_json(row)
         return
     console = result_console()
+    names = {node["id"]: node_name(node) for node in status["nodes"]}
     table = result_table(plain=True)
     for column in ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK"):
         table.add_column(column, justify="right" if column in ("PARTITION", "DATA") else "left", overflow="fold")
     for row in partitions:
-        table.add_row(*(Text(shown_text(cell)) for cell in _cells(row)))
+        table.add_row(*(Text(shown_text(cell)) for cell in _cells(row, names)))
     console.print(table)
 
 
-def _cells(row: dict[str, Any]) -> list[str]:
+def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:
     return [
         str(row["partition"]),
         str(row["leader"] or "none"),
-        ", ".join(str(replica["node"]) for replica in row["replicas"]),
+        ", ".join(names.get(replica.get("node_id", ""), replica["node"]) for replica in row["replicas"]),
         size_text(row.get("bytes")),
         str(row.get("work") or ""),
     ]

@@ -76,8 +76,8 @@ def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
         return [LEVEL_HELD]
     return [
         (
-            "all nodes are upgraded: the feature level rises some ten minutes after the last one came, and no node can be "
-            "rolled back then; to put that off: rewind settings hold-level yes"
+            "all nodes are upgraded: the feature level rises some ten minutes after the last one came, and no node can "
+            "be rolled back then; to put that off: rewind settings hold-level yes"
         )
     ]
 

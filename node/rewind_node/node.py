@@ -44,7 +44,7 @@ from rewind_node.placement.steps import end_joint_memberships, follow_places
 from rewind_node.replicas import Replicas
 from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.status import observe
-from rewind_node.storage.layout import U64
+from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS, U64
 from rewind_node.storage.store import Store
 
 if TYPE_CHECKING:
@@ -274,7 +274,8 @@ class Node:
         if self._report_us <= state.now_us:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             if state.map is not None and state.map.level >= levels.PLACES:
-                state.store.begin_pieces()  # older programs, which the cluster has none of any more, cannot read them
+                # Programs that lack the cluster's level must refuse the data.
+                state.store.begin_pieces(LEVEL_5_RECORDS if state.map.level >= levels.V0_3 else ENTRIES_IN_PIECES)
             self._end_deleted_groups()
             state.clocks.look()
             check_timestamps(state)

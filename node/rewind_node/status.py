@@ -16,7 +16,7 @@ from rewind_cluster.planning.layout import Layout
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.admin.work import RELEASES, Work, is_former, upgrade_notes, work_of
-from rewind_node.health.attention import SAFE_REPLICAS, attention
+from rewind_node.health.attention import SAFE_REPLICAS, attention, redundancy_notes
 from rewind_node.health.failure_domains import DomainRisks, domain_risks
 from rewind_node.health.group_report import group_rows
 from rewind_node.health.history import Observed
@@ -56,12 +56,13 @@ def status(state: State) -> Status:
     nodes = _nodes(state, reports, reported, work)
     partitions = [_partition(state, partition, each, work) for partition, each in reported.items()]
     risks = domain_risks(cluster_map, partitions) if cluster_map else DomainRisks([], [])
+    replicas = cluster_map.settings.replicas if cluster_map else 0
     problems = [
         *key_attention(state),
         *attention(
             nodes,
             partitions,
-            cluster_map.settings.replicas if cluster_map else 0,
+            replicas,
             places_replicas=cluster_map is not None and cluster_map.level >= levels.PLACES,
         ),
         *risks.attention,
@@ -76,7 +77,11 @@ def status(state: State) -> Status:
         "reasons": reasons,
         "well": not problems,
         "attention": problems,
-        "notes": [*risks.notes, *(upgrade_notes(cluster_map) if cluster_map else ())],
+        "notes": [
+            *redundancy_notes(nodes, replicas),
+            *risks.notes,
+            *(upgrade_notes(cluster_map) if cluster_map else ()),
+        ],
         "nodes": nodes,
         "partitions": partitions,
         "work": work.lines,

@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from rewind.arguments import check_timeout
+from rewind.arguments import TIMEOUT_MAX_S, check_timeout
 from rewind.cli.cluster_operator import ClusterOperator, Status
 from rewind.cli.health import WAIT_DEFAULT_S, is_well, wait_until_well
 from rewind.cli.nodes import node_name
@@ -51,9 +51,8 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
         raise click.UsageError("--watch never ends, so it does not go with --check or --wait")
     if timeout is not None:
         try:
-            options = replace(
-                options, timeout_s=timeout, target=replace(options.target, timeout_us=check_timeout(timeout))
-            )
+            call_us = check_timeout(min(timeout, TIMEOUT_MAX_S) if wait else timeout)  # a wait makes many calls
+            options = replace(options, timeout_s=timeout, target=replace(options.target, timeout_us=call_us))
         except InvalidArgument as error:
             raise click.UsageError(str(error)) from None
     with ClusterOperator(options.target) as operator:

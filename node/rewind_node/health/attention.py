@@ -65,6 +65,13 @@ def attention(
     return lines
 
 
+def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
+    """Return a note for a cluster of several nodes that is well although it can spare none of them."""
+    if replicas == 1 < len(nodes):
+        return ["`replicas` is 1: a node that stops makes its partitions unavailable, and a lost disk loses them"]
+    return []
+
+
 def _is_healthy(row: PartitionStatus, nodes: Nodes) -> bool:
     """Return whether all voters of a partition are confirmed as in sync, and none has failed since."""
     return row["in_sync"] and all(

@@ -13,6 +13,7 @@ from rewind_cluster.raft.quorum import majority
 from rewind_node.access.overview import rebuff_lines
 from rewind_node.admin.work import told_names
 from rewind_node.health.sync import FRESH_US
+from rewind_node.peers.peers import REPORT_AGE_MAX_US
 from rewind_node.state import State
 
 NOT_ADDED = "this node is not a member of the cluster yet: the leader of partition 0 has to add it"
@@ -45,13 +46,15 @@ def renew_without_quorum(state: State) -> None:
     """Keep the confirmations of partitions whose other voters are down: nothing is committed there to fall behind on.
 
     A majority of the nodes must agree that those voters are down, because otherwise this node may be the one that is
-    cut off.
+    cut off. Of two nodes neither needs that: each partition has one voter, so none goes on without its replica here.
     """
     heard = state.peers.current_reports(state.now_us)
-    if state.map is None or len(heard) + 1 < majority(len(state.map.nodes)):
+    if state.map is None or len(heard) + 1 < majority(len(state.map.nodes)) < len(state.map.nodes):
         return
+    # A node that hangs counts as down only once its report has expired, which a confirmation may do first.
+    age_max_us = max(confirmation_lifetime_us(state), REPORT_AGE_MAX_US + FRESH_US)
     for partition, confirmation in state.sync.own.items():
-        if partition not in state.replicas or state.now_us - confirmation.at_us > confirmation_lifetime_us(state):
+        if partition not in state.replicas or state.now_us - confirmation.at_us > age_max_us:
             continue
         voters = {member.node for member in state.membership(partition).members.values() if member.voter}
         down = {node for node in voters - {state.me.id} if all(node in each.unheard for each in heard.values())}

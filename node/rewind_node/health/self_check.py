@@ -55,6 +55,8 @@ class SelfCheck:
         self._key_file = key_file
         self._config = config
         self._store_files = {name: _identity(options.data_dir / SHARD / name) for name in STORE_FILES}
+        # What a supervisor starts. The modules are not checked: another version, installed over this one, has others.
+        self._program = [path for path in map(Path, (sys.executable, *sys.argv[:1])) if _identity(path) is not None]
         self._certificate = _watch_certificate(options)
         # These two are used only while the configuration names other files than those in use.
         self._next_certificate: WatchedFiles[Validity] | None = None
@@ -92,8 +94,8 @@ class SelfCheck:
         yield self._certificate_obstacle(options)
         yield self._name_obstacle(options.name)
         yield from self._address_obstacles(options)
-        for path in (sys.executable, __file__):
-            if _identity(Path(path)) is None:
+        for path in self._program:
+            if _identity(path) is None:
                 yield f"its program is no longer installed: {path} is missing"
 
     def _data_obstacles(self, directory: Path) -> Iterator[str]:

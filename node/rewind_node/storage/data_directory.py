@@ -25,14 +25,14 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.disk_reserve import DiskReserve
 from rewind_node.storage.errors import RESTORE, DataDirectoryInUseError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.journal import JOURNAL_FILE, sync_directory
-from rewind_node.storage.layout import ENTRIES_IN_PIECES, FORMAT_KEY, NODE, WHOLE_ENTRIES, format_row, unseal
+from rewind_node.storage.layout import FORMAT_KEY, LEVEL_5_RECORDS, NODE, WHOLE_ENTRIES, format_row, unseal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.remote_files import remote_type
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables, TablesReader
 
-FORMAT_VERSION = ENTRIES_IN_PIECES  # the newest that this program reads
+FORMAT_VERSION = LEVEL_5_RECORDS  # the newest that this program reads
 DIRECTORY_MODE = 0o700  # events are nobody else's to read
 SHARD = "shard-0"
 DRAFT = "shard-0.new"

@@ -55,6 +55,7 @@ FORMAT_KEY = b"format"
 FORMAT_BYTES = 4
 WHOLE_ENTRIES = 3  # the format of the first release; builds before it are not followed
 ENTRIES_IN_PIECES = 4
+LEVEL_5_RECORDS = 5  # the same layout, with records that 0.2.0 would stop at or apply differently
 
 STATES_MAX = 1 << 16  # rows of table `raft`, whose keys are 16-bit numbers
 

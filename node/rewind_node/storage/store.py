@@ -47,15 +47,16 @@ class Store:
         for table in layout.SHARED_TABLES:
             engine.create_table(table)
         self._in_pieces = layout.PIECES in engine.tables()
+        self._format = int.from_bytes(self.node_value(layout.FORMAT_KEY.decode()) or b"")
 
-    def begin_pieces(self) -> None:
-        """Store large entries in pieces from here on, and commit that. Older programs refuse the data then."""
-        if self._in_pieces:
+    def begin_pieces(self, version: int = layout.ENTRIES_IN_PIECES) -> None:
+        """Store large entries in pieces from here on, and raise the format to `version`: older programs refuse it."""
+        if self._format >= version:
             return
         self.engine.create_table(layout.PIECES)
-        self.engine.put(layout.NODE, [layout.format_row(layout.ENTRIES_IN_PIECES)])
+        self.engine.put(layout.NODE, [layout.format_row(version)])
         self.engine.commit_without_journal()
-        self._in_pieces = True
+        self._in_pieces, self._format = True, version
 
     # The node itself
 

@@ -33,6 +33,11 @@ def test_only_check_and_wait_exit_with_1_unless_all_is_well(status, server):
     assert "not all is well after 0.4 s" in status("--wait", before=("--timeout", "0.4"))[1].err
 
 
+def test_a_wait_may_be_longer_than_a_single_call(status):
+    assert status("--wait", "--timeout", "86400")[0] == 0
+    assert status("--check", "--timeout", "86400")[0] == 2
+
+
 @pytest.mark.parametrize("options", [("--wait", "--watch"), ("--check", "--watch"), ("--wait", "--timeout", "-1")])
 def test_options_that_cannot_work_are_wrong_usage(status, options):
     assert status(*options)[0] == 2

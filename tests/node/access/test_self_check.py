@@ -102,6 +102,25 @@ def test_each_file_that_a_start_needs_is_missed_until_it_is_back(node):
         assert node.state.metrics.warnings["restart"] == 0
 
 
+def test_an_uninstalled_program_is_missed_but_another_version_in_its_place_is_not(three, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    command, module = tmp_path / "rewind-node", tmp_path / "self_check.py"
+    command.touch()
+    module.touch()
+    monkeypatch.setattr("sys.argv", [str(command), "run"])
+    monkeypatch.setattr("rewind_node.health.self_check.__file__", str(module))
+    node = Checked(three, tmp_path)
+
+    command.unlink()
+    module.unlink()
+    assert node.warnings() == {
+        "restart": [f"do not restart it: its program is no longer installed: {command} is missing"]
+    }
+
+    command.touch()
+    assert node.warnings() == {}
+
+
 def test_a_configuration_is_judged_as_the_next_start_would(node):
     node.write("other.key", keys_text(new_secret()))
     node.write("same.key", keys_text(node.secret))

@@ -6,14 +6,14 @@ from rewind_cluster.founding import Founding, NodeInfo
 from rewind_node.health.failure_domains import domain_risks
 
 
-def risks(zones, voters):
+def risks(zones, voters, level=levels.PROGRAM):
     """Return the risks of one partition whose voters are on the first nodes; each letter is a node's zone."""
     nodes = [
-        NodeInfo(f"id{place}", f"n{place}", "h:1", "h:2", "h:3", {"zone": zone} if zone != "-" else {})
+        NodeInfo(f"id{place}", f"n{place}", "h:1", "h:2", "h:3", {"zone": zone} if zone != "-" else {}, level)
         for place, zone in enumerate(zones)
     ]
     cluster_map = ClusterMap(Founding("cluster", 1, 3, tuple(nodes)))
-    cluster_map.level = levels.PROGRAM
+    cluster_map.level = level
     replicas = [{"node_id": node.id, "voter": place < voters} for place, node in enumerate(nodes)]
     return domain_risks(cluster_map, [{"partition": 0, "replicas": replicas}])
 
@@ -32,3 +32,10 @@ def test_too_few_zones_are_only_a_note():
 
 def test_nothing_is_said_of_voters_that_are_spread_unlabelled_or_alone():
     assert risks("abca", 3) == risks("aabbc", 5) == risks("---", 3) == risks("a", 1) == ([], [])
+
+
+def test_partition_0_does_not_hold_up_the_upgrade_from_a_version_that_does_not_spread_it():
+    attention, (note,) = risks("aabc", 3, levels.MARKS)
+
+    assert attention == []
+    assert note.endswith("partition 0: they can be spread once the upgrade is complete")

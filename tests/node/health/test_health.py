@@ -11,6 +11,7 @@ from rewind_cluster.names import CONTROL
 from rewind_node.health import reports
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.status import status
+from rewind_node.storage.data_directory import read_format
 
 DELAY_MS = 10_000  # the manual's bound on how long a signal may be out of date
 
@@ -43,11 +44,25 @@ def votes_everywhere(cluster, host):
     return all(replica and replica.raft.replica in replica.raft.membership.voters for replica in replicas)
 
 
+def fail(host, failure):
+    if failure == "crash":
+        host.crash()
+    else:
+        host.paused = True
+
+
 def during(cluster, milliseconds, step=50):
     """Let time pass in steps, and yield after each."""
     for _ in range(milliseconds // step):
         cluster.turns(step)
         yield
+
+
+def stays_ready(cluster, hosts, failure):
+    """Yield whether hosts are ready after a majority is lost. Frozen nodes take longer to count as down."""
+    if failure == "freeze":
+        cluster.turns(DELAY_MS)
+    return (is_ready(host) for _ in during(cluster, DELAY_MS, step=200) for host in hosts)
 
 
 def test_nothing_is_ready_or_well_until_a_node_with_a_new_disk_votes_in_all_partitions(well):
@@ -150,24 +165,22 @@ def test_a_node_stays_ready_while_another_one_fails(well, failure):
     failed = well.leader(CONTROL)
     others = [host for host in well.hosts if host is not failed]
 
-    if failure == "crash":
-        failed.crash()
-    else:
-        failed.paused = True
+    fail(failed, failure)
 
     assert all(is_ready(host) for _ in during(well, DELAY_MS) for host in others)
     assert not any(map(is_well, others))
 
 
-def test_a_node_stays_ready_though_two_others_take_the_majority_of_its_partition_with_them(make_cluster):
+@pytest.mark.parametrize("failure", ["crash", "freeze"])
+def test_a_node_stays_ready_though_two_others_take_the_majority_of_its_partition_with_them(make_cluster, failure):
     cluster = start(make_cluster, hosts=5, partitions=5)
     holders = [host for host in cluster.hosts if 1 in host.state.replicas]
     running = [host for host in cluster.hosts if host not in holders[1:]]
 
     for host in holders[1:]:
-        host.crash()
+        fail(host, failure)
 
-    assert all(is_ready(host) for _ in during(cluster, DELAY_MS, step=200) for host in running)
+    assert all(stays_ready(cluster, running, failure))
     assert "partition 1 has no leader" in lines(holders[0])
 
 
@@ -277,3 +290,36 @@ def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_re
 
     assert answer.text == "n3 cannot do this yet: upgrade first"
     assert status(host.state)["notes"] == ["the new version's features begin when all nodes run it: upgrade n3"]
+
+
+@pytest.mark.parametrize(("level", "data_format"), [(levels.MARKS, 4), (levels.V0_3, 5)])
+def test_the_data_format_keeps_out_exactly_the_programs_that_lack_the_feature_level(make_cluster, level, data_format):
+    cluster = make_cluster(3, partitions=1, level=level).start()
+
+    cluster.turns(2100)
+    for host in cluster.hosts:
+        host.crash()
+
+    assert [read_format(host.engine) for host in cluster.hosts] == [data_format] * 3
+
+
+@pytest.mark.parametrize("failure", ["crash", "freeze"])
+def test_one_of_two_nodes_stays_ready_without_the_other(make_cluster, failure):
+    cluster = make_cluster(2, partitions=2, factor=1, level=levels.PROGRAM).start()
+    cluster.until(lambda: all(map(is_well, cluster.hosts)))
+    failed = cluster.leader(CONTROL)
+    (other,) = (host for host in cluster.hosts if host is not failed)
+
+    fail(failed, failure)
+
+    assert all(stays_ready(cluster, [other], failure))
+    assert not is_well(other)
+
+
+def test_several_nodes_with_one_replica_are_well_with_a_note_that_none_can_be_spared(make_cluster):
+    cluster = make_cluster(3, partitions=1, factor=1, level=levels.PROGRAM).start()
+
+    cluster.until(lambda: all(map(is_well, cluster.hosts)))
+
+    (note,) = status(cluster.hosts[0].state)["notes"]
+    assert note.startswith("`replicas` is 1")

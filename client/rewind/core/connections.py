@@ -7,8 +7,9 @@ what only they reach. So seeds are dialled until every node of the map is reache
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import count
+
+from msgspec import Struct
 
 from rewind.core.connection import TRAFFIC_US, Connection, Phase, Traffic
 from rewind.core.feed import Batch, Tail
@@ -26,8 +27,7 @@ ALONE_US = 750_000  # nodes that start together with the program are there by th
 logger = logging.getLogger("rewind.client")
 
 
-@dataclass(slots=True)
-class Work:
+class Work(Struct):
     """What the shell is to do, in this order.
 
     `sockets`: the addresses to have a socket for, each with the generation of that socket, or None for no change. One
@@ -36,10 +36,10 @@ class Work:
     """
 
     sockets: dict[str, int] | None = None
-    send: list[tuple[str, list[tuple[Frame, ...]]]] = field(default_factory=list)
-    completed: list[Call] = field(default_factory=list)
-    batches: list[Batch] = field(default_factory=list)
-    ended: list[Tail] = field(default_factory=list)
+    send: list[tuple[str, list[tuple[Frame, ...]]]] = []
+    completed: list[Call] = []
+    batches: list[Batch] = []
+    ended: list[Tail] = []
 
 
 class Connections:

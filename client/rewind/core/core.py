@@ -44,6 +44,10 @@ from rewind_cluster.wire import Frame
 
 LOOK_US = 50_000  # how often a core that waits for something looks for silent nodes and unknown leaders
 DEADLINE_GRAIN_US = 5_000  # deadlines are looked at no more often: each look is at all that is under way
+# Messages that can change more than the one request that they answer.
+NEWS = frozenset(
+    (ClusterKeysAre, EventsAre, Failed, HelloRequired, LeaderIs, MapIs, Pong, Refused, SubscriptionEnded, Welcome)
+)
 
 logger = logging.getLogger("rewind.client")
 
@@ -68,7 +72,7 @@ class Core:
         self.routing = Routing()
         self.clock = HybridClock()
         self.wake_us = 0  # when `take` is due though nothing happens
-        self._stirred = True  # more has happened than that appends were sent and answered
+        self._stirred = True  # more has happened than that appends and requests were sent and answered
         self._work = Work()
         self._connections = Connections(
             seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
@@ -81,6 +85,7 @@ class Core:
         )
         self._idempotent = IdempotentAppends(self.append, self.request)
         self._under_way = 0
+        self._has_new_requests = False  # since requests were last dispatched
         self._look_us = 0
         self._deadline_us: int | None = None  # no deadline of what is under way is earlier
         self._map_backoff = Backoff(random)
@@ -111,11 +116,13 @@ class Core:
 
     def request(self, request: Request, now_us: int) -> None:
         """Take a request."""
-        self._stirred = True
+        deadline_us = request.deadline_us = now_us + request.timeout_us
+        if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
+            self._stirred = True
+            self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         self._under_way += 1
-        request.deadline_us = now_us + request.timeout_us
-        self._deadline_us = min(request.deadline_us, self._deadline_us or request.deadline_us)
-        self._requests.add(request)
+        self._requests.waiting.append(request)
+        self._has_new_requests = True
 
     def withdraw(self, call: Call, now_us: int) -> None:
         """Expire a call whose caller has given up waiting, so that it is not sent late and may be repeated."""
@@ -128,6 +135,11 @@ class Core:
     def writing(self) -> bool:
         """Whether an append, or anything else that writes, is under way."""
         return bool(self._idempotent.queues) or self._writers.busy or self._requests.writing
+
+    @property
+    def all_answered(self) -> bool:
+        """Whether calls have ended and no other is in flight: to put `take` off would gather nothing more."""
+        return 0 < self._under_way == len(self._work.completed)
 
     def missing(self) -> dict[tuple[int, int], int]:
         """Return how many appends to which context and partition make `take` due before `wake_us`; else one does."""
@@ -191,9 +203,13 @@ class Core:
             if type(message) is AppendsDone:
                 self._writers.answered(message, self._work.completed, now_us)
                 return
-            self._stirred = True
             if connection.ready:  # else another cluster may say it
                 self.clock.observe(getattr(message, "clock", 0))  # before anybody can write because of what it tells
+            if type(message) not in NEWS:
+                self._requests.answered(connection, message, frames[1:], now_us)
+                self._stirred |= bool(self._requests.waiting)  # it may have been put off
+                return
+            self._stirred = True
             if isinstance(message, EventsAre | SubscriptionEnded):
                 self.feeds.told(connection, message, frames[1:], now_us)
             elif isinstance(message, ClusterKeysAre):
@@ -212,17 +228,25 @@ class Core:
         if idempotent.queues:
             self._continue_idempotent(now_us)
         writers.send(self._under_way, self._work.completed, now_us)
+        has_consumers = self.feeds.tails or self.groups.members
+        if self._has_new_requests and not (self._stirred or writers.stirred or has_consumers):
+            self._dispatch_requests(now_us)
+            self._stirred |= bool(self._requests.waiting)
         if (self._stirred or writers.stirred) and (shut_out := self._connections.shut_out()):
             self._fail_all(*shut_out)
         if idempotent.queues and self._work.completed:  # steps that have failed just now
             self._continue_idempotent(now_us)
         work, self._work = self._work, Work()
         self._under_way -= len(work.completed)
-        # Who appends one at a time waits for all that is done here: so only for what can have changed.
-        if self._stirred or writers.stirred or self.feeds.tails or self.groups.members:
+        # Who makes one call at a time waits for all that is done here: so only for what can have changed.
+        if self._stirred or writers.stirred or has_consumers or self._has_new_requests:
             self._see_to_others(work, now_us)
         self._connections.take_work(work)
         return work
+
+    def _dispatch_requests(self, now_us: int) -> None:
+        self._has_new_requests = False
+        self._requests.dispatch(now_us)
 
     def _continue_idempotent(self, now_us: int) -> None:
         """Replace the steps of idempotent appends that have ended by the appends that end with them."""
@@ -235,7 +259,7 @@ class Core:
         """Look after all but appends, and find out when to look again."""
         self.groups.look(now_us)
         self.feeds.dispatch(now_us)  # which may add requests
-        self._requests.dispatch(now_us)
+        self._dispatch_requests(now_us)
         unsent, self._work.completed = self._work.completed, []  # that no node would have understood
         self._under_way -= len(unsent)
         work.completed.extend(unsent)
@@ -264,9 +288,8 @@ class Core:
         elif isinstance(message, Failed):
             for partition in self._requests.failed(connection, message, now_us):
                 self._leader_changed(partition)
-        else:
-            if isinstance(message, MapIs):
-                self._learn_map(connection, message)
+        elif isinstance(message, MapIs):
+            self._learn_map(connection, message)
             self._requests.answered(connection, message, frames, now_us)
 
     def _welcome(self, connection: Connection, welcome: Welcome, now_us: int) -> None:
@@ -338,6 +361,7 @@ class Core:
             or self.feeds.answered(request)
             or self.groups.answered(request)
         ):
+            self._stirred = True
             self._under_way -= 1
         else:
             self._work.completed.append(request)

@@ -29,27 +29,23 @@ class RequestQueue:
         self._routing = routing
         self._random = random
         self._done = done
-        self._waiting: list[Request] = []
+        self.waiting: list[Request] = []  # not sent yet, or to be sent again
         self.leaderless = False  # one of them waits for a leader that is not known or not connected
-
-    def add(self, request: Request) -> None:
-        """Take a request."""
-        self._waiting.append(request)
 
     def dispatch(self, now_us: int) -> None:
         """Send what can be sent."""
         self.leaderless = False
-        if not self._waiting:
+        if not self.waiting:
             return
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for request in waiting:
             if request.not_before_us > now_us:
-                self._waiting.append(request)
+                self.waiting.append(request)
                 continue
             connection = self._choose(request)
             if connection is None:
                 self.leaderless = True
-                self._waiting.append(request)
+                self.waiting.append(request)
             elif connection.level < request.level:  # it would end the connection, and all else that is under way
                 text = f"node {connection.name} runs a release that cannot do this: upgrade all nodes"
                 request.sent(connection.node_id, now_us)
@@ -76,7 +72,7 @@ class RequestQueue:
 
     def next_try_us(self, now_us: int) -> int | None:
         """Return when a request that was put off is due."""
-        return min((each.not_before_us for each in self._waiting if each.not_before_us > now_us), default=None)
+        return min((each.not_before_us for each in self.waiting if each.not_before_us > now_us), default=None)
 
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -104,7 +100,7 @@ class RequestQueue:
             self._done(request)
         elif failed.code == Code.NOT_LEADER and better.node_id and better.term > known.term:
             request.not_before_us = 0
-            self._waiting.append(request)
+            self.waiting.append(request)
         else:
             self._put_off(request, now_us)
         return [request.partition] if changed else []
@@ -113,7 +109,7 @@ class RequestQueue:
         # Each backs off by itself: that a node answers others does not mean that it wants this one again at once.
         request.backoff = request.backoff or Backoff(self._random)
         request.not_before_us = now_us + request.backoff.next_us()
-        self._waiting.append(request)
+        self.waiting.append(request)
 
     # ── changes ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -124,7 +120,7 @@ class RequestQueue:
     def leader_changed(self, partition: int) -> None:
         """Turn to a partition's new leader with what waits for it, here or at a node that leads no longer."""
         leader = self._routing.leader(partition).node_id
-        for request in self._waiting:
+        for request in self.waiting:
             if request.partition == partition and request.place is Place.LEADER:
                 request.not_before_us = 0
         for connection in self._connections:
@@ -153,13 +149,13 @@ class RequestQueue:
         for number in numbers:
             request = connection.requests.pop(number)
             request.not_before_us = 0
-            self._waiting.append(request)
+            self.waiting.append(request)
 
     def expire(self, now_us: int, why: str) -> int | None:
         """End the requests whose deadline has passed and return the earliest deadline left."""
-        past = [request for request in self._waiting if request.deadline_us <= now_us]
-        self._waiting = [request for request in self._waiting if request.deadline_us > now_us]
-        deadlines = [request.deadline_us for request in self._waiting]
+        past = [request for request in self.waiting if request.deadline_us <= now_us]
+        self.waiting = [request for request in self.waiting if request.deadline_us > now_us]
+        deadlines = [request.deadline_us for request in self.waiting]
         for connection in self._connections:
             for number, request in list(connection.requests.items()):
                 if request.deadline_us <= now_us:
@@ -179,12 +175,12 @@ class RequestQueue:
     @property
     def writing(self) -> bool:
         """Whether one that writes is under way."""
-        under_way = chain(self._waiting, *(connection.requests.values() for connection in self._connections))
+        under_way = chain(self.waiting, *(connection.requests.values() for connection in self._connections))
         return any(request.kind is Kind.WRITE for request in under_way)
 
     def take_all(self) -> list[Request]:
         """Return all requests under way, and forget them."""
-        taken, self._waiting = self._waiting, []
+        taken, self.waiting = self.waiting, []
         for connection in self._connections:
             taken.extend(connection.requests.values())
             connection.requests.clear()

@@ -1,14 +1,15 @@
 """What reads of the asyncio store return: the readers of `rewind.blocking.readers`, awaited."""
 
-import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import TYPE_CHECKING
 
 from rewind.core.reads import ContextRead, StreamList, StreamRead
-from rewind.core.request_types import Chunk
 from rewind.engine.loop import LoopEngine
 from rewind.events import Event
+
+if TYPE_CHECKING:
+    from rewind.engine.replies import AsyncReply
 
 
 class AsyncEventReader(AsyncIterator[Event]):
@@ -18,7 +19,7 @@ class AsyncEventReader(AsyncIterator[Event]):
         self._engine = engine
         self._read = read
         self._events: deque[Event] = deque()
-        self._next: asyncio.Future[Any] | None = None
+        self._next: AsyncReply | None = None
         self._ask()
 
     @property
@@ -28,28 +29,22 @@ class AsyncEventReader(AsyncIterator[Event]):
 
     def _ask(self) -> None:
         request = self._read.next_request()
-        self._next = None if request is None else self._engine.start(request)
-        if self._next is not None:
-            self._next.add_done_callback(_notice)
+        self._next = None if request is None else self._engine.prefetch(request)
 
     async def __anext__(self) -> Event:
         while not self._events:
             if self._next is None:
                 self._ask()
-            if self._next is None:
+            if (reply := self._next) is None:
                 raise StopAsyncIteration
             self._engine.check_here()
-            self._events.extend(self._read.accept(await self._answer(self._next)))
+            try:
+                self._events.extend(self._read.accept(await reply.result()))
+            finally:
+                if reply.done:  # else the caller has given up, and finds the chunk here when it comes back
+                    self._next = None
             self._ask()
         return self._events.popleft()
-
-    async def _answer(self, future: asyncio.Future[Any]) -> Chunk:
-        try:
-            # Shielded: a caller who gives up and comes back later finds this chunk where it was.
-            return await asyncio.shield(future)
-        finally:
-            if future.done():
-                self._next = None
 
 
 class AsyncContextReader(AsyncIterator[Event]):
@@ -58,7 +53,7 @@ class AsyncContextReader(AsyncIterator[Event]):
     def __init__(self, engine: LoopEngine, read: ContextRead) -> None:
         self._engine = engine
         self._read = read
-        self._asked: deque[tuple[int, asyncio.Future[Any]]] = deque()
+        self._asked: deque[tuple[int, AsyncReply]] = deque()
         self._ask()
 
     @property
@@ -70,12 +65,10 @@ class AsyncContextReader(AsyncIterator[Event]):
         while (wanted := self._read.next_request()) is not None:
             partition, request = wanted
             try:
-                future = self._engine.start(request)
+                self._asked.append((partition, self._engine.prefetch(request)))
             except BaseException:
                 self._read.put_back(partition)
                 raise
-            future.add_done_callback(_notice)
-            self._asked.append((partition, future))
 
     async def __anext__(self) -> Event:
         while (event := self._read.pop()) is None:
@@ -88,11 +81,11 @@ class AsyncContextReader(AsyncIterator[Event]):
         return event
 
     async def _accept_next(self) -> None:
-        partition, future = self._asked[0]
+        partition, reply = self._asked[0]
         try:
-            self._read.accept(partition, await asyncio.shield(future))
+            self._read.accept(partition, await reply.result())
         except BaseException:
-            if future.done():  # else the caller has given up, and the chunk is still on its way
+            if reply.done:  # else the caller has given up, and the chunk is still on its way
                 self._asked.popleft()
                 self._read.put_back(partition)
             raise
@@ -116,9 +109,3 @@ class AsyncNameReader(AsyncIterator[str]):
             if not self._names and not chunks:
                 raise StopAsyncIteration
         return self._names.popleft()
-
-
-def _notice(future: asyncio.Future[Any]) -> None:
-    # A reader may end, by its limit or an error, while more is on its way, and nobody will ask how that went.
-    if not future.cancelled():
-        future.exception()

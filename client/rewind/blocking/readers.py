@@ -6,15 +6,14 @@ that went wrong never seems to have come to its end.
 
 from collections import deque
 from collections.abc import Iterator
-from concurrent.futures import Future
-from typing import Any
+from typing import TYPE_CHECKING
 
 from rewind.core.reads import ContextRead, StreamList, StreamRead
-from rewind.core.request_types import Chunk
 from rewind.engine.thread import Engine
 from rewind.events import Event
 
-Answer = Future[Any]
+if TYPE_CHECKING:
+    from rewind.engine.replies import Reply
 
 
 class EventReader(Iterator[Event]):
@@ -24,7 +23,7 @@ class EventReader(Iterator[Event]):
         self._engine = engine
         self._read = read
         self._events: deque[Event] = deque()
-        self._next: Answer | None = None
+        self._next: Reply | None = None
         self._ask()
 
     @property
@@ -34,24 +33,21 @@ class EventReader(Iterator[Event]):
 
     def _ask(self) -> None:
         request = self._read.next_request()
-        self._next = None if request is None else self._engine.start(request)
+        self._next = None if request is None else self._engine.prefetch(request)
 
     def __next__(self) -> Event:
         while not self._events:
             if self._next is None:
                 self._ask()
-            if self._next is None:
+            if (reply := self._next) is None:
                 raise StopIteration
-            self._events.extend(self._read.accept(self._answer(self._next)))
+            try:
+                self._events.extend(self._read.accept(self._engine.wait(reply)))
+            finally:
+                if reply.done:  # else the wait was interrupted, and the chunk is still on its way
+                    self._next = None
             self._ask()
         return self._events.popleft()
-
-    def _answer(self, future: Answer) -> Chunk:
-        try:
-            return self._engine.wait(future)  # type: ignore[no-any-return] # a future of anything
-        finally:
-            if future.done():  # else the wait was interrupted, and the chunk is still on its way
-                self._next = None
 
 
 class ContextReader(Iterator[Event]):
@@ -60,7 +56,7 @@ class ContextReader(Iterator[Event]):
     def __init__(self, engine: Engine, read: ContextRead) -> None:
         self._engine = engine
         self._read = read
-        self._asked: deque[tuple[int, Answer]] = deque()
+        self._asked: deque[tuple[int, Reply]] = deque()
         self._ask()
 
     @property
@@ -72,7 +68,7 @@ class ContextReader(Iterator[Event]):
         while (wanted := self._read.next_request()) is not None:
             partition, request = wanted
             try:
-                self._asked.append((partition, self._engine.start(request)))
+                self._asked.append((partition, self._engine.prefetch(request)))
             except BaseException:
                 self._read.put_back(partition)
                 raise
@@ -97,11 +93,11 @@ class ContextReader(Iterator[Event]):
         self._ask()
         if not self._asked or self._read.full:
             return False
-        partition, future = self._asked[0]
+        partition, reply = self._asked[0]
         try:
-            self._read.accept(partition, self._engine.wait(future))
+            self._read.accept(partition, self._engine.wait(reply))
         except BaseException:
-            if future.done():  # else the wait was interrupted, and the chunk is still on its way
+            if reply.done:  # else the wait was interrupted, and the chunk is still on its way
                 self._asked.popleft()
                 self._read.put_back(partition)
             raise

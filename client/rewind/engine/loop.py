@@ -17,7 +17,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from os import getpid
 from typing import Any
 from uuid import uuid4
@@ -30,6 +29,7 @@ from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AGAIN_US
 from rewind.engine import forks
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
+from rewind.engine.replies import AsyncReply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread import Engine, hand_on
 from rewind.engine.waiting import Callers, Consumer, Room
@@ -102,12 +102,20 @@ class LoopEngine:
 
     def start(self, request: Request) -> "asyncio.Future[Any]":
         """Begin a request and return its future."""
-        self.check_open()
+        self._begin(request)
         future = request.future = self._loop.create_future()
+        return future
+
+    def prefetch(self, request: Request) -> AsyncReply:
+        """Begin a reader's request and return its reply, which nobody has to wait for."""
+        self._begin(request)
+        return AsyncReply(request, self._loop)
+
+    def _begin(self, request: Request) -> None:
+        self.check_open()
         self._callers.calls.add(request)
         self.core.request(request, now_us())
         self._schedule()
-        return future
 
     async def ask_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
         """Start all requests before any is waited for, and return their results, each with its number."""
@@ -201,10 +209,10 @@ class LoopEngine:
         self.core.abandon()
         self._deliver(self.core.take(now_us()))
 
-    def _do(self, step: Callable[[], None]) -> None:
+    def _do(self, step: Callable[..., None], *arguments: object) -> None:
         """Do what asks the core, and close the store if it breaks."""
         try:
-            step()
+            step(*arguments)
         except Exception:
             logger.exception("the client broke down; its store is closed")
             self._closed = "the store broke down, see the log; connect again"
@@ -256,8 +264,9 @@ class LoopEngine:
             self._catch_up(time_us)
         work = self.core.take(time_us)
         self._sockets.carry_out(work)
-        for link in self._sockets.heard_while_sending(work):
-            self._hear(link)
+        if work.send:
+            for link in self._sockets.heard_while_sending(work):
+                self._hear(link)
         self._deliver(work)
         self._set_timer(time_us)
         if self._drained is not None and not self._drained.done() and not self.core.writing:
@@ -275,10 +284,26 @@ class LoopEngine:
                 (time_us - self._timer_us) / 1e6,
             )
 
+    def _readable(self, link: Link) -> None:
+        """Receive a link's messages. If they answer all calls, the turn comes at once and not from the event loop."""
+        if link not in self._links:
+            return
+        time_us = now_us()
+        self._do(self._receive, link, time_us)
+        # A turn that judges the time has to wait: other links may have messages too.
+        if self.core.all_answered and not self._turn_due and time_us < self.core.wake_us:
+            self._turn()
+        else:
+            self._schedule()
+
+    def _receive(self, link: Link, time_us: int) -> None:
+        if self._sockets.receive(link, time_us):
+            self._loop.call_soon(self._hear, link)
+
     def _hear(self, link: Link) -> None:
         if link not in self._links:
             return
-        self._do(partial(self._accept_news, link))
+        self._do(self._accept_news, link)
         self._schedule()
 
     def _accept_news(self, link: Link) -> None:
@@ -300,11 +325,13 @@ class LoopEngine:
         self._schedule()
 
     def _deliver(self, work: Work) -> None:
-        hand_on(work)
-        some_left = self.room.leave(work.completed)
-        self._callers.tell(work.completed)
-        if some_left:
-            self._wake_waiting()
+        if work.batches or work.ended:
+            hand_on(work)
+        if work.completed:
+            some_left = self.room.leave(work.completed)
+            self._callers.tell(work.completed)
+            if some_left and self._waiting_for_room:
+                self._wake_waiting()
 
     def _wake_waiting(self) -> None:
         # All of them: each looks again, and the rest come back.
@@ -315,7 +342,7 @@ class LoopEngine:
 
     def _opened(self, link: Link) -> None:
         self._links.add(link)
-        self._loop.add_reader(link.dealer.fileno(), self._hear, link)
+        self._loop.add_reader(link.dealer.fileno(), self._readable, link)
         self._loop.add_reader(link.monitor.fileno(), self._hear, link)
         self._loop.call_soon(self._hear, link)  # news is only signalled to those who have looked in vain before
 

@@ -67,7 +67,7 @@ class Link:
     dealer: "zmq.Socket[bytes]"
     monitor: "zmq.Socket[bytes]"
     messages: Polled  # to ask whether the dealer has messages …
-    both: Polled  # … and whether the monitor has any: it is asked first
+    events: Polled  # … and whether the monitor has any
     approach: Approach
     attempt_us: int | None = None  # when it began to connect
     descriptor: int | None = None  # of its TCP connection
@@ -208,8 +208,7 @@ class Sockets:
         monitor = dealer.get_monitor_socket(_EVENTS)
         monitor.setsockopt(zmq.LINGER, 0)
         dealer.connect(f"tcp://{endpoint}")
-        messages, both = [(dealer, _READABLE)], [(monitor, _READABLE), (dealer, _READABLE)]
-        link = Link(address, endpoint, dealer, monitor, messages, both, approach)
+        link = Link(address, endpoint, dealer, monitor, [(dealer, _READABLE)], [(monitor, _READABLE)], approach)
         self._all.add(link)
         self._opened(link)
 
@@ -241,20 +240,23 @@ class Sockets:
         ]
 
     def hear(self, link: Link, now_us: int) -> bool:
-        """Tell the core what came on a link, and return whether there may be more."""
-        ready = dict(zmq.zmq_poll(link.both, _AT_ONCE))
-        has_event = link.monitor in ready  # looked up first: what came before it is told before it
-        has_message = link.dealer in ready
+        """Give the core a link's messages and one event of its monitor, and return whether there may be more."""
+        has_event = bool(zmq.zmq_poll(link.events, _AT_ONCE))  # asked first: what came before it is told before it
+        if self.receive(link, now_us):
+            return True
+        if has_event:
+            self._hear_event(link, now_us)
+        return has_event
+
+    def receive(self, link: Link, now_us: int) -> bool:
+        """Give the core a link's messages, and return whether there may be more. The monitor is not asked."""
         for _ in range(DRAIN_MESSAGES_MAX):
-            if not has_message:
-                if has_event:
-                    self._hear_event(link, now_us)
-                return has_event
+            # To receive in vain is an exception, and costs more than to ask.
+            if not zmq.zmq_poll(link.messages, _AT_ONCE):
+                return False
             frames = _receive(link.dealer)
             if self._links.get(link.address) is link:  # no node speaks first, and the core knows only this link's way
                 self._core.received(link.address, frames, now_us)
-            # To receive in vain is an exception, and costs more than to ask.
-            has_message = bool(zmq.zmq_poll(link.messages, _AT_ONCE))
         return True
 
     def _hear_event(self, link: Link, now_us: int) -> None:

@@ -35,6 +35,7 @@ from rewind.engine.clock import now_us
 from rewind.engine.deadlines import STUCK, Outcome, Watchdog
 from rewind.engine.orders import Loops, Order
 from rewind.engine.relay import RELAY_US
+from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.waiting import Callers, Consumer, Room
 from rewind.errors import Closed, InvalidArgument, OutcomeUnknown
@@ -167,10 +168,16 @@ class Engine:
         self._hand_over(call)
         return future
 
+    def prefetch(self, request: Request) -> Reply:
+        """Hand a reader's request to the thread and return its reply, which nobody has to wait for."""
+        reply = Reply(request, self._watchdog)
+        self._hand_over(request)
+        return reply
+
     def ask_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
         """Start all requests before any is waited for, and return their results, each with its number."""
-        asked = [(number, self.start(request)) for number, request in requests]
-        return [(number, self.wait(future)) for number, future in asked]
+        asked = [(number, self.prefetch(request)) for number, request in requests]
+        return [(number, self.wait(reply)) for number, reply in asked]
 
     def _hand_over(self, call: Call) -> int:
         """Queue a call for the thread, and return how many microseconds are left of its timeout."""
@@ -214,11 +221,11 @@ class Engine:
     def _have_turn(self) -> None:
         self.tell(lambda _: None)
 
-    def wait(self, future: Future[Any]) -> Any:
-        """Return a future's result, in any thread but the engine's own, and in no other process: nobody comes there."""
+    def wait(self, reply: Reply) -> Any:
+        """Return a reply's result, in any thread but the engine's own, and in no other process: nobody comes there."""
         self.check_thread()
         self.check_process()
-        return future.result()
+        return reply.result()
 
     @property
     def is_current(self) -> bool:
@@ -316,14 +323,15 @@ class Engine:
         wait_us = 0 if unheard or self._inbox else max(0, due_us - time_us)  # last: who found the relay busy is there
         if self._has_left:
             wait_us = min(wait_us, NEWS_RETRY_US)
-        is_called = False
-        for key, _ in self._selector.select(wait_us / 1e6):
-            if key.data is None:
-                is_called = True
-            else:
-                unheard.add(key.data)
+        ready = self._selector.select(wait_us / 1e6)
         time_us = now_us()
         self._watchdog.grace_until_us = 0
+        is_called = False
+        for key, _ in ready:
+            if (link := key.data) is None:
+                is_called = True
+            elif key.fileobj is link.monitor or self._sockets.receive(link, time_us):
+                unheard.add(link)
         for link in list(unheard):
             if not self._sockets.hear(link, time_us):
                 unheard.discard(link)
@@ -406,10 +414,10 @@ class Engine:
 
     def _opened(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):
-            self._selector.register(polled.fileno(), selectors.EVENT_READ, link)
+            self._selector.register(polled, selectors.EVENT_READ, link)
         self._unheard.add(link)  # news is only signalled to those who have looked in vain before
 
     def _closing(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):
-            self._selector.unregister(polled.fileno())
+            self._selector.unregister(polled)
         self._unheard.discard(link)

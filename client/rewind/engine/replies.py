@@ -1,0 +1,83 @@
+"""Replies to the requests that readers send ahead of their callers.
+
+A reader's caller may wait for a reply, be interrupted and wait again, or never wait at all. Futures allow that too, but
+cost a fifth of a short read. To the engine a reply is the request's future: it has `set_result` and `set_exception`.
+"""
+
+import asyncio
+from threading import Lock
+from typing import Any
+
+from rewind.core.requests import Request
+from rewind.engine.clock import now_us
+from rewind.engine.deadlines import Watchdog
+
+
+class Reply:
+    """A reply that threads wait for. `done`: it has come, or its deadline and the grace period have passed."""
+
+    __slots__ = ("_deadline_us", "_lock", "_request", "_watchdog", "done")
+
+    def __init__(self, request: Request, watchdog: Watchdog) -> None:
+        self.done = False
+        self._request = request
+        self._watchdog = watchdog
+        self._deadline_us = now_us() + request.timeout_us
+        self._lock = Lock()
+        self._lock.acquire()
+        request.future = self
+
+    def set_result(self, _: object) -> None:
+        """Wake the waiting thread: the request has its result or its error."""
+        if self._request.future is self:
+            self._request.future = None  # a cycle would keep the chunk until the next garbage collection
+            self.done = True
+            self._lock.release()
+
+    set_exception = set_result
+
+    def result(self) -> Any:
+        """Return the request's result or raise its error, by its deadline, whatever the I/O thread does."""
+        lock, watchdog = self._lock, self._watchdog
+        if not self.done:
+            left_s = max(0, self._deadline_us - now_us()) / 1e6
+            if lock.acquire(True, left_s) or lock.acquire(True, watchdog.grace_s()):
+                lock.release()  # for another thread that waits
+            self.done = True
+        return watchdog.give_up(self._request)
+
+
+class AsyncReply:
+    """A reply that tasks wait for. `done`: it has come. Cancelling a task that waits does not cancel the reply."""
+
+    __slots__ = ("_loop", "_request", "_waiters", "done")
+
+    def __init__(self, request: Request, loop: asyncio.AbstractEventLoop) -> None:
+        self.done = False
+        self._request = request
+        self._loop = loop
+        self._waiters: list[asyncio.Future[None]] = []
+        request.future = self
+
+    def set_result(self, _: object) -> None:
+        """Wake the waiting tasks: the request has its result or its error."""
+        self._request.future = None  # a cycle would keep the chunk until the next garbage collection
+        self.done = True
+        for waiter in self._waiters:
+            if not waiter.done():
+                waiter.set_result(None)
+
+    set_exception = set_result
+
+    async def result(self) -> Any:
+        """Return the request's result, or raise its error."""
+        if not self.done:
+            waiter = self._loop.create_future()
+            self._waiters.append(waiter)
+            try:
+                await waiter
+            finally:
+                self._waiters.remove(waiter)
+        if self._request.error is not None:
+            raise self._request.error
+        return self._request.result

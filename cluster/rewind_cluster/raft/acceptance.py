@@ -28,18 +28,20 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
     if taken and taken[0].index <= log.last_index:
         log.truncate(taken[0].index)
         history.truncate(taken[0].index)
-    for entry in taken:
-        append_entry(log, history, entry)
+    append_entries(log, history, taken)
     matching = append.prev_index + len(append.entries) - len(unknown) + len(taken)
     return AppendReply(append.term, matching, False, 0, 0, full)
 
 
-def append_entry(log: RaftLog, history: MembershipHistory, entry: Entry) -> None:
-    """Add an entry to the log; a membership counts from here on."""
-    membership = Membership.unpack(entry.body) if entry.kind is MEMBERSHIP else None
-    log.append(entry)
-    if membership is not None:
-        history.adopt(membership, entry.index)
+def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[Entry]) -> None:
+    """Add entries to the log; a membership counts from its entry on."""
+    for entry in entries:
+        if entry.kind is MEMBERSHIP:
+            membership = Membership.unpack(entry.body)  # first: a malformed one must not get into the log
+            log.append(entry)
+            history.adopt(membership, entry.index)
+        else:
+            log.append(entry)
 
 
 def _unknown(log: RaftLog, entries: Sequence[Entry]) -> Sequence[Entry]:

@@ -18,7 +18,7 @@ from enum import Enum
 
 from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import NotLeaderError
-from rewind_cluster.raft.acceptance import append_entry
+from rewind_cluster.raft.acceptance import append_entries
 from rewind_cluster.raft.election_timer import ElectionTimer, Pick
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.log import RaftLog
@@ -272,7 +272,7 @@ class Elector:
             first_position=first_position,
             event_count=event_count,
         )
-        append_entry(log, self.memberships, entry)
+        append_entries(log, self.memberships, (entry,))
         self.has_output = True
         return entry
 

@@ -299,7 +299,8 @@ class Leadership:
 
     def _send(self, progress: Progress, append: Append) -> None:
         told = min(append.commit, append.prev_index + len(append.entries))
-        progress.commit_sent = max(progress.commit_sent, told)
+        if told > progress.commit_sent:
+            progress.commit_sent = told
         self._outbox.send_early(progress.replica, append)
 
     def _append_without_events(self, first: int, commit: int) -> Append:
@@ -318,10 +319,13 @@ class Leadership:
         """
         made = self._appends.get((first, bytes_max, count_max))
         if made is None:
-            last = min(self._log.last_index, first + count_max - 1)
-            entries = tuple(self._log.slice(first, last, bytes_max)) if bytes_max and first <= last else ()
-            prev_term = self._log.term_at(first - 1)
+            log, size = self._log, 0
+            last = min(log.last_index, first + count_max - 1)
+            entries = tuple(log.slice(first, last, bytes_max)) if bytes_max and first <= last else ()
+            for entry in entries:
+                size += len(entry.data)
+            prev_term = log.term_at(first - 1)
             assert prev_term is not None
             append = Append(self._term, first - 1, prev_term, commit, entries)
-            made = self._appends[first, bytes_max, count_max] = append, sum([len(entry.data) for entry in entries])
+            made = self._appends[first, bytes_max, count_max] = append, size
         return made

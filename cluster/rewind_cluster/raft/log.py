@@ -111,7 +111,7 @@ class RaftLog:
             raise DamagedError(f"entry {entry.index} has timestamp {entry.timestamp}, not after {self.last_timestamp}")
         if entry.term != self.last_term:
             self._terms.append(entry.term)
-            self._starts.append(entry.index)
+            self._starts.append(index)
             self.last_term = entry.term
         self._cache[index] = entry
         self._unwritten.append(entry)

@@ -62,6 +62,8 @@ class Appender:
         tail: Iterable[Entry],
     ) -> None:
         self.term = raft.term
+        self.gathered = False  # whether there is anything for `close_turn` to propose
+        self.conflicts = Conflicts()
         self._raft = raft
         self._index = index
         self._reader = reader
@@ -73,7 +75,6 @@ class Appender:
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
         self._opening: list[tuple[Client, int]] = []
-        self._conflicts = Conflicts()
         self._overlay = Overlay(index, tail)
         self._judge = Judge(index, self._overlay, cluster_map)
 
@@ -81,11 +82,6 @@ class Appender:
     def tail_bytes(self) -> int:
         """Bytes of the log that are not committed."""
         return self._overlay.tail_bytes
-
-    @property
-    def wants_turn(self) -> bool:
-        """Whether records wait to be proposed."""
-        return bool(self._drafts or self._closed or self._opening) and not self._raft.transferring
 
     # Taking appends and sessions.
 
@@ -98,6 +94,7 @@ class Appender:
             self._outbox.send(client, Failed(request, *obstacle, "", 0))
         else:
             self._opening.append((client, request))
+            self.gathered = True
 
     def take(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
         """Judge the appends of a batch in order: each is taken, refused for good, or refused with all that follow.
@@ -149,9 +146,9 @@ class Appender:
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
         uncommitted = self._overlay.tail_bytes
-        if self._drafts or self._closed:
+        if self.gathered:
             uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
-        if uncommitted > TAIL_BYTES_MAX or len(self._conflicts.open) > CONFLICTS_MAX:
+        if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.open) > CONFLICTS_MAX:
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
         if not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
@@ -168,7 +165,7 @@ class Appender:
     def _take_whole(self, burst: Burst, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
         """Take a run whose numbers are all new and whose appends are all as they should be; else do nothing."""
         first = run.first_sequence
-        if first <= tail.pending.last or first <= self._conflicts.highest.get(burst.session, 0):
+        if first <= tail.pending.last or first <= self.conflicts.highest.get(burst.session, 0):
             return False
         if first < tail.low:
             return False
@@ -223,7 +220,7 @@ class Appender:
         if pending is not None:
             pending.waiters.append((burst, sequence, sequence))
             return True
-        conflict = self._conflicts.open.get((burst.session, sequence))
+        conflict = self.conflicts.open.get((burst.session, sequence))
         if conflict is not None:
             conflict.join((burst, sequence, sequence), is_open=single.open)
         return conflict is not None
@@ -251,7 +248,7 @@ class Appender:
                 for stream, expected, (start, stop) in zip(single.streams, single.expected, pieces, strict=True)
             ]
             waiters = [(burst, sequence, sequence)]
-            self._conflicts.add(
+            self.conflicts.add(
                 Conflict(
                     context.number,
                     burst.session,
@@ -296,6 +293,7 @@ class Appender:
         draft = self._drafts.get(context)
         if draft is None:
             draft = self._drafts[context] = Draft(context, self._overlay.position(context) + 1)
+            self.gathered = True
         return draft
 
     def _close(self, draft: Draft) -> None:
@@ -305,8 +303,6 @@ class Appender:
 
     def close_turn(self, wall_us: int) -> None:
         """Propose what this turn has gathered, and begin the read-index round that its refusals wait for."""
-        if not (self._drafts or self._closed or self._opening or self._conflicts.fresh):
-            return
         if self._raft.transferring:
             return  # what was gathered before waits until the transfer has ended, one way or the other
         for draft in self._drafts.values():
@@ -319,8 +315,9 @@ class Appender:
         for opening in self._opening:
             self.log_records(pack_session(opening[0].id), wall_us, Waiters(sessions=[opening]))
         self._opening.clear()
-        if self._conflicts.fresh:
-            self._conflicts.close_turn(self._raft.read(), self._raft.log.last_index)
+        self.gathered = False
+        if self.conflicts.fresh:
+            self.conflicts.close_turn(self._raft.read(), self._raft.log.last_index)
 
     def log_records(self, body: bytes, wall_us: int, waiters: Waiters | None = None) -> int:
         """Log records without a position, and return their entry's index."""
@@ -367,16 +364,14 @@ class Appender:
 
     def reads_ready(self, number: int) -> None:
         """Take in that read-index rounds up to `number` have succeeded."""
-        self._conflicts.round = number
+        self.conflicts.round = number
 
     def answer_conflicts(self, applied: int) -> None:
         """Answer, or log, the refusals that have waited long enough."""
-        if not self._conflicts.open:
-            return
         runs = StoredRuns()  # an import that is repeated asks for one after the other
-        for conflict in self._conflicts.ready(applied):
+        for conflict in self.conflicts.ready(applied):
             answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
-            self._conflicts.end(conflict)  # only now: damage that an answer meets leaves it and the rest to `resign`
+            self.conflicts.end(conflict)  # only now: damage that an answer meets leaves it and the rest to `resign`
             tail = self._overlay.session(conflict.session)
             refused = answer[1] != Code.OK
             if refused and conflict.open and tail is not None and not self._raft.transferring:
@@ -397,7 +392,7 @@ class Appender:
         gathered = [draft.waiters for draft in (*self._drafts.values(), *self._closed)]
         waiting = [*self._overlay.resign(), *gathered]
         ended = [waiter for waiters in waiting for pending in waiters.pending for waiter in pending.waiters]
-        for burst, first, last in (*ended, *self._conflicts.resign()):
+        for burst, first, last in (*ended, *self.conflicts.resign()):
             refused = burst.client.refused
             refused[self._partition] = max(burst.epoch, refused.get(self._partition, -1))
             for sequence in range(first, last + 1):

@@ -114,7 +114,7 @@ class DataPartition(Replica):
         appender, desk = self._appender, self._group_desk
         if appender is None or desk is None:
             return False
-        return appender.wants_turn or (bool(desk.gathered) and not self.raft.transferring)
+        return (appender.gathered or bool(desk.gathered)) and not self.raft.transferring
 
     @property
     def group_desk(self) -> GroupDesk | None:
@@ -192,16 +192,17 @@ class DataPartition(Replica):
         assert self._appender is not None
         if self.raft.commit > self.applied:
             self._appender.answer_committed()
-        return self._appender.wants_turn
+        return self._appender.gathered and not self.raft.transferring
 
     def close_turn(self, wall_us: int) -> None:
         """Propose what this turn has gathered."""
         appender, desk = self._appender, self._group_desk
         assert appender is not None
         assert desk is not None
-        appender.close_turn(wall_us)
+        if appender.gathered or appender.conflicts.fresh:
+            appender.close_turn(wall_us)
         if desk.gathered and not self.raft.transferring:
-            desk.close_turn(lambda body: appender.log_records(body, wall_us))
+            desk.close_turn(partial(appender.log_records, wall_us=wall_us))
 
     def end_deleted_groups(self, wall_us: int) -> bool:
         """Log, as a leader, the end of deleted contexts' groups; return whether there were some."""
@@ -220,7 +221,8 @@ class DataPartition(Replica):
     def settle_refusals(self) -> None:
         """Answer the refusals that have waited long enough."""
         assert self._appender is not None
-        self._appender.answer_conflicts(self.applied)
+        if self._appender.conflicts.open:
+            self._appender.answer_conflicts(self.applied)
 
     # Checkpoints.
 

@@ -10,8 +10,8 @@ bulk link for as long as that lives, empty appends between them too. Only probes
 time, and it is small.
 """
 
-from rewind_cluster.raft.messages import Append, Envelope
-from rewind_cluster.raft.progress import ProgressState
+from rewind_cluster.raft.messages import Envelope
+from rewind_cluster.raft.progress import PROBE
 from rewind_cluster.raft.raft import Raft
 from rewind_node.clients.clients import Frames
 from rewind_node.peers.peers import BulkLink, Link, Peers
@@ -21,11 +21,9 @@ PATIENCE_US = 2_000_000  # for a bulk link to come up: then the other link has t
 
 
 def choose_link(peers: Peers, link: Link, raft: Raft, envelope: Envelope) -> Link:
-    """Return the link on which a message to the node behind `link` passes: that one, or the bulk link beside it."""
-    if type(envelope.message) is not Append:
-        return link
+    """Return the link on which an `Append` to the node behind `link` passes: that one, or the bulk link beside it."""
     progress = raft.progress(envelope.to)
-    if progress is None or progress.state is ProgressState.PROBE:
+    if progress is None or progress.state is PROBE:
         return link
     bulk = link.bulk
     if bulk is not None and envelope.partition in bulk.partitions:

@@ -28,7 +28,7 @@ from rewind_cluster.peer_messages import (
     PeerWelcome,
     RaftBatch,
 )
-from rewind_cluster.raft.messages import Envelope, pack_envelope, unpack_envelope
+from rewind_cluster.raft.messages import Append, Envelope, pack_envelope, unpack_envelope
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.clients.clients import DRAWN_ROUTE, Frames
 from rewind_node.exits import RemovedNodeError, UsageError
@@ -116,9 +116,10 @@ class PeerProtocol:
             link = state.peers.link_to(state.node_of(replica, envelope.to))
             if link is None:
                 continue
-            link = choose_link(state.peers, link, replica.raft, envelope)
+            if type(envelope.message) is Append:
+                link = choose_link(state.peers, link, replica.raft, envelope)
             packed, entries = pack_envelope(envelope)
-            batch = by_link.setdefault(link.address, (link, [], []))
+            batch = by_link.get(link.address) or by_link.setdefault(link.address, (link, [], []))
             batch[1].append(packed)
             batch[2].extend(entries)
         for link, batched, frames in by_link.values():
@@ -380,19 +381,20 @@ class PeerProtocol:
             (state.peers.full.add if message.full else state.peers.full.discard)(sender)
         for packed in message.envelopes:
             envelope = unpack_envelope(packed, frames)
-            replica = state.replicas.get(envelope.partition)
+            partition = envelope.partition
+            replica = state.replicas.get(partition)
             if replica is None or replica.raft.replica != envelope.to:
-                if not self._arrivals.take_in(envelope.partition, envelope.to):
+                if not self._arrivals.take_in(partition, envelope.to):
                     continue
-                replica = state.replicas[envelope.partition]
+                replica = state.replicas[partition]
             if envelope.sender == envelope.to:
                 continue
             member = replica.raft.memberships.newest.members.get(envelope.sender)
             if member is None or member.node == sender:  # else it speaks for another node's replica
                 if replica.senders or member is None:
                     replica.heard(envelope.sender, sender)  # else there is nothing to note, nor to forget
-                state.backlogs.get(envelope.partition, replica.raft).step(envelope, state.now_us)
-                state.touch(replica)
+                state.backlogs.get(partition, replica.raft).step(envelope, state.now_us)
+                state.touched[partition] = replica
 
     def _is_in_map(self, node_id: str) -> bool:
         """Return whether a node is one of the cluster's: of others nothing is kept, there is no end to them."""

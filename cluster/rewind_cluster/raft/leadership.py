@@ -60,8 +60,8 @@ class Leadership:
         self._transfer_us = 0
         self._timeout_now_due = False
         self._appends: dict[tuple[int, int, int], tuple[Append, int]] = {}
-        self._reserve = Reserve(log)
         self.rounds = ReadRounds()
+        self._reserve = Reserve(log, self.rounds)
         self.transferee = NOBODY
         self.committed_in_term = False
         self.copies_wait = False  # the driver's to set: learners are sent no more than they must gain
@@ -208,11 +208,8 @@ class Leadership:
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
         """Send each follower what it is owed in this turn; with the last messages all that is known."""
-        log, reserve = self._log, self._reserve
-        round_begun = self.rounds.requested
-        if round_begun:
-            self.rounds.begin()
-        if is_last or round_begun:  # who begins to listen takes the round's heartbeat to name all that is committed
+        log, reserve, rounds = self._log, self._reserve, self.rounds
+        if is_last:
             reserve.dissolve()
         reserve.look(commit, now_us)
         for progress in self.followers.values():
@@ -224,9 +221,10 @@ class Leadership:
             elif progress.next <= last or progress.nudged:
                 appended = self._send_appends(progress, last, commit)
             is_waiting = progress.listening or is_last  # for the commit index
-            if self._heartbeat_due or progress.greeted or (round_begun and progress.voter):
-                progress.greeted = False
-                self._send_heartbeat(progress, commit, self.rounds.current)
+            is_asked = rounds.pending and progress.voter and not held_back and progress.round_sent < rounds.current
+            if self._heartbeat_due or progress.greeted or is_asked:
+                progress.greeted, progress.round_sent = False, rounds.current
+                self._send_heartbeat(progress, commit, rounds.current)
             elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
                 self._send_heartbeat(progress, commit, 0)
         self._appends.clear()

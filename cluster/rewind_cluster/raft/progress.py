@@ -41,6 +41,7 @@ class Progress:
     full: bool = False  # its storage takes no events
     heard_us: int = NEVER_US  # when it last sent us something in our term
     round: int = 0  # the highest round of heartbeats it has answered
+    round_sent: int = 0  # the highest round it was asked to answer
     commit_sent: int = 0  # the highest commit index it was told
     listening: bool = True  # it is told of each commit at once, else with the next entry or heartbeat
     nudged: bool = False  # owed an empty message that shows whether what was sent has arrived

@@ -339,12 +339,14 @@ class Raft(Elector):
 
     def _send(self, leadership: Leadership) -> list[tuple[int, int]]:
         """Send what we owe as a leader, and return the reads that may be served."""
+        if leadership.rounds.requested:
+            leadership.rounds.begin()
+        confirmed = leadership.confirmed_round() if leadership.rounds.pending else None
         try:
             leadership.messages(self.commit, self._now_us)
         except DamagedError as error:
             self._fail(error)
             return []
-        confirmed = leadership.confirmed_round() if leadership.rounds.pending else None
         return [] if confirmed is None else [(confirmed, self.commit)]
 
     def _advance_commit(self, leadership: Leadership) -> None:

@@ -16,7 +16,7 @@ class ReadRounds:
         self.current = FIRST_ROUND
         self.requested = False  # to be begun with the next messages
         self.pending = False
-        self._confirmed = FIRST_ROUND
+        self.confirmed = FIRST_ROUND
 
     def request(self) -> int:
         """Return the number of the next round to begin, which will be after this call."""
@@ -31,8 +31,8 @@ class ReadRounds:
 
     def confirm(self, answered: int) -> int | None:
         """Take in the highest round that a majority has answered, and return it if that is news."""
-        if answered <= self._confirmed:
+        if answered <= self.confirmed:
             return None
-        self._confirmed = answered
+        self.confirmed = answered
         self.pending = answered < self.current
         return answered

@@ -9,6 +9,8 @@ Who is needed shows again with each heartbeat: all are asked for the next entry,
 the next time. Whoever is slow or gone holds up one entry for `PATIENCE_US`; then all are asked at once. The price: only
 a replica with the newest entries can be elected, so where the leader dies an election may take some milliseconds
 longer.
+
+A read-index round needs only a majority too, so it skips the reserve, with the same timeout.
 """
 
 from collections.abc import Iterable
@@ -17,6 +19,7 @@ from typing import TYPE_CHECKING
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_cluster.raft.progress import Progress
+from rewind_cluster.raft.read_rounds import ReadRounds
 
 if TYPE_CHECKING:
     from rewind_cluster.raft.messages import ReplicaId
@@ -31,12 +34,13 @@ class Reserve:
     It only ever delays entries, the newest by a heartbeat's interval at most.
     """
 
-    def __init__(self, log: RaftLog) -> None:
+    def __init__(self, log: RaftLog, rounds: ReadRounds) -> None:
         self.replicas: frozenset[ReplicaId] = frozenset()
         self.undecided = True  # all are asked, until something is committed
         self.deadline_us = FOREVER_US  # when those who are asked should have answered
         self._log = log
-        self._asked = 0  # the index that the deadline is for
+        self._rounds = rounds
+        self._asked_index = self._asked_round = 0  # what the deadline is for
         self._full_at = 0  # the log's bytes at which the reserve gets what it lacks
 
     def dissolve(self) -> None:
@@ -55,11 +59,13 @@ class Reserve:
     def look(self, commit: int, now_us: int) -> None:
         """Before a turn's messages, ask everybody if those who were asked are late, or much is held back.
 
-        Otherwise see to it that what is asked of a few, and not committed yet, has a deadline.
+        Otherwise make sure that an uncommitted entry or an unconfirmed round has a deadline.
         """
-        if commit >= self._asked:
+        log, rounds = self._log, self._rounds
+        if commit >= self._asked_index and rounds.confirmed >= self._asked_round:
             self.deadline_us = FOREVER_US
-        if now_us >= self.deadline_us or self._log.appended_bytes >= self._full_at:
+        if now_us >= self.deadline_us or log.appended_bytes >= self._full_at:
             self.dissolve()
-        elif self.replicas and self.deadline_us == FOREVER_US and commit < self._log.last_index:
-            self.deadline_us, self._asked = now_us + PATIENCE_US, self._log.last_index
+        elif self.replicas and self.deadline_us == FOREVER_US and (commit < log.last_index or rounds.pending):
+            self.deadline_us = now_us + PATIENCE_US
+            self._asked_index, self._asked_round = log.last_index, rounds.current

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from rewind_cluster.raft.elections import Role
-from rewind_cluster.raft.messages import APPEND_ENTRIES_MAX, Append
+from rewind_cluster.raft.messages import APPEND_ENTRIES_MAX, Append, Heartbeat
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.reserve import HELD_BYTES_MAX, PATIENCE_US
 
@@ -92,6 +92,49 @@ def test_a_follower_in_reserve_that_begins_to_listen_gets_everything_at_once(gro
     assert holders(group, append(group)) == [1, 2, 3]
 
 
+def test_a_read_asks_only_the_needed_follower_and_leaves_the_reserve_as_it_is(group: Any) -> None:
+    number = group.raft(1).read()
+    group.settle()
+    group.advance(2 * PATIENCE_MS)
+
+    assert group[1].reads == [(number, group.raft(1).commit)]
+    assert [each.to for each in group.take_sent() if isinstance(each.message, Heartbeat)] == [2]
+    assert holders(group, append(group)) == [1, 2]
+
+
+def test_a_needed_follower_that_is_silent_delays_a_read_by_the_timeout_of_the_reserve(group: Any) -> None:
+    group.isolate(2)
+
+    number = group.raft(1).read()
+    group.settle()
+    assert group[1].reads == []
+    group.advance(PATIENCE_MS)
+
+    assert group[1].reads == [(number, group.raft(1).commit)]
+
+
+def test_later_reads_do_not_put_off_the_timeout_of_an_earlier_one(group: Any) -> None:
+    group.isolate(2)
+
+    for _ in range(2):
+        number = group.raft(1).read()
+        group.settle()
+        group.advance(PATIENCE_MS // 2)
+
+    assert group[1].reads == [(number, group.raft(1).commit)]
+
+
+def test_a_read_asks_the_reserve_at_once_when_the_needed_followers_connection_drops(group: Any) -> None:
+    group.isolate(2)
+    number = group.raft(1).read()
+    group.settle()
+
+    group.raft(1).peer_dropped(2, group.now_us)
+    group.settle()
+
+    assert group[1].reads == [(number, group.raft(1).commit)]
+
+
 def test_a_read_round_on_its_way_does_not_tell_a_new_listener_too_little(group: Any) -> None:
     """Its heartbeat names what the follower is known to have, which a follower in reserve would take for all."""
     acknowledged = append(group)
@@ -99,8 +142,11 @@ def test_a_read_round_on_its_way_does_not_tell_a_new_listener_too_little(group: 
     group[1].turn()
 
     group.raft(3).listen(group.now_us + HEARTBEAT_MS * 1000, group.now_us)
+    group[3].turn()
     while group.raft(3).asking:
-        group.deliver(group.wire.popleft())
+        envelope = group.wire.popleft()
+        group.deliver(envelope)
+        group[envelope.to].turn()
 
     assert group.raft(3).commit == acknowledged
 

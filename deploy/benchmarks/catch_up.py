@@ -17,10 +17,10 @@ import click
 from maintenance.catching_up import BATCH, CaughtUp, Sizes, miss_and_catch_up
 from own_cluster import MEGABYTE, check_room, running
 from programs import ended_in_one_line, say
-from reports.documents import this_machine
 from rich.console import Console
 from rich.text import Text
 from stores.rewind_servers import RewindServers
+from tables import this_machine
 
 from rewind.bench.machine import MachineLoad, look_at_machine
 from rewind.bench.report import shown

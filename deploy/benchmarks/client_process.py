@@ -4,20 +4,24 @@ import asyncio
 import json
 import os
 import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 from stores.system import Client
 
-from rewind.bench.driver import Driver, Operation, calm_collector, paced_loop
+from rewind.bench.command_workload import Commands
+from rewind.bench.connection_pool import ConnectionPool
+from rewind.bench.driver import Account, Driver, Operation, calm_collector, paced_loop
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
-from rewind.bench.tasks import AppendTask, Outcome, ReadTask, parse_task
+from rewind.bench.tasks import AppendTask, CommandTask, FillTask, Outcome, ReadTask, parse_task
 
 LOAD_MAX_S = 3600.0  # of a load that ends with a count, or a read: a store that is stuck must not hold up the others
-PATIENCE_S = 60.0  # for the last answers
+ANSWER_TIMEOUT_S = 60.0  # for the last answers
 
 
 def main() -> None:
@@ -32,46 +36,46 @@ async def _work(greeting: dict[str, Any], lines: Lines) -> None:
     name = greeting["store"]
     made: type[Client] = getattr(import_module(f"stores.{name}_client"), f"{name.capitalize()}Client")
     try:
-        await _use(await made.connect(greeting["address"], greeting["in_flight"]), lines)
+        async with AsyncExitStack() as stack:
+            clients = []
+            for _ in range(greeting["connections"]):
+                clients.append(await made.connect(greeting["address"], greeting["in_flight"]))
+                stack.push_async_callback(clients[-1].close)
+            await _serve_tasks(clients, lines)
     except TimeoutError as error:
         raise BenchError("the store did not answer in time") from error
-    except Exception as error:  # whatever a library raises is told in one line and ends this store's part
+    except Exception as error:  # whatever a library raises is reported in one line and ends this store's part
         raise BenchError(f"{type(error).__name__}: {error}") from error
 
 
-async def _use(client: Client, lines: Lines) -> None:
+async def _serve_tasks(clients: Sequence[Client], lines: Lines) -> None:
+    commands = Commands(clients)
     tell_ready()
-    try:
-        while True:
-            task = parse_task(await lines.get())
-            if isinstance(task, AppendTask):
-                tell_outcome(await _append(client, task))
-            elif isinstance(task, ReadTask):
-                tell_outcome(await _read(client, task))
-    finally:
-        await client.close()
+    while True:
+        task = parse_task(await lines.get())
+        if isinstance(task, FillTask):
+            await asyncio.wait_for(commands.fill(task.events), ANSWER_TIMEOUT_S)
+            tell_ready()
+        elif isinstance(task, ReadTask):
+            tell_outcome(await _read(clients[0], task))
+        elif isinstance(task, AppendTask | CommandTask):
+            cpu_s = time.process_time()
+            async with asyncio.timeout(min(task.pace.seconds, LOAD_MAX_S) + ANSWER_TIMEOUT_S):
+                account = await (_append(clients, task) if isinstance(task, AppendTask) else commands.run(task.pace))
+            tell_outcome(account.outcome(cpu_s))
 
 
-async def _append(client: Client, task: AppendTask) -> Outcome:
-    cpu_s = time.process_time()
+async def _append(clients: Sequence[Client], task: AppendTask) -> Account:
     events = [os.urandom(task.events.event_bytes) for _ in range(task.events.events_per_append)]
+    pool = ConnectionPool(clients, task.pace.in_flight)
 
-    def operation(number: int) -> Operation:
-        return "append", len(events), client.append(f"{task.events.tag}-{number}", events)
+    def direct(number: int) -> Operation:
+        return "append", len(events), clients[0].append(f"{task.events.tag}-{number}", events)
 
-    async with asyncio.timeout(min(task.pace.seconds, LOAD_MAX_S) + PATIENCE_S):
-        account = await Driver(task.pace).run(operation)
-    return Outcome(
-        began_s=account.began_s,
-        ended_s=account.ended_s,
-        cpu_s=time.process_time() - cpu_s,
-        early_bytes=0,
-        most_bytes=anonymous_bytes(),
-        done=dict(account.done),
-        events=dict(account.events),
-        latencies={kind: latencies.histogram().encoded() for kind, latencies in account.latencies.items()},
-        failures=dict(account.failures),
-    )
+    def pooled(number: int) -> Operation:
+        return "append", len(events), pool.start(lambda client: client.append(f"{task.events.tag}-{number}", events))
+
+    return await Driver(task.pace).run(direct if len(clients) == 1 else pooled)
 
 
 async def _read(client: Client, task: ReadTask) -> Outcome:

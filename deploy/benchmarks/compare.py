@@ -1,120 +1,123 @@
-"""Measures Rewind beside other stores, on this machine, with one command.
+"""Measures Rewind beside other stores, and beside another installation of itself, on this machine.
 
-    python deploy/benchmarks/compare.py [--rounds 3] [--seconds 5] [--events 100000] [--stores rewind,nats,…]
+    python deploy/benchmarks/compare.py [--stores nats,…] [--workloads command,…] [--baseline PYTHON] [--output PAGE]
 
-Stores that are not installed are named and left out. In each round every store is started in a temporary directory,
-measured and stopped, in another order each time, so that none has the machine to itself while it is quiet.
+In each round every store is started in a temporary directory, measured and stopped, in another order each time. Turns
+are short, because the speed of a shared machine drifts, and a ratio is always of two figures of the same round.
 """
 
-import json
-import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import click
+from comparison_tables import OURS, Results, draw, tables_of
 from programs import ended_in_one_line, rotated, say
-from reports.results import Results, write
-from stores.nats_servers import NatsServers
+from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers
-from stores.rewind_servers import RewindServers
+from stores.rewind_servers import BaselineServers, RewindServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
-from workloads import Sizes, measure
+from tables import OUTPUT, conditions, publish
+from workloads import WORKLOADS, Figures, Sizes, measure
 
 from rewind.bench.machine import look_at_machine
 from rewind.errors import RewindError
 
 STORES: dict[str, type[Servers]] = {
-    made.name: made for made in (RewindServers, NatsServers, UmadbServers, PostgresqlServers, RedisServers)
+    made.name: made
+    for made in (RewindServers, SyncingNatsServers, NatsServers, UmadbServers, PostgresqlServers, RedisServers)
 }
-OURS = RewindServers.name
+WORKLOAD_NAMES = [workload.name for workload in WORKLOADS]
 DIRECTORY_MODE = 0o711  # so that servers which run as somebody else find their own directory below it
 
 
-def _stores(context: click.Context, parameter: click.Parameter, value: str) -> list[str]:  # noqa: ARG001 - click's
-    names = list(dict.fromkeys(name.strip() for name in value.split(",") if name.strip()))
-    if unknown := [name for name in names if name not in STORES]:
-        raise click.BadParameter(f"{', '.join(unknown)}: there are {', '.join(STORES)}")
-    return [OURS, *(name for name in names if name != OURS)]
+def _names(known: Collection[str], _context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:
+    names = [name.strip() for name in value.split(",")]
+    if unknown := [name for name in names if name not in known]:
+        raise click.BadParameter(f"{', '.join(map(repr, unknown))}: there are {', '.join(known)}")
+    return names
 
 
-@click.command()
-@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True, help="How often each store.")
+@click.command(context_settings={"show_default": True})
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, help="How often each store is measured.")
+@click.option("--seconds", type=click.FloatRange(0.1, 3600), default=1.0, help="How long each workload runs.")
+@click.option("--warm-up", type=click.FloatRange(0, 600), default=0.15, help="Seconds of a light load before each.")
+@click.option("--events", type=click.IntRange(1), default=100_000, help="How many events are read back.")
+@click.option("--event-bytes", type=click.IntRange(1, 1 << 20), default=256, help="Bytes of each event.")
+@click.option("--stores", callback=partial(_names, STORES), default=",".join(STORES), metavar="NAME,…")
 @click.option(
-    "--seconds",
-    type=click.FloatRange(0.1, 3600),
-    default=5.0,
-    show_default=True,
-    help="How long each load of appends is.",
+    "--workloads", callback=partial(_names, WORKLOAD_NAMES), default=",".join(WORKLOAD_NAMES), metavar="NAME,…"
 )
 @click.option(
-    "--warm-up", type=click.FloatRange(0, 600), default=1.0, show_default=True, help="Seconds of it before that."
+    "--baseline",
+    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+    metavar="PYTHON",
+    help="The interpreter of another installation of Rewind, whose nodes and clients are measured too.",
 )
-@click.option(
-    "--events", type=click.IntRange(1), default=100_000, show_default=True, help="How many events are read back."
-)
-@click.option(
-    "--event-bytes", type=click.IntRange(1, 1 << 20), default=256, show_default=True, help="Bytes of each event."
-)
-@click.option(
-    "--stores", callback=_stores, default=",".join(STORES), show_default=True, metavar="NAME,…", help="Which ones."
-)
-@click.option(
-    "--output",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    default=Path(__file__).with_name("RESULTS.md"),
-    help="Where the results go; the chart and all figures as JSON go beside it.  [default: RESULTS.md here]",
-)
+@OUTPUT
 def main(
-    rounds: int, seconds: float, warm_up: float, events: int, event_bytes: int, stores: list[str], output: Path
+    rounds: int,
+    seconds: float,
+    warm_up: float,
+    events: int,
+    event_bytes: int,
+    stores: list[str],
+    workloads: list[str],
+    baseline: Path | None,
+    output: Path | None,
 ) -> None:
-    """Measure Rewind beside other stores, and write down what came out."""
-    sizes = Sizes(seconds, warm_up, events, event_bytes)
+    """Measure Rewind beside other stores. Those that are not installed are named and left out."""
+    makers: dict[str, Callable[[], Servers]] = {OURS: RewindServers}
+    if baseline is not None:
+        makers[BaselineServers.name] = partial(BaselineServers, str(baseline.absolute()))
+    makers |= {name: STORES[name] for name in stores}
     with ended_in_one_line("compare"):
-        results = compare(sizes, rounds, stores)
-        write(results, output)
-        output.with_suffix(".json").write_text(json.dumps(dict(results.rounds), indent=1) + "\n", encoding="utf-8")
-    click.echo(f"the results are in {output}")
-
-
-def compare(sizes: Sizes, rounds: int, stores: Sequence[str]) -> Results:
-    """Measure all stores that are there, round by round. One that fails is left out from then on, and said so."""
-    left_out = {name: why for name in stores if (why := STORES[name].missing()) is not None}
-    left_out = {name: f"not installed; {why}" for name, why in left_out.items()}
-    found: dict[str, list[dict[str, dict[str, float]]]] = {name: [] for name in stores if name not in left_out}
-    versions = {name: STORES[name]().versions() for name in found}
-    machine = []
-    for number in range(rounds):
         load = look_at_machine([])
-        machine.append(f"before round {number + 1}: {load.summary}")
-        say(f"before round {number + 1}: {load}")
+        say(f"machine: {load}")
+        results = compare(Sizes(seconds, warm_up, events, event_bytes), rounds, makers, workloads)
+        sizes = f"{rounds} rounds, {seconds:g} s a workload, events of {event_bytes} bytes, {events:,} of them read"
+        measured = conditions(sizes, f"Before the run: {load.summary}")
+        publish("compare", {"conditions": measured, **tables_of(results)}, results.rounds, output)
+        if output is not None:
+            draw(results, output.with_suffix(".svg"))
+
+
+def compare(
+    sizes: Sizes, rounds: int, makers: Mapping[str, Callable[[], Servers]], workloads: Collection[str]
+) -> Results:
+    """Measure all stores that are installed, round by round. One that fails is left out, with the reason."""
+    stores = {name: make() for name, make in makers.items()}
+    left_out = {name: f"not installed; {why}" for name, store in stores.items() if (why := store.missing())}
+    found: dict[str, list[Figures]] = {name: [] for name in stores if name not in left_out}
+    versions = {name: stores[name].versions() for name in found}
+    for number in range(rounds):
         for name in rotated(list(found), number):
-            say(f"round {number + 1} of {rounds}: {STORES[name].facts.title}")
+            say(f"round {number + 1} of {rounds}: {stores[name].facts.title}")
             try:
-                found[name].append(measure_once(STORES[name](), sizes))
+                found[name].append(measure_once(makers[name](), sizes, workloads))
             except RewindError as error:
                 if name == OURS:
                     raise
                 left_out[name] = f"failed in round {number + 1}: {error}"
                 del found[name]
                 say(f"  {left_out[name]}")
-    return Results(sizes, {name: STORES[name].facts for name in stores}, versions, found, left_out, machine)
+    return Results({name: store.facts for name, store in stores.items()}, versions, found, left_out)
 
 
-def measure_once(servers: Servers, sizes: Sizes) -> dict[str, dict[str, float]]:
+def measure_once(servers: Servers, sizes: Sizes, workloads: Collection[str]) -> Figures:
     """Start a store in a directory of its own, measure it, and leave nothing behind."""
     with ExitStack() as stack:
         top = Path(stack.enter_context(TemporaryDirectory(prefix="rewind-compare-", ignore_cleanup_errors=True)))
         top.chmod(DIRECTORY_MODE)
         directory = top / servers.name
         directory.mkdir()
-        stack.callback(shutil.rmtree, directory, ignore_errors=True)
         stack.callback(servers.stop)
         servers.start(directory)
-        return measure(servers, sizes, say)
+        return measure(servers, sizes, workloads)
 
 
 if __name__ == "__main__":

@@ -3,20 +3,20 @@
     python deploy/benchmarks/growth.py [--streams 10000000] [--gigabytes 10]
 
 A fresh cluster of three nodes is given new streams of one event, in steps, then larger appends until each node's store
-is as large as asked; at last it is read and started anew. What it comes to is written down with a chart.
+is as large as asked; at last it is read and restarted.
 """
 
-import json
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from statistics import median
 
 import click
-from own_cluster import MEGABYTE, check_room, running, status_of, uses_of
+from own_cluster import MEGABYTE, check_room, cpu_s_of, running, status_of
 from programs import ended_in_one_line, say
-from reports.growth_document import Found, Step, write
+from tables import OUTPUT, Table, conditions, publish
 from workloads import BATCHES, ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind import NewEvent, connect
@@ -25,6 +25,7 @@ from rewind.bench.fleet import BenchError, soon
 from rewind.bench.machine import look_at_machine
 from rewind.bench.nodes import Usage, local_nodes, usage_of
 from rewind.bench.plan import ENDLESS_S
+from rewind.bench.report import shown
 from rewind.bench.tasks import ReadTask
 from rewind_node.local.local_cluster import LocalCluster
 
@@ -36,9 +37,50 @@ STREAM_BYTES = 450  # that an event with a stream of its own takes of a node's s
 GIGABYTE = 1000 * MEGABYTE
 SLACK = 1.2  # of the disk, for what LMDB leaves free
 READ_EVENTS = 1_000_000
-SETTLE_S = 0.7  # then nodes have told of all their commits
+SETTLE_S = 0.7  # for the background work of the nodes
 GLANCE_S = 0.1  # at a latency that is not shown
-READY_PATIENCE_S = 120.0
+READY_TIMEOUT_S = 120.0
+HEAD = (
+    "events held",
+    "events a second",
+    "nodes, µs an event",
+    "clients, µs an event",
+    "one at a time, median ms",
+    "p99 ms",
+    "a node's memory, MB",
+    "its store, GB",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One step: what was held after it, what it took, and what one append took at its end.
+
+    `nodes_us`, `clients_us`: processor time of all of them for each event. Memory (without mapped files) and disk are
+    those of the node that uses most.
+    """
+
+    held: int
+    events_a_second: float
+    nodes_us: float
+    clients_us: float
+    one_p50_ms: float
+    one_p99_ms: float
+    memory_bytes: int
+    disk_bytes: int
+
+
+@dataclass(slots=True)
+class Found:
+    """Everything: steps with a new stream for each event, then steps of larger appends."""
+
+    streams: list[Step] = field(default_factory=list)
+    sizes: list[Step] = field(default_factory=list)
+    read_a_second: float = 0.0
+    restart_s: float = 0.0
+    minutes: float = 0.0  # of all steps together
+    elections: int = 0  # in that time
+    new: list[Step] = field(default_factory=list)  # the first step again, on new clusters, in turns with the last
 
 
 @click.command()
@@ -61,13 +103,8 @@ READY_PATIENCE_S = 120.0
     help="New clusters to compare the last step with.",
 )
 @click.option("--partitions", type=click.IntRange(1, 256), default=4, show_default=True)
-@click.option(
-    "--output",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    default=Path(__file__).with_name("GROWTH.md"),
-    help="Where the results go; the chart and all figures as JSON go beside it.  [default: GROWTH.md here]",
-)
-def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int, output: Path) -> None:
+@OUTPUT
+def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int, output: Path | None) -> None:
     """Let a cluster grow, and write down what an append costs it meanwhile."""
     with ended_in_one_line("growth"):
         node_bytes = max(streams * STREAM_BYTES, gigabytes * GIGABYTE) * SLACK
@@ -76,15 +113,45 @@ def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions
         say(f"machine: {load}")
         with running("growth", partitions) as cluster:
             found = grow(cluster, streams, gigabytes, seconds, rounds, partitions)
-        found.machine = load.summary
-        write(found, output)
-        output.with_suffix(".json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
-    click.echo(f"the results are in {output}")
+        measured = conditions(f"Before the run: {load.summary}")
+        publish("growth", {"conditions": measured, **tables_of(found)}, asdict(found), output)
+
+
+def tables_of(found: Found) -> dict[str, Table]:
+    """Return the tables, by the names of their markers."""
+    last, new_us = found.streams[-1], median(step.nodes_us for step in found.new)
+    return {
+        "streams": [HEAD, *map(_row, found.streams)],
+        "sizes": [HEAD, *map(_row, found.sizes)],
+        "end": [
+            ["", ""],
+            [
+                "nodes' CPU for an event with the most streams, divided by a new cluster's",
+                shown(last.nodes_us / new_us),
+            ],
+            [f"elections in {found.minutes:.0f} minutes of load", str(found.elections)],
+            ["oldest events read a second", shown(found.read_a_second)],
+            ["from a restart of all nodes to an acknowledged append, s", shown(found.restart_s)],
+        ],
+    }
+
+
+def _row(step: Step) -> list[str]:
+    return [
+        f"{step.held:,}",
+        f"{step.events_a_second:,.0f}",
+        shown(step.nodes_us),
+        shown(step.clients_us),
+        shown(step.one_p50_ms),
+        shown(step.one_p99_ms),
+        shown(step.memory_bytes / MEGABYTE),
+        shown(step.disk_bytes / (1000 * MEGABYTE)),
+    ]
 
 
 def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int) -> Found:
     """Let a cluster that holds nothing grow, and return what was found on the way."""
-    found = Found(EVENT_BYTES, seconds)
+    found = Found()
     began_s, terms = time.monotonic(), _terms(cluster)
     held = 0
 
@@ -133,12 +200,12 @@ def _step(
     address = {"servers": cluster.servers}
     appends = -(-events // workload.batch // workload.clients // (len(between) + 1))
     with clients_of("rewind", address, workload.in_flight, workload.clients) as fleet:
-        before = uses_of(cluster)
+        before_s = sum(map(cpu_s_of, cluster.nodes))
         runs = []
         for pause in [*between, _settle]:
             runs.append(Run(fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends)), Usage(), Usage()))
             pause()
-        after = uses_of(cluster)
+        used_s = sum(map(cpu_s_of, cluster.nodes)) - before_s
     run = Run([outcome for each in runs for outcome in each.outcomes], Usage(), Usage())
     if run.failures:
         raise BenchError(f"not all events could be appended ({dict(run.failures)}); is the disk full, or too slow?")
@@ -149,7 +216,7 @@ def _step(
     step = Step(
         held=held,
         events_a_second=count / sum(each.seconds for each in runs),
-        nodes_us=sum(after[name].less(before[name]).cpu_s for name in before) * 1e6 / count,
+        nodes_us=used_s * 1e6 / count,
         clients_us=sum(each.cpu_s for each in run.outcomes) * 1e6 / count,
         one_p50_ms=alone["append p50, ms"],
         one_p99_ms=alone["append p99, ms"],
@@ -184,7 +251,7 @@ def _restart(cluster: LocalCluster) -> float:
     cluster.stop()
     started_s = time.monotonic()
     cluster.start()
-    with connect(cluster.servers, timeout=READY_PATIENCE_S) as store:
+    with connect(cluster.servers, timeout=READY_TIMEOUT_S) as store:
         store.append("growth-restarted", NewEvent("Restarted", b""))
     return time.monotonic() - started_s
 

@@ -24,12 +24,11 @@ from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import StoredEvent, Tracking
 from eventsourcing.system import Follower
 from programs import ended_in_one_line, rotated, say
-from reports.documents import cell, markdown_table, points, prose, this_machine
 from stores.postgresql_servers import BINARIES, PostgresqlServers
 from stores.rewind_servers import RewindServers
 from stores.server_processes import output_of, program
+from tables import OUTPUT, Table, cell, conditions, publish
 
-from rewind.bench.figures import spreads_of
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import look_at_machine
 
@@ -155,62 +154,40 @@ def start_postgresql(directory: Path, stack: ExitStack) -> Module:
     )
 
 
-def document(found: Mapping[str, list[dict[str, float]]], others: Sequence[str], conditions: Sequence[str]) -> str:
-    """Return the results. `found`: for each load and round, the rates by module."""
-    rates, ratios = [], []
-    for load, rounds in found.items():
-        spreads = spreads_of(rounds)
-        rates.append([load, *(cell(spreads[name]) for name in (OURS, *others))])
-        spreads = spreads_of([{name: each[OURS] / each[name] for name in others} for each in rounds])
-        ratios.append([load, *(cell(spreads[name]) for name in others)])
-    blocks = [
-        ["# The library `eventsourcing` on Rewind and on its own modules"],
-        prose(
-            "Events a second in one process, with one thread unless more are named: the median of the rounds, with "
-            f"lowest and highest. The recorder's events have {len(STATE)} bytes. `get` and `save` include the "
-            "library's own work, on aggregates without attributes."
-        ),
-        markdown_table(["", OURS, *others], rates),
-        ["Rewind's rate as a multiple of the other's in the same round:"],
-        markdown_table(["", *others], ratios),
-        ["## Conditions"],
-        points(*conditions),
+def tables_of(found: Mapping[str, list[dict[str, float]]], others: Sequence[str]) -> dict[str, Table]:
+    """Return the table of rates and ratios. `found`: for each load and round, the rates by module."""
+    rows = [
+        [
+            load,
+            *(cell(each[name] for each in rounds) for name in (OURS, *others)),
+            *(cell(each[OURS] / each[name] for each in rounds) for name in others),
+        ]
+        for load, rounds in found.items()
     ]
-    return "\n\n".join(map("\n".join, blocks)) + "\n"
+    return {"rates": [["events a second", OURS, *others, *(f"divided by {name}" for name in others)], *rows]}
 
 
 @click.command(context_settings={"show_default": True})
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, help="How often each load.")
 @click.option("--seconds", type=click.FloatRange(0.01, 60), default=1.0, help="How long each load is.")
 @click.option("--no-postgresql", is_flag=True, help="Compare with SQLite alone.")
-@click.option(
-    "--output",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    default=Path(__file__).with_name("EVENTSOURCING.md"),
-    show_default="EVENTSOURCING.md here",
-    help="Where the results go.",
-)
-def main(rounds: int, seconds: float, no_postgresql: bool, output: Path) -> None:
+@OUTPUT
+def main(rounds: int, seconds: float, no_postgresql: bool, output: Path | None) -> None:
     """Measure persistence modules of the library eventsourcing, and write down what came out."""
     others = {"SQLite": start_sqlite} | ({} if no_postgresql else {"PostgreSQL": start_postgresql})
     with ended_in_one_line("persistence_modules"), ExitStack() as stack:
-        conditions = [
-            f"`python deploy/benchmarks/persistence_modules.py --rounds {rounds} --seconds {seconds:g}`",
-            f"All on one machine: {this_machine()}; eventsourcing {version('eventsourcing')}.",
-            f"Before the run: {look_at_machine([]).summary}.",
-        ]
+        notes = [f"eventsourcing {version('eventsourcing')}", f"Before the run: {look_at_machine([]).summary}"]
         envs = {}
         for name, start in (others | {OURS: start_rewind}).items():
             directory = stack.enter_context(TemporaryDirectory(prefix="rewind-modules-"))
             envs[name], told = start(Path(directory), stack)
-            conditions.append(told)
+            notes.append(told.removesuffix("."))
         found: dict[str, list[dict[str, float]]] = {load: [] for load in LOADS}
         for number in range(rounds):
             say(f"round {number + 1} of {rounds}")
             for load, figures in found.items():
                 figures.append({name: measure(envs[name], load, seconds) for name in rotated(list(envs), number)})
-        output.write_text(document(found, list(others), conditions), encoding="utf-8")
-    click.echo(f"the results are in {output}")
+        publish("eventsourcing", {"conditions": conditions(*notes), **tables_of(found, list(others))}, found, output)
 
 
 if __name__ == "__main__":

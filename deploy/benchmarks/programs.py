@@ -39,6 +39,14 @@ def say(text: str) -> None:
     click.echo(text, err=True)
 
 
+def numbers(lowest: int, highest: int, _context: click.Context, _parameter: click.Parameter, value: str) -> list[int]:
+    """Parse an option that lists numbers: a callback for click, once the limits are bound."""
+    words = [word.strip() for word in value.split(",")]
+    if not all(word.isdecimal() and lowest <= int(word) <= highest for word in words):
+        raise click.BadParameter(f"{value!r}: give numbers from {lowest} to {highest}, with commas between them")
+    return sorted({int(word) for word in words})
+
+
 def rotated(what: Sequence[T], by: int) -> list[T]:
     """Return the same beginning with another one: order matters on a machine that warms up."""
     by %= len(what)

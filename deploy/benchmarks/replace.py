@@ -4,31 +4,54 @@
 
 Three nodes are given the data. One is killed, its directory deleted, and it is started under its name with an empty
 one: first while nobody appends, then another beside a steady rate of appends. Each is drained in turn, and three more
-join. What it comes to is written down.
+join.
 """
 
-import json
 import tempfile
 import time
-from dataclasses import asdict, replace
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from statistics import median
 
 import click
 from maintenance.catching_up import BYTES_ON_DISK
 from maintenance.draining import drain_in_turn
-from maintenance.replacing import Sizes, fill, replace_beside, replace_idle
-from maintenance.spreading import spread
+from maintenance.replacing import Replaced, Sizes, fill, replace_beside, replace_idle
+from maintenance.spreading import Spread, spread
 from own_cluster import MEGABYTE, check_room, running
 from programs import ended_in_one_line, say
-from reports.replacing_document import Found, write
+from tables import OUTPUT, Table, conditions, publish
 
 from rewind.bench.machine import look_at_machine
+from rewind.bench.report import shown
 from rewind_cluster.names import PARTITIONS_MAX
 
 EVENT_BYTES = 256
 GIGABYTE = 1000 * MEGABYTE
 RATE_MAX = 100_000
 NEWCOMERS_SHARE = 1.5  # of the disk: nodes that join take half as much, and files of the others do not shrink
+APPEND_FIGURES = (
+    "seconds",
+    "appends a second",
+    "slowest second",
+    "append p50, ms",
+    "append p99, ms",
+    "append max, ms",
+    "failed or not begun in time",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """All results. `drains_ms`: pauses of appends while nodes were drained. `large`: a node of a second cluster."""
+
+    sizes: Sizes
+    idle: Replaced
+    beside: Replaced
+    drains_ms: Sequence[float]
+    spread: Spread
+    large: tuple[Sizes, Replaced] | None = None
 
 
 @click.command()
@@ -74,12 +97,7 @@ NEWCOMERS_SHARE = 1.5  # of the disk: nodes that join take half as much, and fil
     help="Seconds for which commits are watched once data is deleted.",
 )
 @click.option("--partitions", type=click.IntRange(1, PARTITIONS_MAX), default=4, show_default=True)
-@click.option(
-    "--output",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    default=Path(__file__).with_name("REPLACING.md"),
-    help="Where the results go; all figures as JSON go beside it.  [default: REPLACING.md here]",
-)
+@OUTPUT
 def main(
     gigabytes: float,
     large: float | None,
@@ -88,7 +106,7 @@ def main(
     around: float,
     after: float,
     partitions: int,
-    output: Path,
+    output: Path | None,
 ) -> None:
     """Replace nodes of a cluster, let others join, and write down what that takes."""
     sizes = Sizes(round(gigabytes * GIGABYTE), EVENT_BYTES, rate, around)
@@ -106,21 +124,69 @@ def main(
             beside = replace_beside(cluster, cluster.nodes[-2], sizes)  # it leads, the one that is new does not yet
             drains_ms = drain_in_turn(cluster, joining)
             spreading = spread(cluster, joining, after)
-            found = Found(sizes, spread_rate, partitions, load.summary, idle, beside, drains_ms, spreading)
-        _keep(found, output)  # whatever becomes of the rest
+        found = Found(sizes, idle, beside, drains_ms, spreading)
+        measured = conditions(f"Before the run: {load.summary}")
+        publish(
+            "replace", {"conditions": measured, **tables_of(found)}, asdict(found), output
+        )  # in case the rest fails
         if large:
             more = replace(sizes, held_bytes=round(large * GIGABYTE))
             with running("replace", partitions) as cluster:
-                say(f"the results so far are written; appending {large:g} GB of events to another cluster")
+                say(f"appending {large:g} GB of events to another cluster")
                 fill(cluster, more)
-                _keep(replace(found, large=(more, replace_idle(cluster, cluster.nodes[-1]))), output)
+                found = replace(found, large=(more, replace_idle(cluster, cluster.nodes[-1])))
+            publish("replace", {"replacing": tables_of(found)["replacing"]}, asdict(found), output)
     say(f"that took {(time.monotonic() - began_s) / 60:.1f} minutes")
-    click.echo(f"the results are in {output}")
 
 
-def _keep(found: Found, output: Path) -> None:
-    write(found, output)
-    output.with_suffix(".json").write_text(json.dumps(asdict(found), indent=1) + "\n", encoding="utf-8")
+def tables_of(found: Found) -> dict[str, Table]:
+    """Return the tables, by the names of their markers."""
+    spreading, phases = found.spread, found.beside.phases
+    return {
+        "replacing": [
+            ["events held, GB", "meanwhile", "seconds", "until it copies", "then MB of events a second"],
+            _replaced("no appends", found.sizes, found.idle),
+            _replaced(f"{found.sizes.rate:,.0f} appends a second", found.sizes, found.beside),
+            *([_replaced("no appends", *found.large)] if found.large else []),
+        ],
+        "appends": [
+            ["", *phases],
+            *([name, *(_shown(each.get(name)) for each in phases.values())] for name in APPEND_FIGURES),
+        ],
+        "joining": [
+            ["seconds until replicas are even", "replicas moved", "the least possible"],
+            [f"{spreading.seconds:.1f}", str(spreading.moves), str(spreading.least_moves)],
+        ],
+        "pauses": [
+            ["", "times", "median, ms", "longest, ms"],
+            _times("no append, at any moment", spreading.quiet_ms),
+            _times("no append, at a leadership transfer by `rewind node drain`", found.drains_ms),
+            _times("no append, at a leadership transfer while rebalancing", spreading.hand_overs_ms),
+            _times("no append, at a change of voters", spreading.votes_ms),
+            _times("duration of joint consensus", spreading.joint_ms),
+        ],
+        "commits": [
+            ["", "commits", "p50, ms", "p99, ms", "append p99, ms"],
+            *(
+                [each.name, *map(_shown, (each.count, each.p50_ms, each.p99_ms, each.append_p99_ms))]
+                for each in spreading.commits
+            ),
+        ],
+    }
+
+
+def _replaced(meanwhile: str, sizes: Sizes, replaced: Replaced) -> list[str]:
+    pace = sizes.held_bytes / MEGABYTE / (replaced.seconds - replaced.waited_s)
+    gigabytes = f"{sizes.held_bytes / GIGABYTE:g}"
+    return [gigabytes, meanwhile, f"{replaced.seconds:.1f}", f"{replaced.waited_s:.1f}", shown(pace)]
+
+
+def _times(name: str, times_ms: Sequence[float]) -> list[str]:
+    return [name, str(len(times_ms)), shown(median(times_ms)) if times_ms else "-", _shown(max(times_ms, default=None))]
+
+
+def _shown(value: float | None) -> str:
+    return "-" if value is None else shown(value)
 
 
 if __name__ == "__main__":

@@ -1,32 +1,49 @@
-"""What every store is measured by, and how: the same client processes, the same pace, the same counting."""
+"""The workloads by which every store is measured, with the same client processes, pace and counting."""
 
 import json
+import os
+import signal
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import psutil
+from programs import say
 from stores.system import Servers
 
+import rewind.bench
 from rewind.bench.figures import Run, figures_of
-from rewind.bench.fleet import BenchError, Fleet, soon
-from rewind.bench.machine import anonymous_bytes, cpu_seconds
+from rewind.bench.fleet import BenchError, Fleet
+from rewind.bench.machine import cpu_seconds
 from rewind.bench.nodes import Usage
 from rewind.bench.plan import ENDLESS, ENDLESS_S, new_tag
-from rewind.bench.tasks import AppendTask, Events, Outcome, Pace, ReadTask, Task
+from rewind.bench.tasks import AppendTask, CommandTask, Events, FillTask, Pace, ReadTask, Task
 
-CLIENT_PROGRAM = (sys.executable, str(Path(__file__).with_name("client_process.py")))
-SETTLE_S = 0.5  # between workloads: what servers do behind an acknowledgement is not the next workload's
+CLIENT_PROGRAM = Path(__file__).with_name("client_process.py")
+# Runs it with any installation's client library, but always with this checkout's driver.
+LAUNCHER = (
+    "import runpy, sys, rewind.bench; "
+    f"rewind.bench.__path__ = {list(rewind.bench.__path__)!r}; sys.path.insert(0, {str(CLIENT_PROGRAM.parent)!r}); "
+    f"runpy.run_path({str(CLIENT_PROGRAM)!r}, run_name='__main__')"
+)
+LEAD_S = 0.03  # from handing out tasks to their start: the processes are idle and wait for them
+SETTLE_S = 0.15  # between workloads, so that one does not pay for the background work of the one before
+COMMAND_STREAMS = 128  # of each client process
+CONNECTIONS_WARM_UPS = 6  # each new connection has to reach every partition once
+KILL_AFTER_S = 0.3
+BEHIND_S = 0.25  # a store that needs this long to finish after the last append was due does not keep the rate
+FALLS_BEHIND = "falls behind"
 
-Say = Callable[[str], None]
+Figures = dict[str, dict[str, float]]  # by workload and name
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much: seconds of each append workload, of its warm-up before, and events that are read."""
+    """Seconds of each workload and of a warm-up, the number of events that are read, and their size."""
 
     seconds: float
     warm_up_s: float
@@ -36,106 +53,148 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Appends of so many events each, so many under way in so many processes."""
+    """A load. `in_flight` and `connections` are those of each client process; `rate` is the total a second."""
 
     name: str
-    title: str
     clients: int
     in_flight: int
-    batch: int
+    batch: int = 1
+    connections: int = 1
+    rate: float | None = None
 
 
-SINGLES = Workload("singles", "single-event appends to new streams, 2 clients with 256 in flight", 2, 256, 1)
-ONE = Workload("one", "one append at a time", 1, 1, 1)
-BATCHES = Workload("batches", "appends of 100 events, 2 clients with 16 in flight", 2, 16, 100)
-DEEP_BATCHES = Workload("deep-batches", "the same with 256 in flight", 2, 256, 100)
-APPENDS = (SINGLES, ONE, BATCHES, DEEP_BATCHES)
-READ = "read"
-FILLING = Workload("filling", "events to be read", 1, 16, 100)
+READ = Workload("read", 1, 16, 100)  # these numbers are for appending what is read
+ONE = Workload("one", 1, 1)
+RATES = tuple(Workload(f"rate-{rate}", 2, 1024, rate=rate) for rate in (200, 1000, 5000, 15_000))
+CONNECTIONS = Workload("connections", 2, 16, connections=16)
+COMMAND = replace(CONNECTIONS, name="command")
+SINGLES = Workload("singles", 2, 256)
+BATCHES = Workload("batches", 2, 16, 100)
+DEEP_BATCHES = Workload("deep-batches", 2, 256, 100)
+FAILOVER = Workload("failover", 2, 1024, rate=1000)
+# Reading comes first, while every store holds the same events. Failover comes last, because it kills a node.
+WORKLOADS = (READ, ONE, *RATES, CONNECTIONS, COMMAND, SINGLES, BATCHES, DEEP_BATCHES, FAILOVER)
 
 
-def measure(servers: Servers, sizes: Sizes, say: Say) -> dict[str, dict[str, float]]:
-    """Return the figures of one store that has just begun to run, by workload.
-
-    The reading comes first, while a store holds nothing but what is read: else the history that a store gives would be
-    of what it was given before, and one that took more small appends would read more of these.
-    """
-    found = {READ: figures_of(_read(servers, sizes))}
-    say(f"  catch-up read of {sizes.events:,} events: {_told(found[READ])}")
-    for workload in APPENDS:
-        time.sleep(SETTLE_S)
-        found[workload.name] = figures_of(_append(servers, workload, sizes))
-        say(f"  {workload.title}: {_told(found[workload.name])}")
-    return found
-
-
-def _told(figures: dict[str, float]) -> str:
-    wanted = ("append events a second", "appends a second", "read events a second", "append p50, ms", "append p99, ms")
-    return ", ".join(f"{name} {figures[name]:,.2f}" for name in wanted if name in figures)
-
-
-def _append(servers: Servers, workload: Workload, sizes: Sizes) -> Run:
-    with clients_of(servers.name, servers.address(), workload.in_flight, workload.clients) as fleet:
-        if sizes.warm_up_s > 0:
-            fleet.do(tasks_of(workload, sizes.warm_up_s, sizes.event_bytes))
-        before = _usage(servers)
-        outcomes = fleet.do(tasks_of(workload, sizes.seconds, sizes.event_bytes))
-        return Run(outcomes, before, _usage(servers), sizes.event_bytes)
-
-
-def clients_of(store: str, address: Mapping[str, Any], in_flight: int, count: int, *, paced: bool = False) -> Fleet:
+def clients_of(
+    store: str,
+    address: Mapping[str, Any],
+    in_flight: int,
+    count: int,
+    *,
+    paced: bool = False,
+    connections: int = 1,
+    python: str = sys.executable,
+) -> Fleet:
     """Return client processes of a store. `paced`: for tasks that keep a rate, with finer timers than usual."""
-    greeting = json.dumps({"store": store, "address": address, "in_flight": in_flight, "paced": paced})
-    return Fleet(greeting, count, CLIENT_PROGRAM)
+    greeting = {"store": store, "address": address, "in_flight": in_flight, "paced": paced, "connections": connections}
+    return Fleet(json.dumps(greeting), count, (python, "-P", "-c", LAUNCHER))
 
 
-def tasks_of(
-    workload: Workload, seconds: float, event_bytes: int, *, appends: int = ENDLESS, rate: float | None = None
-) -> Sequence[Task]:
-    """Return a task for each client. `appends`: of each at most; `rate`: a second, of all, none for all they can."""
-    begin_s, tag = soon(), new_tag(workload.name)
-    offset_s = 1 / rate if rate else 0.0  # so that paced clients take turns
-    each_rate = rate / workload.clients if rate else None
+def tasks_of(workload: Workload, seconds: float, event_bytes: int, *, appends: int = ENDLESS) -> Sequence[Task]:
+    """Return a task for each client, with at most so many appends each. Arrivals at a rate are the same every time."""
+    begin_s, tag = time.monotonic() + LEAD_S, new_tag(workload.name)
+    rate = workload.rate / workload.clients if workload.rate else None
+    paces = [Pace(begin_s, seconds, appends, workload.in_flight, rate, seed) for seed in range(workload.clients)]
+    if workload.name == COMMAND.name:
+        return [CommandTask(pace) for pace in paces]
     return [
-        AppendTask(
-            Pace(begin_s + number * offset_s, seconds, appends, workload.in_flight, each_rate),
-            Events(f"{tag}-{number}", event_bytes, workload.batch, "none", 1),
-        )
-        for number in range(workload.clients)
+        AppendTask(pace, Events(f"{tag}-{number}", event_bytes, workload.batch, "none", 1))
+        for number, pace in enumerate(paces)
     ]
 
 
-def _read(servers: Servers, sizes: Sizes) -> Run:
-    _fill(servers, sizes)
-    time.sleep(SETTLE_S)
-    with clients_of(servers.name, servers.address(), 1, 1) as fleet:
-        before = _usage(servers)
-        outcomes: list[Outcome] = fleet.do([ReadTask(soon(), sizes.events, decode=False)])
-        after = _usage(servers)
-    if outcomes[0].events["read"] != sizes.events:
-        raise BenchError(f"{servers.name} gave {outcomes[0].events['read']:,} of {sizes.events:,} events that it holds")
-    return Run(outcomes, before, after)
+def measure(servers: Servers, sizes: Sizes, names: Collection[str]) -> Figures:
+    """Run the named workloads on a store that has just started. Rates above one that it does not keep are left out."""
+    found: Figures = {}
+    with ExitStack() as stack:
+        session = Session(servers, sizes, stack)
+        for workload in WORKLOADS:
+            is_hopeless = workload in RATES and any(each.get(FALLS_BEHIND) for each in found.values())
+            if workload.name in names and not is_hopeless and (workload != FAILOVER or servers.fails_over):
+                found[workload.name] = session.measure(workload)
+                say(f"  {workload.name}: {_summary(found[workload.name])}")
+    return found
 
 
-def _fill(servers: Servers, sizes: Sizes) -> None:
-    """Append as many events as are read, whatever is there already: it is the same for all."""
-    with clients_of(servers.name, servers.address(), FILLING.in_flight, FILLING.clients) as fleet:
-        fleet.do(tasks_of(FILLING, ENDLESS_S, sizes.event_bytes, appends=-(-sizes.events // FILLING.batch)))
+def _summary(figures: Mapping[str, float]) -> str:
+    wanted = ("a second", "p50, ms", "max, ms")
+    return ", ".join(f"{name} {value:,.1f}" for name, value in figures.items() if name.endswith(wanted))
 
 
-def _usage(servers: Servers) -> Usage:
-    processes = []
-    for pid in servers.pids():
-        process = psutil.Process(pid)
-        processes += [process, *process.children(recursive=True)]
-    return Usage(
-        cpu_s={"servers": cpu_seconds(processes)},
-        anonymous_bytes={"servers": sum(_anonymous(process) for process in processes)},
-    )
+class Session:
+    """A running store and its client processes, which serve several workloads because they are slow to start."""
 
+    def __init__(self, servers: Servers, sizes: Sizes, stack: ExitStack) -> None:
+        self._servers = servers
+        self._sizes = sizes
+        self._stack = stack
+        self._fleets: dict[tuple[int, bool], Fleet] = {}
 
-def _anonymous(process: psutil.Process) -> int:
-    try:
-        return anonymous_bytes(process.pid)
-    except psutil.Error:
-        return 0  # it has ended meanwhile
+    def measure(self, workload: Workload) -> dict[str, float]:
+        """Run one workload and return its figures."""
+        fleet, sizes = self._fleet(workload), self._sizes
+        if workload == READ:
+            return self._read(fleet)
+        if workload == COMMAND:
+            streams = [
+                Events(new_tag("command"), sizes.event_bytes, 1, "exact", COMMAND_STREAMS) for _ in fleet.processes
+            ]
+            fleet.prepare([FillTask(each) for each in streams])
+        if sizes.warm_up_s:
+            gentle = replace(workload, in_flight=min(workload.in_flight, BATCHES.in_flight), rate=None)
+            warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if workload == CONNECTIONS else 1)
+            self._run(fleet, tasks_of(gentle, warm_up_s, sizes.event_bytes))
+        time.sleep(SETTLE_S)
+        victim = self._servers.busiest_leader() if workload == FAILOVER else None
+        seconds = 3 * KILL_AFTER_S if victim else sizes.seconds
+        run = self._run(fleet, tasks_of(workload, seconds, sizes.event_bytes), victim)
+        figures = figures_of(run)
+        if workload in RATES:
+            figures[FALLS_BEHIND] = float(run.seconds > seconds + BEHIND_S)
+        return figures
+
+    def _fleet(self, workload: Workload) -> Fleet:
+        connections, paced = key = workload.connections, workload.rate is not None
+        if key not in self._fleets:
+            servers, in_flight = self._servers, SINGLES.in_flight if connections == 1 else 1
+            fleet = clients_of(
+                servers.client,
+                servers.address(),
+                in_flight,
+                2,
+                paced=paced,
+                connections=connections,
+                python=servers.python,
+            )
+            self._fleets[key] = self._stack.enter_context(fleet)
+        return self._fleets[key]
+
+    def _run(self, fleet: Fleet, tasks: Sequence[Task], victim: int | None = None) -> Run:
+        before, used = self._usage(), fleet.processes[: len(tasks)]
+        for process, task in zip(used, tasks, strict=True):
+            process.give(task)
+        if victim:
+            time.sleep(KILL_AFTER_S)
+            os.kill(victim, signal.SIGKILL)
+        run = Run([process.outcome() for process in used], before, self._usage())
+        if failures := {name: count for each in run.outcomes for name, count in each.failures.items()}:
+            raise BenchError(f"operations failed: {failures}")
+        return run
+
+    def _read(self, fleet: Fleet) -> dict[str, float]:
+        """Append events, read them again and again for the time of a workload, and return the median read."""
+        sizes = self._sizes
+        self._run(fleet, tasks_of(READ, ENDLESS_S, sizes.event_bytes, appends=-(-sizes.events // READ.batch)))
+        time.sleep(SETTLE_S)
+        runs: list[Run] = []
+        while sum(run.seconds for run in runs) < sizes.seconds / 2:
+            runs.append(self._run(fleet, [ReadTask(0.0, sizes.events, decode=False)]))
+            if runs[-1].events["read"] != sizes.events:
+                raise BenchError(f"{runs[-1].events['read']:,} of {sizes.events:,} stored events were read")
+        return figures_of(sorted(runs, key=lambda run: run.seconds)[len(runs) // 2])
+
+    def _usage(self) -> Usage:
+        roots = [psutil.Process(pid) for pid in self._servers.pids()]
+        children = [child for root in roots for child in root.children(recursive=True)]
+        return Usage(cpu_s={"servers": cpu_seconds([*roots, *children])})

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 from maintenance.commit_times import CommitTimes
@@ -10,7 +9,8 @@ from maintenance.group_changes import changes_in, count_copies, joint_spans_s, l
 from maintenance.pauses import pauses_ms
 from maintenance.replacing import Replaced, Sizes
 from maintenance.spreading import Commits, Spread
-from reports.replacing_document import Found, write
+from replace import Found, tables_of
+from tables import markdown
 
 NOON_S = datetime(2026, 1, 1, 12, tzinfo=UTC).timestamp()
 LOG = """\
@@ -60,21 +60,18 @@ def test_quantiles_of_commits_are_those_of_the_time_asked_for() -> None:
     assert since.quantile_ms(0.75) == pytest.approx(1.5)
 
 
-def test_the_document_tells_how_long_it_took_beside_appends_and_what_moved(tmp_path: Path) -> None:
+def test_the_tables_show_how_long_it_took_beside_appends_and_what_moved() -> None:
     felt = {"before": {"append p99, ms": 4.0}, "while it was replaced": {"append p99, ms": 9.0}}
     commits = [Commits("before", 1000, 1.0, 2.0, None)]
     spread = Spread(20.0, 7, 6, [2.0], [], [3.0, 5.0, 40.0], [100.0], commits)
     sizes = Sizes(1_000_000_000, 256, 10_000.0, 10.0)
-    found = Found(sizes, 2000.0, 4, "quiet", Replaced(15.0, 5.0, {}), Replaced(25.0, 5.0, felt), [8.0], spread)
+    found = Found(sizes, Replaced(15.0, 5.0, {}), Replaced(25.0, 5.0, felt), [8.0], spread)
 
-    write(found, tmp_path / "REPLACING.md")
-    text = (tmp_path / "REPLACING.md").read_text()
+    text = "\n".join(map(markdown, tables_of(found).values()))
 
-    assert "| nobody appends | 15.0 | 5.0 | 100 |" in text
-    assert "| 10,000 appends a second | 25.0 | 5.0 | 50 |" in text
+    assert "| 1 | no appends | 15.0 | 5.0 | 100 |" in text
+    assert "| 1 | 10,000 appends a second | 25.0 | 5.0 | 50 |" in text
     assert "| append p99, ms | 4 | 9 |" in text
-    assert "| replacing 1 GB beside appends, s | 30 | 25 | met |" in text
-    assert "| append p99 meanwhile, ms: twice that before | 8 | 9 | missed |" in text
-    assert "7 replicas have moved; the least possible is 6" in " ".join(text.split())
+    assert "| 20.0 | 7 | 6 |" in text
     assert "| no append, at a change of voters | 3 | 5 | 40 |" in text
-    assert "| no append, at a hand-over as replicas and leads move | 0 | - | - |" in text
+    assert "| no append, at a leadership transfer while rebalancing | 0 | - | - |" in text

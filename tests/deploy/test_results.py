@@ -1,5 +1,6 @@
-"""The comparison's results as a document, and stores that are not there."""
+"""The comparison's results as tables, and stores that are not there."""
 
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -7,66 +8,69 @@ from typing import Any
 import compare
 import pytest
 from compare import STORES
+from comparison_tables import Results, tables_of
 from programs import rotated
-from reports.results import MEASURES, Results, write
 from stores.system import Facts, Servers
-from workloads import Sizes
+from tables import publish
+from workloads import FALLS_BEHIND, Figures, Sizes
 
 from rewind.bench.fleet import BenchError
 
 SIZES = Sizes(seconds=1.0, warm_up_s=0.0, events=100, event_bytes=256)
 
 
-def figures(scale: float) -> dict[str, dict[str, float]]:
-    costs = {"processor time of servers, µs/event": scale, "processor time of clients, µs/event": scale}
-    return {
-        "singles": {"appends a second": 1000 * scale, **costs},
-        "one": {"append p50, ms": 1 / scale, "append p99, ms": 2 / scale},
-        "batches": {"append events a second": 5000 * scale, **costs},
-        "deep-batches": {"append events a second": 7000 * scale},
-        "read": {"read events a second": 9000 * scale},
-    }
+def figures(scale: float) -> Figures:
+    return {"command": {"commands a second": 1000 * scale}, "rate-200": {"append p50, ms": 1 / scale}}
 
 
-def results(**rounds: Sequence[Mapping[str, Mapping[str, float]]]) -> Results:
+def results(**rounds: Sequence[Figures]) -> Results:
     names = ["rewind", "nats", "umadb"]
     return Results(
-        sizes=SIZES,
         facts={name: STORES[name].facts for name in names},
         versions=dict.fromkeys(rounds, "1.2.3"),
         rounds=rounds,
         left_out={name: "not installed; pip install it" for name in names if name not in rounds},
-        machine=["before round 1: quiet"],
     )
 
 
-def test_results_have_medians_ratios_and_what_is_not_promised(tmp_path: Path) -> None:
-    found = results(rewind=[figures(4.0), figures(2.0), figures(3.0)], nats=[figures(1.0)] * 3)
+def test_ratios_are_of_figures_of_the_same_round() -> None:
+    found = results(rewind=[figures(4.0), figures(2.0), figures(3.0)], nats=[figures(1.0), figures(1.0), figures(3.0)])
 
-    write(found, tmp_path / "RESULTS.md")
+    tables = tables_of(found)
 
-    text = (tmp_path / "RESULTS.md").read_text()
-    rows = {line.split("|")[1].strip(): line for line in reversed(text.splitlines()) if line.startswith("|")}
-    assert "**3,000** (2,000 to 4,000)" in rows["Rewind"]
-    assert "| NATS JetStream, R3 | 3.00 | 0.33 | 0.33 | 3.00 | 3.00 | 3.00 |" in text
-    assert STORES["nats"].facts.not_promised in text
-    assert "- UmaDB: not installed; pip install it" in text
-    assert "RESULTS.svg" in text
-    assert (tmp_path / "RESULTS.svg").read_text().count("<svg") == 1
+    assert tables["throughput"][1][1:] == ["**3,000** (2,000 to 4,000)", "**1,000** (1,000 to 3,000)"]
+    assert tables["ratios"][1] == ["commands a second, 32 connections", "**2** (1 to 4)"]
+    assert [row[1] for row in tables["stores"][1:]] == ["1.2.3", "1.2.3", "not installed; pip install it"]
 
 
-def test_large_appends_are_compared_with_the_number_in_flight_that_suits_each(tmp_path: Path) -> None:
-    shallow = figures(1.0) | {"deep-batches": {"append events a second": 3500}}
+def test_a_store_that_does_not_keep_a_rate_has_no_latency_there_or_above() -> None:
+    ours = {name: {"append p50, ms": 2.0} for name in ("rate-200", "rate-1000", "rate-5000")}
+    theirs = {"rate-200": {"append p50, ms": 1.0}, "rate-1000": {"append p50, ms": 900.0, FALLS_BEHIND: 1.0}}
 
-    write(results(rewind=[figures(1.0)], umadb=[shallow]), tmp_path / "RESULTS.md")
+    tables = tables_of(results(rewind=[ours], nats=[theirs]))
 
-    assert "| 1.00 | 2.00 | 1.00 | 1.40 |\n" in (tmp_path / "RESULTS.md").read_text()
+    assert [row[2] for row in tables["latency"][1:]] == ["**1** (1 to 1)", FALLS_BEHIND, FALLS_BEHIND]
+    assert [row[1] for row in tables["ratios"][1:]] == ["**2** (2 to 2)", "-", "-"]
 
 
-def test_results_of_rewind_alone_are_a_document_too(tmp_path: Path) -> None:
-    write(results(rewind=[figures(1.0)]), tmp_path / "RESULTS.md")
+def test_only_the_marked_tables_of_a_page_are_replaced(tmp_path: Path) -> None:
+    page = tmp_path / "RESULTS.md"
+    page.write_text("Before.\n<!-- table: a/x -->\nold\n<!-- end -->\nAfter.\n")
 
-    assert "Nothing to compare with." in (tmp_path / "RESULTS.md").read_text()
+    publish("b", {"x": "other"}, [2], page)
+    publish("a", {"x": [["head"], ["a|b"]]}, [1], page)
+
+    assert page.read_text() == (
+        "Before.\n<!-- table: a/x -->\n\n| head |\n|---|\n| a\\|b |\n\n<!-- end -->\nAfter.\n"
+        "\n<!-- table: b/x -->\n\nother\n\n<!-- end -->\n"
+    )
+    assert json.loads(page.with_suffix(".json").read_text()) == {"a": [1], "b": [2]}
+
+
+def test_the_published_page_has_a_marker_for_each_table_of_the_comparison() -> None:
+    page = Path(compare.__file__).with_name("RESULTS.md").read_text("utf-8")
+
+    assert all(f"<!-- table: compare/{name} -->" in page for name in tables_of(results(rewind=[figures(1.0)])))
 
 
 @pytest.mark.parametrize("store", STORES.values())
@@ -74,10 +78,6 @@ def test_every_store_says_what_it_promises_and_what_not(store: type[Servers]) ->
     facts = store.facts
 
     assert all([facts.title, facts.settings, facts.promises, facts.not_promised])
-
-
-def test_every_figure_of_the_results_is_measured_by_a_workload() -> None:
-    assert {measure.workload for measure in MEASURES} == {"singles", "one", "batches", "deep-batches", "read"}
 
 
 def test_each_round_begins_with_another_store() -> None:
@@ -128,10 +128,9 @@ class Ours(Fake):
 
 
 def test_stores_that_are_missing_or_fail_are_named_and_the_others_measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compare, "STORES", {made.name: made for made in (Ours, Absent, Failing)})
     monkeypatch.setattr(compare, "measure", lambda *_: figures(1.0))
 
-    found = compare.compare(SIZES, rounds=2, stores=["rewind", "absent", "failing"])
+    found = compare.compare(SIZES, 2, {made.name: made for made in (Ours, Absent, Failing)}, ["command"])
 
     assert list(found.rounds) == ["rewind"]
     assert len(found.rounds["rewind"]) == 2
@@ -141,8 +140,6 @@ def test_stores_that_are_missing_or_fail_are_named_and_the_others_measured(monke
     }
 
 
-def test_where_rewind_itself_fails_there_are_no_results(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compare, "STORES", {"rewind": type("Broken", (Ours,), {"fails": True})})
-
+def test_where_rewind_itself_fails_there_are_no_results() -> None:
     with pytest.raises(BenchError, match="does not start"):
-        compare.compare(SIZES, rounds=1, stores=["rewind"])
+        compare.compare(SIZES, 1, {"rewind": Failing}, ["command"])

@@ -6,6 +6,7 @@
     fleet.py  tasks.py  talking.py  worker.py    client processes, what they are told and tell
     driver.py                     how a client process begins operations and times them; latencies.py
     appending.py  reading.py  subscribing.py                what a client process does; sightings.py
+    command_workload.py  connection_pool.py                the same for commands; several connections in a process
     machine.py  nodes.py          what processes use, and what else runs here
     figures.py  report.py  chart.py                        what comes out
 

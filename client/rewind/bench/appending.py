@@ -9,11 +9,13 @@ import asyncio
 import os
 import time
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
 from rewind.aio.store import AsyncStore
+from rewind.bench.connection_pool import ConnectionPool
 from rewind.bench.driver import LATE_MAX_S, Account, Driver, Operation
 from rewind.bench.sightings import Sightings
 from rewind.bench.tasks import AppendTask, Events, MixedTask
@@ -75,8 +77,9 @@ class Submitting:
     Where nobody does it is left out: at full load every microsecond of a client is a twentieth of its rate.
     """
 
-    def __init__(self, store: AsyncStore, appends: Appends, *, noting: bool) -> None:
-        self._submit = store.submit
+    def __init__(self, stores: Sequence[AsyncStore], in_flight: int, appends: Appends, *, noting: bool) -> None:
+        self._pool = ConnectionPool(stores, in_flight)
+        self._submit = stores[0].submit if len(stores) == 1 else self._submit_pooled
         self._appends = appends
         self._batch = appends.batch
         self._noting = noting
@@ -86,6 +89,15 @@ class Submitting:
         stream, expected = self._appends.next(number)
         begin = self._submit(stream, self._batch, expected)
         return APPEND, len(self._batch), self._note(stream, begin) if self._noting else begin
+
+    def _submit_pooled(
+        self, stream: str, events: list[NewEvent], expected: int
+    ) -> "Awaitable[asyncio.Future[AppendResult]]":
+        return self._pool.start(lambda store: store.submit(stream, events, expected))
+
+    def read(self, stream: str) -> Operation:
+        """Return a read of a stream's newest events."""
+        return READ, 1, self._pool.start(partial(_begin_read, stream=stream))
 
     async def _note(
         self, stream: str, begin: "Awaitable[asyncio.Future[AppendResult]]"
@@ -101,26 +113,26 @@ class Submitting:
             self._appends.failed(stream)
 
 
-async def append(store: AsyncStore, task: AppendTask) -> tuple[Account, Appends, Sightings]:
+async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Account, Appends, Sightings]:
     """Do the task."""
     sightings = Sightings()
     appends = Appends(task.events, sightings if task.sightings else None)
     noting = task.sightings or task.events.expected == "exact"
-    account = await Driver(task.pace).run(Submitting(store, appends, noting=noting).operation)
+    account = await Driver(task.pace).run(Submitting(stores, task.pace.in_flight, appends, noting=noting).operation)
     return account, appends, sightings
 
 
-async def mix(store: AsyncStore, task: MixedTask) -> tuple[Account, Appends]:
+async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[Account, Appends]:
     """Do the task."""
     appends = Appends(task.events)
-    submitting = Submitting(store, appends, noting=True)
+    submitting = Submitting(stores, task.pace.in_flight, appends, noting=True)
     random = Random(task.seed)  # noqa: S311 - which stream is read is no secret
     read_share = task.reads_percent / 100
 
     def operation(number: int) -> Operation:
         if not appends.recent or random.random() >= read_share:
             return submitting.operation(number)
-        return READ, 1, _begin_read(store, random.choice(appends.recent))
+        return submitting.read(random.choice(appends.recent))
 
     return await Driver(task.pace).run(operation), appends
 

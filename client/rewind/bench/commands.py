@@ -57,13 +57,16 @@ def _warm_up(text: str) -> Decorator:
 
 CHART = _option("--chart", click.Path(dir_okay=False, path_type=Path), None, "Draw a chart: FILE.png or FILE.svg.")
 CLIENTS = _option("--clients", click.IntRange(1, CLIENTS_MAX), 2, "Client processes.")
+CONNECTIONS = _option(
+    "--connections", click.IntRange(1), None, "Connections in all, divided among the processes.  [default: one each]"
+)
 EVENT_BYTES = _option("--event-bytes", click.IntRange(0, DATA_BYTES_MAX), 256, "Bytes of data in each event.")
 BATCH = _option("--batch", click.IntRange(1, APPEND_EVENTS_MAX), 1, "Events in each append.")
 STREAMS = _option("--streams", click.IntRange(1, STREAMS_MAX), 10_000, "Streams in all, where they are used in turn.")
 
 
 def _in_flight(default: int) -> Decorator:
-    text = "Operations under way in each client at most; 1: one after the other."
+    text = "Operations in flight on each connection at most; 1: one after the other."
     return _option("--in-flight", click.IntRange(1, IN_FLIGHT_MAX), default, text)
 
 
@@ -83,7 +86,7 @@ def _client(does: str) -> Decorator:
 
 SECONDS = _option("--seconds", click.FloatRange(0, SECONDS_MAX, min_open=True), 10.0, "How long each run is.")
 EVENTS = _option("--events", click.IntRange(1), None, "How many events each run appends, instead of --seconds.")
-SHAPE = _all(CLIENTS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS)
+SHAPE = _all(CLIENTS, CONNECTIONS, SECONDS, EVENTS, EVENT_BYTES, BATCH, STREAMS)
 MEASURED = _all(RUNS, _warm_up("Seconds of the same load before anything counts."), CHART)
 
 
@@ -99,6 +102,22 @@ def append(options: Options, /, **given: Any) -> int:
     """Append, as fast as the cluster answers or at a steady rate."""
     plan = _load(given, shell=given["client"])
     return _measure(options, "append", given, lambda bench: workloads.append(bench, plan))
+
+
+@click.command()
+@CLIENTS
+@CONNECTIONS
+@SECONDS
+@EVENT_BYTES
+@_option("--streams", click.IntRange(1, STREAMS_MAX), 1000, "Streams in all; each is given 20 events first.")
+@_in_flight(1)
+@_rate(None)
+@MEASURED
+@pass_options
+def command(options: Options, /, **given: Any) -> int:
+    """Read 20 events of a stream, then append with the expected version."""
+    plan = _load(given | {"events": None, "batch": 1, "expected": "exact"})
+    return _measure(options, "command", given, lambda bench: workloads.command(bench, plan))
 
 
 @click.command()
@@ -175,12 +194,19 @@ def failover(options: Options, /, **given: Any) -> int:
     return _carry_out(options, Runs(plan.rounds, 0.0), given["chart"], work)
 
 
-COMMANDS = {command.name or "": command for command in (append, read, subscribe, mixed, failover)}
+COMMANDS = {each.name or "": each for each in (append, command, read, subscribe, mixed, failover)}
 
 
 def _load(given: Mapping[str, Any], shell: Shell = "asyncio") -> LoadPlan:
-    fields = ("clients", "in_flight", "seconds", "events", "rate", "event_bytes", "expected", "streams")
-    return LoadPlan(events_per_append=given["batch"], shell=shell, **{name: given[name] for name in fields})
+    fields = ("in_flight", "seconds", "events", "rate", "event_bytes", "expected", "streams")
+    connections = given.get("connections")
+    return LoadPlan(
+        clients=min(given["clients"], connections or CLIENTS_MAX),
+        connections=connections,
+        events_per_append=given["batch"],
+        shell=shell,
+        **{name: given[name] for name in fields},
+    )
 
 
 def _settings(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ The rule: an operation counts once it was acknowledged, and never otherwise. Wha
 import asyncio
 import gc
 import selectors
+import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
@@ -14,7 +15,8 @@ from functools import partial
 from typing import Any
 
 from rewind.bench.latencies import Latencies
-from rewind.bench.tasks import Pace
+from rewind.bench.machine import anonymous_bytes
+from rewind.bench.tasks import Outcome, Pace
 from rewind.errors import OutcomeUnknown, RewindError
 
 LATE_MAX_S = 1.0  # many times what a timer on a busy machine is late, and little beside any run
@@ -80,6 +82,22 @@ class Account:
         elif self._fatal is None:
             self._fatal = error
 
+    def outcome(self, cpu_before_s: float) -> Outcome:
+        """Return the result of the task. `cpu_before_s`: this process's CPU time when the task arrived."""
+        held = anonymous_bytes()
+        return Outcome(
+            began_s=self.began_s,
+            ended_s=self.ended_s,
+            cpu_s=time.process_time() - cpu_before_s,
+            early_bytes=held,
+            most_bytes=held,
+            done=dict(self.done),
+            events=dict(self.events),
+            latencies={kind: latencies.histogram().encoded() for kind, latencies in self.latencies.items()},
+            failures=dict(self.failures),
+            not_begun=self.not_begun,
+        )
+
 
 class Driver:
     """Begins operations at one pace and keeps account of them."""
@@ -99,16 +117,22 @@ class Driver:
         pace, account, ended, context = self._pace, self.account, self._ended, copy_context()
         await self._sleep_until(pace.begin_s)
         account.began_s = self._loop.time()
+        due_times_s = None if pace.rate is None else pace.due_times_s()
+        due_s = 0.0
         for number in range(pace.operations):
-            if pace.rate is not None and not await self._wait_for_turn(number, pace.rate):
-                break
+            if due_times_s is not None:
+                due_s = next(due_times_s)
+                if due_s >= self._until_s:
+                    break
+                await self._sleep_until(due_s)
             while self._under_way >= pace.in_flight:
                 await self._wait_for_one()
             now_s = self._loop.time()
             if now_s >= self._last_s or account.is_over:
                 account.not_begun = account.left(number)
                 break
-            due_s = now_s if pace.rate is None else self._due_s(number, pace.rate)
+            if due_times_s is None:
+                due_s = now_s
             kind, events, begin = operation(number)
             future = await begin
             self._under_way += 1
@@ -117,17 +141,6 @@ class Driver:
             await self._wait_for_one()
         account.check()
         return account
-
-    def _due_s(self, number: int, rate: float) -> float:
-        return self._pace.begin_s + number / rate
-
-    async def _wait_for_turn(self, number: int, rate: float) -> bool:
-        """Wait until an operation is meant to begin; return False if that is after the end."""
-        due_s = self._due_s(number, rate)
-        if due_s >= self._until_s:
-            return False
-        await self._sleep_until(due_s)
-        return True
 
     async def _wait_for_one(self) -> None:
         self._room = self._loop.create_future()

@@ -116,6 +116,13 @@ class Fleet:
             process.give(task)
         return [process.outcome() for process in self.processes]
 
+    def prepare(self, tasks: Sequence[Task]) -> None:
+        """Give each process a task that is not measured, and wait until all are ready."""
+        for process, task in zip(self.processes, tasks, strict=True):
+            process.give(task)
+        for process in self.processes:
+            process.wait_ready()
+
     def end(self, patience_s: float) -> None:
         """End all processes; they have so long to close their stores."""
         for process in self.processes:

@@ -11,6 +11,7 @@ CONTEXT = "bench"  # where events of benchmarks go unless told otherwise: nothin
 TIMEOUT_DEFAULT_S = 30.0  # of a call: beyond any takeover, so that a slow answer is measured and not given up
 IN_FLIGHT_MAX = 16_384  # more than this the client itself keeps waiting
 CLIENTS_MAX = 64  # processes: more than any machine here has processors for
+PROCESS_CONNECTIONS_MAX = 32  # with three nodes they fit into the usual limit of 1,024 open files
 ENDLESS_S = 1e9
 ENDLESS = 1 << 62
 
@@ -24,11 +25,10 @@ class Where:
     timeout_s: float | None
     credentials: str | None = field(default=None, repr=False)
 
-    def client(self, *, paced: bool = False) -> Client:
+    def client(self, *, paced: bool = False, connections: int = 1) -> Client:
         """Return what client processes are told."""
-        return Client(
-            self.servers, self.context or CONTEXT, self.timeout_s or TIMEOUT_DEFAULT_S, paced, self.credentials
-        )
+        timeout_s = self.timeout_s or TIMEOUT_DEFAULT_S
+        return Client(self.servers, self.context or CONTEXT, timeout_s, paced, self.credentials, connections)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,8 @@ class Runs:
 class LoadPlan:
     """A load of appends, over all client processes together: `seconds` long, or so many `events` instead.
 
-    `in_flight` is each process's. `rate`: appends (or operations) a second, None for as many as are answered.
+    `connections` is the total, None for one in each process. `in_flight` is each connection's. `rate`: appends (or
+    operations) a second, None for as many as are answered.
     """
 
     clients: int
@@ -56,22 +57,45 @@ class LoadPlan:
     expected: Expected
     streams: int
     shell: Shell = "asyncio"
+    connections: int | None = None
 
     def __post_init__(self) -> None:
+        if self.connections is not None and self.connections % self.clients:
+            raise BenchError(
+                f"{self.connections} connections cannot be divided among {self.clients} client processes; "
+                "make --connections a multiple of --clients"
+            )
+        if self.process_connections > PROCESS_CONNECTIONS_MAX:
+            raise BenchError(
+                f"a client process holds at most {PROCESS_CONNECTIONS_MAX} connections; "
+                "raise --clients or lower --connections"
+            )
+        if self.shell == "blocking" and self.process_connections > 1:
+            raise BenchError("the blocking client is measured with one connection in a process; use --clients for more")
         if self.shell == "blocking" and self.in_flight > 1:
             raise BenchError(
                 "the blocking client is measured one append after the other; add --in-flight 1, and --clients for more"
             )
-        if self.expected == "exact" and self.streams // self.clients < self.in_flight:
+        if self.expected == "exact" and self.streams // self.clients < self.process_in_flight:
             raise BenchError(
-                f"{self.clients} clients with {self.in_flight} appends under way each, to {self.streams} streams whose "
-                "versions they expect, would refuse each other; raise --streams or lower --in-flight"
+                f"{self.clients} clients with {self.process_in_flight} appends in flight each, to {self.streams} "
+                "streams whose versions they expect, would refuse each other; raise --streams or lower --in-flight"
             )
         if self.events_per_append * self.event_bytes > APPEND_BYTES_MAX:
             raise BenchError(
                 f"an append of {self.events_per_append:,} events of {self.event_bytes:,} bytes is over the limit of "
                 f"{APPEND_BYTES_MAX:,} bytes; lower --batch or --event-bytes"
             )
+
+    @property
+    def process_connections(self) -> int:
+        """The number of connections of each process."""
+        return (self.connections or self.clients) // self.clients
+
+    @property
+    def process_in_flight(self) -> int:
+        """The limit of operations in flight in each process."""
+        return self.in_flight * self.process_connections
 
     def pace(self, number: int, begin_s: float, seconds: float | None = None) -> Pace:
         """Return the pace of one process. With `seconds` it is so long, whatever the plan says: a warm-up."""
@@ -80,7 +104,7 @@ class LoadPlan:
             begin_s=begin_s + self._offset_s(number),
             seconds=ENDLESS_S if counted else seconds or self.seconds,
             operations=self._appends(number) if counted else ENDLESS,
-            in_flight=self.in_flight,
+            in_flight=self.process_in_flight,
             rate=self.rate / self.clients if self.rate else None,
         )
 

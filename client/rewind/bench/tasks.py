@@ -6,7 +6,10 @@ which its processes share, so a task's `begin_s` lets all of them begin together
 """
 
 import json
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
+from itertools import accumulate, count
+from random import Random
 from typing import Any, Literal
 
 from rewind.urls import Target, parse_target
@@ -24,6 +27,7 @@ class Client:
     timeout_s: float
     paced: bool = False
     credentials: str | None = field(default=None, repr=False)
+    connections: int = 1
 
     @property
     def target(self) -> Target:
@@ -41,7 +45,8 @@ class Pace:
 
     With a `rate`, operation k is meant to begin k/rate seconds after `begin_s`, however slow the answers are, and its
     latency counts from there: a client that waits for a slow answer before it asks again would otherwise omit just
-    what it should measure (Gil Tene's "coordinated omission").
+    what it should measure (Gil Tene's "coordinated omission"). With a `poisson_seed` the intervals are random instead,
+    with the same mean, as the arrivals of independent users are.
     """
 
     begin_s: float
@@ -49,6 +54,16 @@ class Pace:
     operations: int
     in_flight: int
     rate: float | None = None
+    poisson_seed: int | None = None
+
+    def due_times_s(self) -> Iterator[float]:
+        """Return the time at which each operation is due. The pace must have a rate."""
+        rate = self.rate
+        assert rate is not None
+        if self.poisson_seed is None:
+            return (self.begin_s + number / rate for number in count())
+        random = Random(self.poisson_seed)  # noqa: S311 - arrivals are no secret
+        return accumulate((random.expovariate(rate) for _ in count()), initial=self.begin_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +105,20 @@ class MixedTask:
 
 
 @dataclass(frozen=True, slots=True)
+class FillTask:
+    """Create the streams that later command tasks use."""
+
+    events: Events
+
+
+@dataclass(frozen=True, slots=True)
+class CommandTask:
+    """Run commands: read a stream, then append to it."""
+
+    pace: Pace
+
+
+@dataclass(frozen=True, slots=True)
 class ReadTask:
     """Read so many events of the context from its start. `decode`: also their IDs, metadata and times."""
 
@@ -106,10 +135,12 @@ class SubscribeTask:
     from_leaders: bool = False
 
 
-Task = AppendTask | MixedTask | ReadTask | SubscribeTask
+Task = AppendTask | MixedTask | FillTask | CommandTask | ReadTask | SubscribeTask
 TASKS: dict[str, type[Any]] = {
     "append": AppendTask,
     "mixed": MixedTask,
+    "fill": FillTask,
+    "command": CommandTask,
     "read": ReadTask,
     "subscribe": SubscribeTask,
 }

@@ -6,36 +6,66 @@ It is told and tells line by line, see `rewind.bench.tasks` and `rewind.bench.ta
 import asyncio
 import json
 import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.bench.appending import append, append_one_by_one, mix
+from rewind.bench.command_workload import Commands, RewindStreams
 from rewind.bench.driver import Account, calm_collector, paced_loop
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.reading import read
 from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_blocking
 from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
-from rewind.bench.tasks import AppendTask, Client, MixedTask, Outcome, ReadTask, SubscribeTask, Task, parse_task
+from rewind.bench.tasks import (
+    AppendTask,
+    Client,
+    CommandTask,
+    FillTask,
+    MixedTask,
+    Outcome,
+    ReadTask,
+    SubscribeTask,
+    parse_task,
+)
 from rewind.blocking.store import Store
 from rewind.urls import Target
+
+SELECT_CONNECTIONS_MAX = 8  # `select` takes only descriptors below 1,024, and a connection has several for each node
 
 
 def main() -> None:
     """Run until standard input ends."""
     client = Client(**json.loads(first_line()))
     calm_collector()
-    with asyncio.Runner(loop_factory=paced_loop if client.paced else asyncio.SelectorEventLoop) as runner:
-        runner.run(serve(partial(_work, client.target)))
+    is_paced = client.paced and client.connections <= SELECT_CONNECTIONS_MAX
+    with asyncio.Runner(loop_factory=paced_loop if is_paced else asyncio.SelectorEventLoop) as runner:
+        runner.run(serve(partial(_work, client)))
 
 
-async def _work(target: Target, lines: Lines) -> None:
-    async with Connecting(target) as store:
+async def _work(client: Client, lines: Lines) -> None:
+    target = client.target
+    async with AsyncExitStack() as stack:
+        stores = [await stack.enter_async_context(Connecting(target)) for _ in range(client.connections)]
+        commands = Commands([RewindStreams(store) for store in stores])
         tell_ready()
         while True:
-            tell_outcome(await _do(parse_task(await lines.get()), store, target, lines))
+            task = parse_task(await lines.get())
+            if isinstance(task, FillTask):
+                await commands.fill(task.events)
+                tell_ready()
+            elif isinstance(task, CommandTask):
+                cpu_s = time.process_time()
+                tell_outcome((await commands.run(task.pace)).outcome(cpu_s))
+            else:
+                tell_outcome(await _do(task, stores, target, lines))
 
 
-async def _do(task: Task, store: AsyncStore, target: Target, lines: Lines) -> Outcome:
+async def _do(
+    task: AppendTask | MixedTask | ReadTask | SubscribeTask, stores: Sequence[AsyncStore], target: Target, lines: Lines
+) -> Outcome:
     cpu_s = time.process_time()
     match task:
         case AppendTask():
@@ -44,15 +74,15 @@ async def _do(task: Task, store: AsyncStore, target: Target, lines: Lines) -> Ou
                     blocking.open_context()
                     account, appends = append_one_by_one(blocking, task)
                 return _outcome(account, cpu_s, appends.heads, {})
-            account, appends, sightings = await append(store, task)
+            account, appends, sightings = await append(stores, task)
             return _outcome(account, cpu_s, appends.heads, sightings.encoded())
         case MixedTask():
-            account, appends = await mix(store, task)
+            account, appends = await mix(stores, task)
             return _outcome(account, cpu_s, appends.heads, {})
         case ReadTask():
             return read(target, task)
         case SubscribeTask():
-            return await _listen(task, store, target, lines)
+            return await _listen(task, stores[0], target, lines)
 
 
 async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> Outcome:
@@ -80,21 +110,8 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
 
 
 def _outcome(account: Account, cpu_s: float, heads: Heads, sightings: dict[str, list[str]]) -> Outcome:
-    held = anonymous_bytes()
-    return Outcome(
-        began_s=account.began_s,
-        ended_s=account.ended_s,
-        cpu_s=time.process_time() - cpu_s,
-        early_bytes=held,
-        most_bytes=held,
-        done=dict(account.done),
-        events=dict(account.events),
-        latencies={kind: latencies.histogram().encoded() for kind, latencies in account.latencies.items()},
-        failures=dict(account.failures),
-        not_begun=account.not_begun,
-        heads={str(partition): head for partition, head in heads.items()},
-        sightings=sightings,
-    )
+    by_name = {str(partition): head for partition, head in heads.items()}
+    return replace(account.outcome(cpu_s), heads=by_name, sightings=sightings)
 
 
 if __name__ == "__main__":

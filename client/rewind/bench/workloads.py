@@ -9,7 +9,7 @@ from rewind.bench.fleet import BenchError, ClientProcess, Fleet, soon
 from rewind.bench.nodes import LocalNode, local_nodes, usage_of
 from rewind.bench.plan import CONTEXT, LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Where, new_tag
 from rewind.bench.sightings import decoded, delays
-from rewind.bench.tasks import AppendTask, MixedTask, Outcome, ReadTask, SubscribeTask, Task
+from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, Outcome, ReadTask, SubscribeTask, Task
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 
@@ -78,8 +78,28 @@ def mixed(bench: Bench, plan: MixedPlan) -> list[Run]:
     return _load(bench, load, tasks)
 
 
-def _load(bench: Bench, plan: LoadPlan, tasks: Callable[[float, float | None], list[Task]]) -> list[Run]:
-    with Fleet(bench.where.client(paced=plan.rate is not None).line(), plan.clients) as fleet:
+def command(bench: Bench, plan: LoadPlan) -> list[Run]:
+    """Fill the streams, then run commands on them as planned."""
+
+    def tasks(begin_s: float, seconds: float | None) -> list[Task]:
+        return [CommandTask(plan.pace(number, begin_s, seconds)) for number in range(plan.clients)]
+
+    bench.say(f"filling {plan.streams:,} streams")
+    fill = [FillTask(plan.events_of(new_tag("command"))) for _ in range(plan.clients)]
+    return _load(bench, plan, tasks, fill)
+
+
+def _clients(bench: Bench, plan: LoadPlan) -> Fleet:
+    client = bench.where.client(paced=plan.rate is not None, connections=plan.process_connections)
+    return Fleet(client.line(), plan.clients)
+
+
+def _load(
+    bench: Bench, plan: LoadPlan, tasks: Callable[[float, float | None], list[Task]], fill: Sequence[Task] = ()
+) -> list[Run]:
+    with _clients(bench, plan) as fleet:
+        if fill:
+            fleet.prepare(fill)
         _warm_up(bench, fleet, tasks)
 
         def once() -> Run:
@@ -160,7 +180,7 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[Run]:
         ]
 
     with (
-        Fleet(bench.where.client(paced=load.rate is not None).line(), load.clients) as fleet,
+        _clients(bench, load) as fleet,
         Fleet(bench.where.client().line(), 1) as listeners,
     ):
         (listener,) = listeners.processes

@@ -1,6 +1,7 @@
 """Publishes and reads through nats-py."""
 
 import asyncio
+import json
 from asyncio import Future
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
@@ -11,12 +12,17 @@ from nats.aio.client import Client as Connection
 from nats.aio.msg import Msg
 from nats.js.api import DeliverPolicy
 
+from rewind.bench.command_workload import EVENTS_READ
 from stores.nats_servers import STREAM
 from stores.system import PARTITIONS, Client
 
 EXPECTED_SUBJECT_SEQUENCE = "Nats-Expected-Last-Subject-Sequence"
 NEW = {EXPECTED_SUBJECT_SEQUENCE: "0"}
 PENDING_MAX = 1 << 17  # messages published and not yet acknowledged: far more than are ever under way
+
+
+def _partition(stream: str) -> int:
+    return crc32(stream.encode()) % PARTITIONS
 
 
 class NatsClient(Client):
@@ -26,6 +32,9 @@ class NatsClient(Client):
         self._connection = connection
         self._errors = errors
         self._jetstream = connection.jetstream(timeout=30, publish_async_max_pending=PENDING_MAX)
+        self._inbox = connection.new_inbox()
+        self._sequences: list[int] = []
+        self._batch_ended = asyncio.Event()
 
     @classmethod
     async def connect(cls, address: Mapping[str, Any], in_flight: int) -> Self:  # noqa: ARG003 - it has its own limits
@@ -35,13 +44,15 @@ class NatsClient(Client):
         async def note(error: Exception) -> None:
             errors.append(error)
 
-        return cls(await nats.connect(list(address["servers"]), error_cb=note), errors)
+        client = cls(await nats.connect(list(address["servers"]), error_cb=note), errors)
+        await client._connection.subscribe(client._inbox, cb=client._receive)
+        return client
 
     async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
         """Publish the events one by one; done when all are acknowledged."""
         if self._errors:  # a refusal reaches the library's error callback, and never the future of what was refused
             raise self._errors[0]
-        subject = f"p{crc32(stream.encode()) % PARTITIONS}.{stream}"
+        subject = f"p{_partition(stream)}.{stream}"
         # Only of the first is it known in advance which sequence comes before it.
         futures = [
             await self._jetstream.publish_async(subject, data, headers=dict(NEW) if number == 0 else None)
@@ -60,7 +71,7 @@ class NatsClient(Client):
             if count >= events:
                 enough.set()
 
-        for number in range(PARTITIONS):
+        subscriptions = [
             await self._jetstream.subscribe(
                 f"p{number}.*",
                 stream=STREAM.format(number),
@@ -70,8 +81,35 @@ class NatsClient(Client):
                 pending_msgs_limit=-1,
                 pending_bytes_limit=-1,
             )
+            for number in range(PARTITIONS)
+        ]
         await enough.wait()
+        for subscription in subscriptions:  # or they would receive all that later workloads append
+            await subscription.unsubscribe()
         return min(count, events)
+
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read by a direct get of a batch. A connection runs one such read at a time."""
+        number = _partition(stream)
+        request = {"seq": version + 1, "next_by_subj": f"p{number}.{stream}", "batch": 2 * EVENTS_READ}
+        self._sequences = []
+        self._batch_ended.clear()
+        await self._connection.publish(
+            f"$JS.API.DIRECT.GET.{STREAM.format(number)}", json.dumps(request).encode(), self._inbox
+        )
+        await self._batch_ended.wait()
+        return self._sequences
+
+    async def _receive(self, message: Msg) -> None:
+        if message.data and message.headers:
+            self._sequences.append(int(message.headers["Nats-Sequence"]))
+        else:  # a status: the end of the batch, or nothing was found
+            self._batch_ended.set()
+
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Publish with the subject's last sequence expected."""
+        subject, headers = f"p{_partition(stream)}.{stream}", {EXPECTED_SUBJECT_SEQUENCE: str(version)}
+        return (await self._jetstream.publish(subject, data, headers=headers)).seq
 
     async def close(self) -> None:
         """Disconnect."""

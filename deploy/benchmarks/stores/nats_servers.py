@@ -14,6 +14,7 @@ from stores.server_processes import HOST, free_ports, output_of, program
 from stores.system import PARTITIONS, Facts, Servers
 
 SERVERS = 3
+VERSION_MIN = (2, 11)
 STREAM = "events{}"  # numbered; its subjects are p{}.STREAM
 HTTP_TIMEOUT_S = 2.0
 
@@ -23,13 +24,16 @@ _http = build_opener(ProxyHandler({}))
 class NatsServers(Servers):
     """A cluster of three servers."""
 
-    name = "nats"
+    name = client = "nats"
+    jetstream_options = ""
     facts = Facts(
-        title="NATS JetStream, R3",
+        title="NATS, default",
         settings=f"{SERVERS} servers, {PARTITIONS} streams of three replicas on files, default options; "
-        "`publish_async` of nats-py, each with the subject's last sequence expected to be 0",
+        "`publish_async` of nats-py, each with the subject's last sequence expected to be 0; "
+        "a command reads by a direct get of a batch",
         promises="taken by two of three servers; the subject's last sequence checked",
-        not_promised="fsync: up to two minutes later (`sync_interval`); atomic batches: 100 events are 100 messages",
+        not_promised="fsync: up to two minutes later (`sync_interval`); atomic batches: 100 events are 100 messages; "
+        "a current read: any replica answers",
     )
 
     def __init__(self) -> None:
@@ -40,7 +44,10 @@ class NatsServers(Servers):
     def missing() -> str | None:
         """Return what must be installed."""
         if program("nats-server") is None:
-            return "apt-get install nats-server"
+            return "put nats-server 2.11 or newer on the PATH"
+        found = output_of(str(program("nats-server")), "--version").removeprefix("nats-server: v")
+        if tuple(map(int, found.split(".")[:2])) < VERSION_MIN:
+            return f"nats-server {found} cannot read in batches; put 2.11 or newer on the PATH"
         return None if find_spec("nats") else "pip install nats-py"
 
     def versions(self) -> str:
@@ -54,7 +61,9 @@ class NatsServers(Servers):
         self._clients, routes, monitors = (ports[part::3] for part in range(3))
         for number in range(SERVERS):
             config = directory / f"n{number + 1}.conf"
-            config.write_text(_config(directory, number, self._clients[number], routes, monitors[number]))
+            config.write_text(
+                _config(directory, number, self._clients[number], routes, monitors[number], self.jetstream_options)
+            )
             self.processes.start([str(program("nats-server")), "-c", str(config)], directory / f"n{number + 1}.log")
         self.processes.wait(lambda: all(map(_is_current, monitors)), "nats-server")
         asyncio.run(self._create_streams())
@@ -67,7 +76,11 @@ class NatsServers(Servers):
         jetstream = connection.jetstream(timeout=30)
         for number in range(PARTITIONS):
             await jetstream.add_stream(
-                name=STREAM.format(number), subjects=[f"p{number}.*"], num_replicas=3, storage=StorageType.FILE
+                name=STREAM.format(number),
+                subjects=[f"p{number}.*"],
+                num_replicas=3,
+                storage=StorageType.FILE,
+                allow_direct=True,
             )
         await connection.close()
 
@@ -76,13 +89,29 @@ class NatsServers(Servers):
         return {"servers": [f"nats://{HOST}:{port}" for port in self._clients]}
 
 
-def _config(directory: Path, number: int, client: int, routes: list[int], monitor: int) -> str:
+class SyncingNatsServers(NatsServers):
+    """The same with an fsync of every write, which is Rewind's promise."""
+
+    name = "nats-always"
+    jetstream_options = "sync_interval: always"
+    facts = Facts(
+        title="NATS, `always`",
+        settings="as the default, with `sync_interval: always`",
+        promises="fsynced by two of three servers; the subject's last sequence checked",
+        not_promised="atomic batches: 100 events are 100 messages; a current read: any replica answers",
+    )
+
+
+def _config(directory: Path, number: int, client: int, routes: list[int], monitor: int, options: str) -> str:
     others = ", ".join(f"nats-route://{HOST}:{port}" for port in routes)
     return f"""
 server_name: n{number + 1}
 listen: {HOST}:{client}
 http: {HOST}:{monitor}
-jetstream {{ store_dir: "{directory / f"n{number + 1}"}" }}
+jetstream {{
+  store_dir: "{directory / f"n{number + 1}"}"
+  {options}
+}}
 cluster {{ name: bench, listen: {HOST}:{routes[number]}, routes: [{others}] }}
 """
 

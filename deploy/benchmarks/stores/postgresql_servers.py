@@ -32,10 +32,11 @@ CREATE TABLE events (
 class PostgresqlServers(Servers):
     """A primary and two standbys."""
 
-    name = "postgresql"
+    name = client = "postgresql"
     facts = Facts(
         title="PostgreSQL, ANY 1 (s1, s2)",
-        settings=f"a primary and two standbys, `synchronous_standby_names = '{SYNCHRONOUS}'`, else default options; "
+        settings=f"a primary and two standbys, `synchronous_standby_names = '{SYNCHRONOUS}'`, "
+        "more connections allowed, else default options; "
         f"asyncpg, up to {CONNECTIONS} connections a client process, prepared inserts, (stream, version) unique",
         promises="fsynced by the primary and one of two standbys; the stream's version checked; batches atomic",
         not_promised="a takeover by itself when the primary is lost; writes on more than one machine",
@@ -79,6 +80,7 @@ class PostgresqlServers(Servers):
 
     def _start_one(self, directory: Path, name: str, port: int) -> None:
         settings = {"port": str(port), "listen_addresses": HOST, "unix_socket_directories": str(directory / name)}
+        settings["max_connections"] = str(8 * CONNECTIONS)  # the clients of all workloads stay connected
         flags = [word for key, value in settings.items() for word in ("-c", f"{key}={value}")]
         command = [_program("postgres"), "-D", str(directory / name), *flags]
         # SIGINT is its fast shutdown; with SIGTERM it would wait for clients to leave.

@@ -93,6 +93,20 @@ class RedisClient(Client):
                 after = "(" + page[-1][0].decode()
         return count
 
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read a key of the stream's own, whose entry IDs are the versions."""
+        entries: Any = await self._connections[0].xrange(stream, min=f"0-{version + 1}")
+        return [int(entry_id[2:]) for entry_id, fields in entries if fields[b"data"]]
+
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Add an entry with the next ID, which Redis refuses if it is taken, and wait for a replica."""
+        pipeline = self._connections[0].pipeline(transaction=False)
+        pipeline.xadd(stream, {"data": data}, id=f"0-{version + 1}")
+        pipeline.execute_command("WAIT", 1, WAIT_MS)
+        if (await pipeline.execute())[-1] < 1:
+            raise BenchError(f"no replica had the event within {WAIT_MS} ms")
+        return version + 1
+
     async def close(self) -> None:
         """Disconnect."""
         for each in self._connections:

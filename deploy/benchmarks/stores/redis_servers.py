@@ -16,14 +16,14 @@ KEY = "events:{}"  # numbered
 class RedisServers(Servers):
     """A primary and two replicas."""
 
-    name = "redis"
+    name = client = "redis"
     facts = Facts(
         title="Redis Streams, WAIT 1",
         settings=f"a primary and {REPLICAS} replicas, `appendonly yes`, `appendfsync always`, {PARTITIONS} streams; "
         "redis-py with hiredis: what waits goes out as one pipeline of XADDs with one WAIT 1 behind them",
         promises="fsynced by the primary, received by one of two replicas",
-        not_promised="fsync by the replica; a condition on a stream; atomic batches (no MULTI is used); a takeover "
-        "without loss",
+        not_promised="fsync by the replica; a condition on a stream, except in commands; "
+        "atomic batches (no MULTI is used); a takeover without loss",
     )
 
     def __init__(self) -> None:

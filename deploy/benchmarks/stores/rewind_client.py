@@ -3,7 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from rewind import NO_STREAM, AsyncStore, NewEvent, connect, connect_async
+from rewind import NO_STREAM, AsyncStore, NewEvent, Store, connect, connect_async
+from rewind.bench.command_workload import RewindStreams
 from stores.system import Client
 
 if TYPE_CHECKING:
@@ -13,12 +14,13 @@ TIMEOUT_S = 30.0
 EVENT_TYPE = "Happened"
 
 
-class RewindClient(Client):
+class RewindClient(RewindStreams, Client):
     """A client of a cluster."""
 
     def __init__(self, servers: str, store: AsyncStore) -> None:
         self._servers = servers
-        self._store = store
+        self._reader: Store | None = None
+        super().__init__(store)
 
     @classmethod
     async def connect(cls, address: Mapping[str, Any], in_flight: int) -> Self:  # noqa: ARG003 - it has its own limits
@@ -33,11 +35,14 @@ class RewindClient(Client):
     async def read(self, events: int) -> int:
         """Read the context."""
         count = 0
-        with connect(self._servers, timeout=TIMEOUT_S) as store:
-            for event in store.read_all(limit=events):
-                count += bool(event.stream and event.version and event.data)
+        if self._reader is None:
+            self._reader = connect(self._servers, timeout=TIMEOUT_S)
+        for event in self._reader.read_all(limit=events):
+            count += bool(event.stream and event.version and event.data)
         return count
 
     async def close(self) -> None:
         """Disconnect."""
+        if self._reader is not None:
+            self._reader.close()
         await self._store.close()

@@ -1,22 +1,29 @@
 """Rewind itself: three nodes with default options."""
 
-import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
+from subprocess import CalledProcessError
 from typing import Any
 
+from rewind.bench.fleet import BenchError
+from rewind.bench.nodes import leaders_of
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import LocalCluster
+from rewind_node.options import DEFAULTS
 from stores.server_processes import output_of
-from stores.system import PARTITIONS, Facts, Servers
+from stores.system import Facts, Servers
 
 NODES = 3
+PARTITIONS = DEFAULTS["partitions"]
 
 
 class RewindServers(Servers):
     """A cluster of three nodes."""
 
-    name = "rewind"
+    name = client = "rewind"
+    fails_over = True
     facts = Facts(
         title="Rewind",
         settings=f"{NODES} nodes, {PARTITIONS} partitions, default options; asyncio client, `submit`",
@@ -35,12 +42,18 @@ class RewindServers(Servers):
 
     def versions(self) -> str:
         """Return the version."""
-        return output_of(sys.executable, "-m", "rewind", "--version").replace("rewind, version", "rewind-eventstore")
+        try:
+            printed = output_of(self.python, "-P", "-m", "rewind", "--version")
+        except CalledProcessError as error:
+            raise BenchError(
+                f"{self.python} cannot run Rewind; install it there with the extras node and bench"
+            ) from error
+        return printed.replace("rewind, version", "rewind-eventstore")
 
     def start(self, directory: Path) -> None:
         """Start the nodes."""
-        base = free_port_base(NODES)
-        self._cluster = LocalCluster(directory, nodes=NODES, partitions=PARTITIONS, port_base=base)
+        base, program = free_port_base(NODES), (self.python, "-P", "-m", "rewind_node")
+        self._cluster = LocalCluster(directory, nodes=NODES, partitions=PARTITIONS, port_base=base, program=program)
         self._cluster.start()
         self._cluster.wait_ready()
 
@@ -54,7 +67,28 @@ class RewindServers(Servers):
         assert self._cluster is not None
         return [node.pid for node in self._cluster.nodes if node.pid]
 
+    def busiest_leader(self) -> int:
+        """Return the process that leads the most partitions."""
+        assert self._cluster is not None
+        leaders = Counter(filter(None, leaders_of(self._cluster.status() or {}).values()))
+        if not leaders:
+            raise BenchError("no partition has a leader; this machine is too busy to measure on")
+        pid = self._cluster.node(leaders.most_common(1)[0][0]).pid
+        assert pid is not None
+        return pid
+
     def stop(self) -> None:
         """Stop the nodes."""
         if self._cluster is not None:
             self._cluster.stop()
+
+
+class BaselineServers(RewindServers):
+    """Nodes and clients of another installation, such as the previous release."""
+
+    name = "baseline"
+    facts = replace(RewindServers.facts, title="Rewind, baseline")
+
+    def __init__(self, python: str) -> None:
+        super().__init__()
+        self.python = python

@@ -5,6 +5,7 @@ first can be imported where nothing of the store is installed, so that it can sa
 nothing but what `Servers.address` says, and does what the store's own library offers to do it fast.
 """
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from stores.server_processes import Processes
 if TYPE_CHECKING:
     from asyncio import Future
 
-PARTITIONS = 4
+PARTITIONS = 4  # streams of NATS and Redis, which have no default: more would make their batches smaller
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,10 @@ class Servers(ABC):
     """The servers of one store."""
 
     name: str
+    client: str  # the name of its client module
     facts: Facts
+    python = sys.executable  # runs the clients
+    fails_over = False  # whether `busiest_leader` is implemented, and appends survive its loss
 
     def __init__(self) -> None:
         self.processes = Processes()
@@ -59,6 +63,10 @@ class Servers(ABC):
         """Return the server processes; their children count as well."""
         return self.processes.pids()
 
+    def busiest_leader(self) -> int:
+        """Return the process that leads the most partitions."""
+        raise NotImplementedError
+
     def stop(self) -> None:
         """Stop the servers, also when not all of them have started."""
         self.processes.stop()
@@ -79,6 +87,14 @@ class Client(ABC):
     @abstractmethod
     async def read(self, events: int) -> int:
         """Read so many events from the start into Python objects; return how many came."""
+
+    @abstractmethod
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read a stream's events above a version, and return their versions, which may have gaps."""
+
+    @abstractmethod
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Append an event if the stream is at this version, 0 if it is empty, and return the new version."""
 
     @abstractmethod
     async def close(self) -> None:

@@ -14,6 +14,10 @@ from stores.umadb_servers import THREADS_MAX
 EVENT_TYPE = "Happened"
 
 
+def _query(stream: str) -> umadb.Query:
+    return umadb.Query([umadb.QueryItem(tags=[stream])])
+
+
 class UmadbClient(Client):
     """A client of the server."""
 
@@ -31,7 +35,7 @@ class UmadbClient(Client):
         return asyncio.get_running_loop().run_in_executor(self._threads, self._append, stream, events)
 
     def _append(self, stream: str, events: Sequence[bytes]) -> int:
-        none_yet = umadb.AppendCondition(umadb.Query([umadb.QueryItem(tags=[stream])]))
+        none_yet = umadb.AppendCondition(_query(stream))
         return self._client.append([umadb.Event(EVENT_TYPE, data, [stream]) for data in events], none_yet)
 
     async def read(self, events: int) -> int:
@@ -43,6 +47,19 @@ class UmadbClient(Client):
                 event = found.event
                 count += bool(event.tags and event.data and found.position)
         return count
+
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read the events with the stream's tag. Positions serve as versions."""
+
+        def read() -> list[int]:
+            return [found.position for found in self._client.read(_query(stream), version + 1) if found.event.data]
+
+        return await asyncio.get_running_loop().run_in_executor(self._threads, read)
+
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Append on condition that no later event has the stream's tag."""
+        events, condition = [umadb.Event(EVENT_TYPE, data, [stream])], umadb.AppendCondition(_query(stream), version)
+        return await asyncio.get_running_loop().run_in_executor(self._threads, self._client.append, events, condition)
 
     async def close(self) -> None:
         """Disconnect."""

@@ -16,7 +16,7 @@ THREADS_MAX = 16  # calls under way in each client process: its client waits in 
 class UmadbServers(Servers):
     """One server."""
 
-    name = "umadb"
+    name = client = "umadb"
     facts = Facts(
         title="UmaDB",
         settings=f"one server, default options; Python client in up to {THREADS_MAX} threads a process, each append on "

@@ -73,6 +73,18 @@ def test_append_counts_exactly_what_the_cluster_then_holds(bench: Run, served: R
     assert chart.read_bytes().startswith(b"\x89PNG")
 
 
+def test_commands_on_several_connections_append_to_the_filled_streams(
+    bench: Run, served: RealCluster, context: str
+) -> None:
+    found = bench(
+        "command", "--connections", "4", "--streams", "6", "--seconds", "0.3", "--runs", "1", "--warm-up", "0"
+    )
+
+    (run,) = found["runs"]
+    assert found["failures"] == {}
+    assert count(served, context) - 6 * 20 == round(run["commands a second"] * run["seconds"]) > 0
+
+
 @pytest.mark.parametrize("expected", ["none", "any", "exact"])
 def test_appends_may_expect_nothing_anything_or_a_version(
     bench: Run, served: RealCluster, context: str, expected: str

@@ -19,20 +19,21 @@ PATIENCE_S = 200.0
 
 
 def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
-    words = [sys.executable, str(PROGRAM), *QUICK, "--rounds", "2", "--output", str(tmp_path / "RESULTS.md")]
+    words = [sys.executable, str(PROGRAM), *QUICK, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md")]
 
     result = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
     assert result.returncode == 0, result.stderr
     text = (tmp_path / "RESULTS.md").read_text()
-    assert "| Rewind | **" in text
+    assert "| commands a second, 32 connections | **" in text
     assert (tmp_path / "RESULTS.svg").exists()
-    rounds = json.loads((tmp_path / "RESULTS.json").read_text())["rewind"]
-    assert len(rounds) == 2
+    rounds = json.loads((tmp_path / "RESULTS.json").read_text())["compare"]["rewind"]
+    assert len(rounds) == 1
     assert all(next(iter(each)) == "read" for each in rounds), "a store that holds more gives another history"
     assert all(each["singles"]["appends a second"] > 0 for each in rounds)
     assert all(each["batches"]["append events a second"] > each["batches"]["appends a second"] > 0 for each in rounds)
     assert all(each["one"]["append p50, ms"] <= each["one"]["append p99, ms"] for each in rounds)
+    assert all(each["failover"]["append max, ms"] > each["failover"]["append p50, ms"] for each in rounds)
     assert all(each["read"]["read events a second"] > 0 for each in rounds)
 
 

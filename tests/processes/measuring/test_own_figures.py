@@ -24,25 +24,21 @@ def run(program: str, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_partitions_are_measured_one_number_after_the_other(tmp_path: Path) -> None:
-    result = run("scaling.py", *SCALING, "--rounds", "1", "--output", str(tmp_path / "SCALING.md"))
+    result = run("scaling.py", *SCALING, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md"))
 
     assert result.returncode == 0, result.stderr
-    rounds = json.loads((tmp_path / "SCALING.json").read_text())
+    rounds = json.loads((tmp_path / "RESULTS.json").read_text())["scaling"]
     assert {number: len(each) for number, each in rounds.items()} == {"1": 1, "2": 1}
-    assert all(figure["appends a second"] > 0 for each in rounds.values() for figure in each)
-    assert all(figure["loops, µs/event"] < figure["nodes, µs/event"] for each in rounds.values() for figure in each)
-    assert all("idle, % of a core" in figure for figure in rounds["2"])
-    assert all(figure["appends a second, 600 under way"] > 0 for figure in rounds["2"])
-    assert "| 600 under way |" in (tmp_path / "SCALING.md").read_text()
-    assert "## A model of 12 nodes" in (tmp_path / "SCALING.md").read_text()
-    assert (tmp_path / "SCALING.svg").exists()
+    assert all(figure["appends a second, 600 in flight"] > 0 for each in rounds.values() for figure in each)
+    assert "| appends a second, 600 in flight |" in (tmp_path / "RESULTS.md").read_text()
 
 
-def test_numbers_of_partitions_without_one_are_wrong_usage() -> None:
-    result = run("scaling.py", "--partitions", "2,4")
+def test_scale_out_starts_nothing_without_a_cgroup(tmp_path: Path) -> None:
+    result = run("scale_out.py", "--cgroup", str(tmp_path))
 
-    assert result.returncode == 2
-    assert "1 must be among them" in result.stderr
+    assert result.returncode == 1
+    assert "is not a cgroup with CPU quotas" in result.stderr
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_node_that_was_away_is_seen_to_catch_up() -> None:

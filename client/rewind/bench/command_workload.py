@@ -1,0 +1,95 @@
+"""The workload `command`: read 20 events of a stream, then append one with the expected version.
+
+Streams are filled one event at a time before the run, as an application would fill them. A command reads the newest 20
+events, so its cost is the same however long a run is. No two commands use a stream at once, so there are no conflicts.
+"""
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Sequence
+from itertools import cycle, islice
+from typing import Protocol
+
+from rewind.aio.store import AsyncStore
+from rewind.bench.connection_pool import ConnectionPool
+from rewind.bench.driver import Account, Driver, Operation
+from rewind.bench.tasks import Events, Pace
+from rewind.events import NewEvent
+
+COMMAND = "command"
+EVENTS_READ = 20
+EVENT_TYPE = "Happened"
+FILL_IN_FLIGHT = 256
+
+
+class Streams(Protocol):
+    """A connection to a store. Versions rise within a stream and may have gaps; 0 is that of an empty stream."""
+
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read a stream's events above a version, and return their versions."""
+        ...
+
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Append an event if the stream is at this version, and return the new version."""
+        ...
+
+
+class RewindStreams:
+    """`Streams` through Rewind's asyncio client, with linearizable reads."""
+
+    def __init__(self, store: AsyncStore) -> None:
+        self._store = store
+
+    async def read_after(self, stream: str, version: int) -> list[int]:
+        """Read a stream's events above a version, and return their versions."""
+        return [event.version async for event in self._store.read(stream, after=version) if event.data is not None]
+
+    async def append_after(self, stream: str, version: int, data: bytes) -> int:
+        """Append an event if the stream is at this version, and return the new version."""
+        return (await self._store.append(stream, NewEvent(EVENT_TYPE, data), version)).version
+
+
+class Commands:
+    """The streams of one client process, and the commands on them."""
+
+    def __init__(self, connections: Sequence[Streams]) -> None:
+        self._connections = connections
+        self._data = b""
+        self._idle: deque[tuple[str, int]] = deque()  # each stream with the version before its newest 20 events
+
+    async def fill(self, events: Events) -> None:
+        """Create the streams."""
+        self._data = os.urandom(events.event_bytes)
+        numbers = iter(range(events.streams))
+
+        async def fill_some(connection: Streams) -> None:
+            for number in numbers:
+                stream, version = f"{events.tag}-{number}", 0
+                for _ in range(EVENTS_READ):
+                    version = await connection.append_after(stream, version, self._data)
+                self._idle.append((stream, 0))
+
+        await asyncio.gather(*map(fill_some, islice(cycle(self._connections), FILL_IN_FLIGHT)))
+
+    async def run(self, pace: Pace) -> Account:
+        """Run commands on the streams in turn."""
+        pool = ConnectionPool(self._connections, pace.in_flight)
+
+        async def start(connection: Streams) -> "asyncio.Future[None]":
+            return asyncio.ensure_future(self._command(connection, *self._idle.popleft()))
+
+        def operation(_: int) -> Operation:
+            return COMMAND, 1, pool.start(start)
+
+        return await Driver(pace).run(operation)
+
+    async def _command(self, connection: Streams, stream: str, after: int) -> None:
+        try:
+            versions: list[int] = []
+            while len(versions) < EVENTS_READ:  # other stores may answer from a replica that lags
+                versions = await connection.read_after(stream, after)
+            await connection.append_after(stream, versions[-1], self._data)
+            after = versions[-EVENTS_READ]
+        finally:
+            self._idle.append((stream, after))

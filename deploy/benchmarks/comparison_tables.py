@@ -1,0 +1,156 @@
+"""The results of `compare.py` as tables and a chart."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+from stores.system import Facts
+from tables import Table, cell
+from workloads import (
+    BATCHES,
+    COMMAND,
+    CONNECTIONS,
+    DEEP_BATCHES,
+    FAILOVER,
+    FALLS_BEHIND,
+    ONE,
+    RATES,
+    READ,
+    SINGLES,
+    Figures,
+    Workload,
+)
+
+from rewind.bench.report import shown
+
+OURS = "rewind"
+OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"
+LABEL_ROOM = 1.4  # times the longest bar, for the figure behind it
+P50, P99 = "append p50, ms", "append p99, ms"
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """A row of the results: one figure of a workload."""
+
+    title: str
+    workload: Workload
+    figure: str
+
+
+THROUGHPUT = (
+    Measure("commands a second, 32 connections", COMMAND, "commands a second"),
+    Measure("single appends a second, 32 connections", CONNECTIONS, "appends a second"),
+    Measure("pipelined appends a second, 512 in flight", SINGLES, "appends a second"),
+    Measure("events a second in appends of 100, 32 in flight", BATCHES, "append events a second"),
+    Measure("events a second in appends of 100, 512 in flight", DEEP_BATCHES, "append events a second"),
+    Measure("events read a second", READ, "read events a second"),
+)
+MEDIANS = (
+    Measure("one at a time, median ms", ONE, P50),
+    *(Measure(f"at {each.rate:,} a second, median ms", each, P50) for each in RATES),
+)
+TAILS = (
+    Measure("one at a time, p99 ms", ONE, P99),
+    *(Measure(f"at {each.rate:,} a second, p99 ms", each, P99) for each in RATES),
+)
+FAILOVERS = (Measure("slowest append when a leader is killed, ms", FAILOVER, "append max, ms"),)
+COSTS = tuple(
+    Measure(f"{who}, {title}", workload, f"processor time of {who}, µs/event")
+    for title, workload in (("a command", COMMAND), ("a pipelined append", SINGLES), ("an event of 100", BATCHES))
+    for who in ("servers", "clients")
+)
+DRAWN = (*THROUGHPUT[:3], THROUGHPUT[-1], MEDIANS[1], MEDIANS[3])
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """All that was measured, by store. `left_out`: the stores that were not, with the reason."""
+
+    facts: Mapping[str, Facts]
+    versions: Mapping[str, str]
+    rounds: Mapping[str, Sequence[Figures]]
+    left_out: Mapping[str, str]
+
+    def values(self, store: str, measure: Measure) -> list[float | None]:
+        """Return a store's figure of each round; None where the workload did not run."""
+        return [each.get(measure.workload.name, {}).get(measure.figure) for each in self.rounds[store]]
+
+    def falls_behind(self, store: str, workload: Workload) -> bool:
+        """Return whether a store failed to keep a rate, or a lower one, in most rounds."""
+        rounds = self.rounds[store]
+        behind = sum(each.get(workload.name, {FALLS_BEHIND: 1}).get(FALLS_BEHIND, 0) for each in rounds)
+        return workload in RATES and behind > len(rounds) / 2
+
+
+def tables_of(results: Results) -> dict[str, Table]:
+    """Return the tables, by the names of their markers."""
+    return {
+        "throughput": _figures(results, THROUGHPUT),
+        "latency": _figures(results, (*MEDIANS, *TAILS, *FAILOVERS)),
+        "ratios": _ratios(results, (*THROUGHPUT, *MEDIANS, *FAILOVERS)),
+        "cpu": _figures(results, COSTS),
+        "stores": [
+            ["", "version", "how it ran", "acknowledged means", "not promised"],
+            *(
+                [
+                    facts.title,
+                    results.left_out.get(store) or results.versions[store],
+                    facts.settings,
+                    facts.promises,
+                    facts.not_promised,
+                ]
+                for store, facts in results.facts.items()
+            ),
+        ],
+    }
+
+
+def _measured(results: Results, measures: Sequence[Measure]) -> list[Measure]:
+    return [measure for measure in measures if any(value is not None for value in results.values(OURS, measure))]
+
+
+def _figures(results: Results, measures: Sequence[Measure]) -> Table:
+    def text(store: str, measure: Measure) -> str:
+        if results.falls_behind(store, measure.workload):
+            return FALLS_BEHIND
+        return cell(value for value in results.values(store, measure) if value is not None)
+
+    rows = [[each.title, *(text(store, each) for store in results.rounds)] for each in _measured(results, measures)]
+    return [["", *(results.facts[store].title for store in results.rounds)], *rows]
+
+
+def _ratios(results: Results, measures: Sequence[Measure]) -> Table:
+    def text(store: str, measure: Measure) -> str:
+        if any(results.falls_behind(each, measure.workload) for each in (OURS, store)):
+            return "-"
+        pairs = zip(results.values(OURS, measure), results.values(store, measure), strict=True)
+        return cell(ours / theirs for ours, theirs in pairs if ours and theirs)
+
+    others = [store for store in results.rounds if store != OURS]
+    rows = [[each.title, *(text(store, each) for store in others)] for each in _measured(results, measures)]
+    return [["Rewind divided by", *(results.facts[store].title for store in others)], *rows]
+
+
+def draw(results: Results, path: Path) -> None:
+    """Draw the main medians as bars."""
+    from matplotlib.figure import Figure  # slow to import, and most runs draw nothing
+
+    figure = Figure(figsize=(12.0, 7.0), layout="constrained")
+    for place, measure in enumerate(_measured(results, DRAWN), 1):
+        medians = {
+            store: median(values)
+            for store in results.rounds
+            if (values := [value for value in results.values(store, measure) if value])
+            and not results.falls_behind(store, measure.workload)
+        }
+        axes = figure.add_subplot(3, 2, place)
+        colours = [OUR_COLOUR if store == OURS else OTHER_COLOUR for store in medians]
+        bars = axes.barh([results.facts[store].title for store in medians], list(medians.values()), color=colours)
+        axes.bar_label(bars, [shown(value) for value in medians.values()], padding=4, fontsize="small")
+        axes.invert_yaxis()
+        axes.set_xlim(right=LABEL_ROOM * max(medians.values(), default=1))
+        axes.set_xticks([])
+        axes.set_title(f"{measure.title} ({'more' if measure in THROUGHPUT else 'less'} is better)", fontsize="medium")
+    figure.savefig(path)

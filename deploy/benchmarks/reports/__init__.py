@@ -1,1 +1,0 @@
-"""What was measured, as documents: prose, tables and charts."""

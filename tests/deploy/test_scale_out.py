@@ -1,0 +1,47 @@
+"""The CPU quotas and the table of the scale-out benchmark."""
+
+from pathlib import Path
+
+import pytest
+from cpu_quotas import CpuQuotas, cpu_hierarchy, set_quota
+from scale_out import BUSY, COST, RATE, row_of
+
+from rewind.bench.fleet import BenchError
+
+V2 = "cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n"
+V1 = "cgroup /sys/fs/cgroup/cpuset cgroup rw,cpuset 0 0\ncgroup /sys/fs/cgroup/cpu cgroup rw,cpu,cpuacct 0 0\n"
+
+
+def test_version_1_is_used_where_it_has_the_cpu_controller() -> None:
+    assert cpu_hierarchy(V2 + V1) == Path("/sys/fs/cgroup/cpu")
+    assert cpu_hierarchy(V2) == Path("/sys/fs/cgroup/unified")
+    with pytest.raises(BenchError, match="no cgroup"):
+        cpu_hierarchy("proc /proc proc rw 0 0\n")
+
+
+@pytest.mark.parametrize(
+    ("file", "limited", "lifted"), [("cpu.max", "2500 10000", "max 10000"), ("cpu.cfs_quota_us", "2500", "-1")]
+)
+def test_a_quota_is_set_and_lifted_in_either_version(tmp_path: Path, file: str, limited: str, lifted: str) -> None:
+    (tmp_path / file).touch()
+
+    set_quota(tmp_path, 0.25)
+    assert (tmp_path / file).read_text() == limited
+    set_quota(tmp_path, None)
+    assert (tmp_path / file).read_text() == lifted
+
+
+def test_the_controllers_of_a_parent_are_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "cgroup.subtree_control").write_text("cpuset memory")
+
+    with pytest.raises(BenchError, match="no CPU controller"), CpuQuotas(tmp_path):
+        pass
+
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["cpuset memory"]
+
+
+def test_the_gain_is_the_median_of_the_ratios_of_the_rounds() -> None:
+    rates = [(100, 300), (200, 400), (400, 1600)]
+    rounds = [{3: {RATE: small}, 12: {RATE: large, COST: 50, BUSY: 99}} for small, large in rates]
+
+    assert row_of(12, ["16"], rounds) == ["12", "16", "**400** (300 to 1,600)", "**3** (2 to 4)", "50", "99"]

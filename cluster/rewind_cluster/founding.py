@@ -6,6 +6,7 @@ Both come from the network or from a log, so each field is checked as it is unpa
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from math import gcd
 from typing import Any
 
 import msgpack
@@ -26,6 +27,10 @@ NODES_MAX = 1000
 FIELD_BYTES_MAX = 1024
 NODE_FIELDS = 6  # and since level 2 a 7th, which others ignore
 LABELS_MAX = 32  # of one node: all of them are in every node's memory and in the map
+# A cluster ID is a UUID in hex, whose version digit selects the first placement. A field of its own would not do,
+# because older nodes pass the record on without the fields that they do not know. They always draw version 4.
+ID_VERSION_DIGIT = 12
+ROTATED, EVEN = "4", "8"
 # What every node can try to dial: ZeroMQ takes no host that begins with anything but a letter or a digit.
 ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5}\Z")
 
@@ -80,6 +85,18 @@ class Founding:
     replication_factor: int
     nodes: tuple[NodeInfo, ...]
 
+    @classmethod
+    def create(cls, new_id: str, partitions: int, replication_factor: int, nodes: tuple[NodeInfo, ...]) -> "Founding":
+        """Return the record of a new cluster, with even placement if all its nodes know that rule."""
+        is_even = len(nodes) > odd(replication_factor) and all(node.level >= levels.V0_3 for node in nodes)
+        cluster_id = new_id[:ID_VERSION_DIGIT] + (EVEN if is_even else ROTATED) + new_id[ID_VERSION_DIGIT + 1 :]
+        return cls(cluster_id, partitions, replication_factor, nodes)
+
+    @property
+    def is_even(self) -> bool:
+        """Whether replicas and leaders are placed so that their numbers differ by at most one between nodes."""
+        return self.cluster_id.startswith(EVEN, ID_VERSION_DIGIT)
+
     def pack(self) -> bytes:
         """Return the record's bytes."""
         packed: bytes = msgpack.packb(
@@ -109,7 +126,9 @@ class Founding:
         """Return the first membership of a partition: replica k is that of the k-th node.
 
         Partition 0 has a replica on every node, the first five of them voters. Any other has as many as the replication
-        factor allows, dealt out in turn, all voters. Voters are always odd in number: an even one bears no more faults.
+        factor allows, on consecutive nodes, all voters. Voters are always odd in number: an even one bears no more
+        faults. With even placement a partition starts where the one before ends. Partitions then share whole sets of
+        nodes, so a node has few peers and each message to one carries more.
         """
         count = len(self.nodes)
         if partition == CONTROL:
@@ -117,7 +136,8 @@ class Founding:
             places = list(range(count))
         else:
             voters = odd(min(self.replication_factor, count))
-            places = [(partition - 1 + step) % count for step in range(voters)]
+            first = (partition - 1) * (voters if self.is_even else 1)
+            places = [(first + step) % count for step in range(voters)]
         return Membership(
             {ReplicaId(place + 1): Member(self.nodes[place].id, rank < voters) for rank, place in enumerate(places)}
         )
@@ -132,6 +152,11 @@ class Founding:
             (member.node, replica) for replica, member in self.placement(partition).members.items() if member.voter
         ]
         first = partition % len(voters)
+        if self.is_even and partition != CONTROL:
+            # Partitions start at every stride-th node only, so each pass over the nodes moves the leaders on by one.
+            stride = gcd(len(self.nodes), len(voters))
+            place = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
+            first = [replica for _, replica in voters].index(ReplicaId(place % len(self.nodes) + 1))
         return Placement(0, dict(voters[first:] + voters[:first]))
 
 

@@ -109,7 +109,7 @@ class Founder:
         domains = Domains(Settings().spread, {node.id: node.labels for node in nodes.values()})
         order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
         ordered = tuple(nodes[node] for node in order)
-        return Founding(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
+        return Founding.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
 
 
 def _canonical(plan: Plan) -> tuple[list[str], int, int]:

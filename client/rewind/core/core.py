@@ -43,6 +43,7 @@ from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
 LOOK_US = 50_000  # how often a core that waits for something looks for silent nodes and unknown leaders
+CALM_LOOK_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
 DEADLINE_GRAIN_US = 5_000  # deadlines are looked at no more often: each look is at all that is under way
 # Messages that can change more than the one request that they answer.
 NEWS = frozenset(
@@ -387,15 +388,17 @@ class Core:
 
     def _look_for_silence(self, now_us: int) -> None:
         """Ask others who leads where a node owes answers and says nothing: it may be stopped, or cut off from them."""
-        targets = {id(writer.target) for writer in self._writers if writer.unsettled}
-        for connection in self._connections.ready():
-            if not connection.requests and id(connection) not in targets:
-                continue
+        for connection in self._owing():
             silent_us = connection.silent_us(now_us)
             if silent_us > SILENCE_US:
                 self._map_wanted = True
             if silent_us > ELSEWHERE_US:
                 self._requests.leave_silent(connection, now_us)
+
+    def _owing(self) -> list[Connection]:
+        """Return the ready connections on which a call waits for its answer."""
+        targets = {writer.target for writer in self._writers if writer.unsettled}
+        return [each for each in self._connections.ready() if each.requests or each in targets]
 
     def _want_map(self, now_us: int) -> None:
         self._map_wanted = True
@@ -418,8 +421,8 @@ class Core:
 
     def _next_wake_us(self, now_us: int) -> int:
         """Return when to look again. What is due does not move away because something else happens meanwhile."""
-        if self._under_way and not self._look_us:
-            self._look_us = now_us + LOOK_US
+        if self._under_way:
+            self._look_us = self._next_look_us(now_us)
         due = [self._look_us or now_us + LOOK_US * 20]
         due.extend(self._writers.next_looks_us(now_us))
         times_us = (self._deadline_us, self._connections.next_tick_us())
@@ -428,3 +431,17 @@ class Core:
         if self._map_wanted:
             due.append(self._map_due_us)
         return min(due)
+
+    def _next_look_us(self, now_us: int) -> int:
+        """Return when to look for silent nodes and unknown leaders: later while no call is stalled and no node is late.
+
+        A program with many stores would spend much of its time on looks that find nothing.
+        """
+        soon_us = now_us + LOOK_US
+        if self._requests.waiting or self._writers.stalled:
+            return min(soon_us, self._look_us or soon_us)
+        if self._look_us:
+            return self._look_us
+        asked = [each for each in self._connections if each.asked_us]  # a ping counts: the next call may go there
+        silent_us = max((each.silent_us(now_us) for each in (*asked, *self._owing())), default=0)
+        return now_us + max(LOOK_US, min(CALM_LOOK_US, SILENCE_US - silent_us))

@@ -61,7 +61,7 @@ class Writers:
         self._want_map = want_map
         self._by_session: dict[tuple[int, int], Writer] = {}  # by partition and session
         self._opening: dict[Request, Writer] = {}
-        self._stalled: dict[Writer, None] = {}  # with work, and no leader, session or patience yet
+        self.stalled: dict[Writer, None] = {}  # with work, and no leader, session or patience yet
         self._gathering: dict[Writer, int] = {}  # what waits to become larger batches, and until when
         self._rounds = Rounds()
         self._epochs = count(1)  # of all writers together: a node compares those of one partition
@@ -103,7 +103,7 @@ class Writers:
 
     def _feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
-        self._stalled.pop(writer, None)
+        self.stalled.pop(writer, None)
         self.stirred |= self._gathering.pop(writer, None) is not None
         if writer.session_lost:
             old = writer.session
@@ -134,7 +134,7 @@ class Writers:
         target = self._connections.to_node(leader.node_id)
         self.leaderless |= target is None
         if target is None or now_us < writer.resume_us or not self._has_session(writer, now_us):
-            self._stalled[writer] = None
+            self.stalled[writer] = None
             self.stirred = True
             return None
         writer.aim(target, leader.term)
@@ -212,7 +212,7 @@ class Writers:
 
     def wake_stalled(self) -> None:
         """Let those that could not send look again."""
-        self.dirty.update(self._stalled)
+        self.dirty.update(self.stalled)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -224,7 +224,7 @@ class Writers:
     def next_looks_us(self, now_us: int) -> Iterator[int]:
         """Yield when `look` is due."""
         yield from self._gathering.values()
-        yield from (writer.resume_us for writer in self._stalled if writer.resume_us > now_us)
+        yield from (writer.resume_us for writer in self.stalled if writer.resume_us > now_us)
 
     def expire(self, now_us: int, completed: list[Call], why: str) -> list[int | None]:
         """End the appends whose deadline has passed and return the earliest deadline left of each writer."""

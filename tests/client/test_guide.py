@@ -2,8 +2,11 @@
 
 import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, call
+from uuid import uuid5
 
 import pytest
 
@@ -38,6 +41,19 @@ def test_the_recipes_for_ids_write_each_event_once(names: dict[str, Any]) -> Non
 
     [invoice] = names["store"].read("invoices-2")
     assert invoice.metadata == {"correlation_id": "request-81", "causation_id": str(names["cause"].id)}
+
+
+def test_the_consumer_that_appends_gives_its_event_back_when_the_append_fails() -> None:
+    with MemoryCluster(partitions=1) as cluster, rewind.connect(cluster.url) as store:
+        store.append("order-1", NewEvent("OrderPlaced", b""))
+        delivery = Mock(event=next(store.read("order-1")))
+        impatient = Mock(append=partial(store.append, timeout=0.1))
+        names = {"rewind": rewind, "NewEvent": NewEvent, "uuid5": uuid5, "invoice_for": lambda _: b""}
+
+        with cluster.unavailable():
+            run("Appending once", names | {"store": impatient, "group": [delivery]})
+
+    assert delivery.method_calls == [call.nack(retry_after=5.0)]
 
 
 def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from os import PathLike
 from types import TracebackType
@@ -17,6 +18,7 @@ from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
+from rewind.engine.clock import time_limit
 from rewind.engine.group_admin import Chosen, GroupAdmin, run_async
 from rewind.engine.loop import LoopEngine
 from rewind.engine.ownership import NOT_PICKLED, Ownership
@@ -119,8 +121,10 @@ class AsyncStore:
     def with_context(self, name: str, *, timeout: float | None = None) -> Connecting:
         """Return a store for another context, over the same connections. Await it, or enter it; it costs one request.
 
-        It has this store's timeout and tracing. Closing it ends its own subscriptions and groups, and need not be done;
-        closing the store from `connect_async` closes all. Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
+        It has this store's timeout and tracing. Closing it waits for its own appends and ends its own subscriptions and
+        groups. That need not be done: closing the store from `connect_async` closes all.
+
+        Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
 
         >>> context = await store.create_context("tenant-8")
         >>> tenant = await store.with_context("tenant-8")
@@ -130,6 +134,9 @@ class AsyncStore:
         self._engine.check_open()
         target = replace(self._target, context=check_context(name))
         return Connecting(target, self._tracing, self._ownership, self._calls.timeout(timeout))
+
+    def __copy__(self) -> Self:
+        return self
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(NOT_PICKLED)
@@ -158,8 +165,16 @@ class AsyncStore:
         if self._engine.is_open:
             consumers = list(self._ownership.consumers)
             await asyncio.gather(
-                *(each.close(timeout_us / 1e6) if isinstance(each, AsyncGroup) else each.close() for each in consumers)
+                self._wait_for_submitted(timeout_us),
+                *(each.close(timeout_us / 1e6) if isinstance(each, AsyncGroup) else each.close() for each in consumers),
             )
+
+    async def _wait_for_submitted(self, timeout_us: int) -> None:
+        if self._ownership.submitted:
+            self._engine.check_here()
+            with suppress(TimeoutError):
+                async with time_limit(timeout_us):
+                    await asyncio.wait(self._ownership.submitted)
 
     # ── appends ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -233,6 +248,8 @@ class AsyncStore:
             del append  # which the error's traceback would keep, and it the error
             raise
         append.asker = self._calls.repeats, asyncio.current_task(future.get_loop())
+        if self._ownership.owner is not None:
+            self._ownership.track(future)
         return future
 
     async def append_many(
@@ -358,6 +375,7 @@ class AsyncStore:
         `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
 
         Raises `InvalidArgument`, when it begins for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
+        It raises `Overloaded` when it begins if the store has too many subscriptions.
 
         >>> placed = await store.append("order-4", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.subscribe(prefix="order-") as subscription:
@@ -382,7 +400,7 @@ class AsyncStore:
         the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
         partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
 
-        Raises `InvalidArgument`, `TooLarge`, and with `NOW` `DeadlineExceeded`.
+        Raises `InvalidArgument`, `TooLarge`, `Overloaded`, and with `NOW` `DeadlineExceeded`.
 
         >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> async with store.subscribe_stream("order-4", after=1) as subscription:

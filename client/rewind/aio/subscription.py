@@ -81,12 +81,13 @@ class AsyncSubscription(AsyncIterator[Event]):
         if self._closed:
             return
         engine, feeds = self._engine, self._engine.core.feeds
-        self._tail = self._beginning.tail()
-        inbox = Inbox(
-            self._tail.origin, self._tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch))
-        )
-        self._tail.consumer = self._waiting = _Waiting(inbox)
-        engine.watch_over(self._waiting, partial(feeds.add, self._tail))
+        tail = self._beginning.tail()
+        inbox = Inbox(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
+        tail.consumer = waiting = _Waiting(inbox)
+        engine.watch_over(waiting, partial(feeds.add, tail))
+        if tail.error is not None:  # the store has too many subscriptions
+            raise tail.error
+        self._tail, self._waiting = tail, waiting
         # Once nobody holds the subscription any more: who leaves its loop by `break` may never close it.
         leave = partial(feeds.remove, self._tail)
         self._waiting.holder = weakref.ref(self, lambda _: engine.tell_soon(leave))
@@ -110,6 +111,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
         time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
         and what the filter has left out: so it may move though the list is empty. A cancelled poll loses no event.
+        If the subscription has not begun, it begins first, within the `timeout` of `subscribe`.
 
         Raises what the iteration raises, and `Closed` once the subscription is closed.
 

@@ -1,7 +1,7 @@
 """The blocking store: a thin shell that hands calls to the engine's thread and waits. Safe to share between threads."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from os import PathLike
 from types import TracebackType
@@ -12,7 +12,7 @@ from rewind.blocking.group import Group
 from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
 from rewind.core import request_types
-from rewind.core.feed import Now
+from rewind.core.feed import Beginning, Now
 from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.group_admin import Chosen, GroupAdmin, run
@@ -91,8 +91,10 @@ class Store:
     def with_context(self, name: str, *, timeout: float | None = None) -> "Store":
         """Return a store for another context, over the same connections and thread. It costs one request.
 
-        It has this store's timeout and tracing. Closing it ends its own subscriptions and groups, and need not be done;
-        closing the store from `connect` closes all. Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
+        It has this store's timeout and tracing. Closing it waits for its own appends and ends its own subscriptions and
+        groups. That need not be done: closing the store from `connect` closes all.
+
+        Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
 
         >>> context = store.create_context("tenant-7")
         >>> tenant = store.with_context("tenant-7")
@@ -102,6 +104,9 @@ class Store:
         store = Store(replace(self._target, context=check_context(name)), self._tracing, self._ownership)
         store.open_context(self._calls.timeout(timeout))
         return store
+
+    def __copy__(self) -> Self:
+        return self
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(NOT_PICKLED)
@@ -129,6 +134,8 @@ class Store:
             return
         self._calls.is_closed = True
         deadline_us = now_us() + timeout_us
+        if self._engine.is_ours and not self._engine.is_current:
+            wait(self._ownership.submitted.copy(), timeout_us / 1e6)
         for consumer in list(self._ownership.consumers):
             if isinstance(consumer, Group):
                 consumer.close(max(1, deadline_us - now_us()) / 1e6)
@@ -196,11 +203,14 @@ class Store:
         append = self._calls.append(stream, events, expected, timeout)
         append.asker = self._calls.repeats, this_caller()
         try:
-            return self._engine.start(append)
+            future = self._engine.start(append)
         except RewindError as error:
             self._calls.failed(append, error)
             del append  # which the error's traceback would keep, and it the error
             raise
+        if self._ownership.owner is not None:
+            self._ownership.track(future)
+        return future
 
     def append_many(
         self, appends: Iterable[PartArgument], *, timeout: float | None = None, marks: Mapping[str, int] | None = None
@@ -313,7 +323,8 @@ class Store:
 
         `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
 
-        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
+        Raises `InvalidArgument`, for a checkpoint beyond the newest event too, `DeadlineExceeded`, and `Overloaded` if
+        the store has too many subscriptions.
 
         >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
         >>> with store.subscribe(prefix="order-") as subscription:
@@ -326,10 +337,7 @@ class Store:
         'OrderPaid'
         """
         self._engine.check_open()
-        beginning = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
-        for partition, newest in self._engine.ask_all(beginning.wanted()):
-            beginning.accept(partition, newest)
-        return self._ownership.adopt(Subscription(self._engine, beginning.tail(), self._calls.timeout_us))
+        return self._subscribe(self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -340,7 +348,7 @@ class Store:
         the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
         partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
 
-        Raises `InvalidArgument`, `TooLarge`, and with `NOW` `DeadlineExceeded`.
+        Raises `InvalidArgument`, `TooLarge`, `Overloaded`, and with `NOW` `DeadlineExceeded`.
 
         >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> with store.subscribe_stream("order-4", after=1) as subscription:
@@ -349,10 +357,16 @@ class Store:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
-        beginning = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
-        for partition, version in self._engine.ask_all(beginning.wanted()):
-            beginning.accept(partition, version)
-        return self._ownership.adopt(Subscription(self._engine, beginning.tail(), self._calls.timeout_us))
+        return self._subscribe(self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders))
+
+    def _subscribe(self, beginning: Beginning) -> Subscription:
+        deadline_us = now_us() + beginning.timeout_us
+        for partition, newest in self._engine.ask_all(beginning.wanted()):
+            beginning.accept(partition, newest)
+        tail = beginning.tail()
+        subscription = Subscription(self._engine, tail, self._calls.timeout_us)
+        self._engine.check_admitted(tail, max(0, deadline_us - now_us()))
+        return self._ownership.adopt(subscription)
 
     def group(
         self,
@@ -384,7 +398,8 @@ class Store:
         joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
         for partition, newest in self._engine.ask_all(joining.beginning.wanted()):
             joining.beginning.accept(partition, newest)
-        return self._ownership.adopt(Group(self._engine, joining.membership(), self._target.timeout_us))
+        group = Group(self._engine, joining.membership(), self._target.timeout_us, joining.beginning.timeout_us)
+        return self._ownership.adopt(group)
 
     def version(
         self,

@@ -279,14 +279,14 @@ class Beginning:
         self._newest: dict[int, int] = {}
         self._positions = dict(positions)
         self._filter = filtered
-        self._timeout_us = timeout_us
+        self.timeout_us = timeout_us
         self._from_leaders = from_leaders
 
     def wanted(self) -> list[tuple[int, Request]]:
         """Return the requests that must be answered before it is known where to begin, by partition."""
         ask = self._seek or get_position
         return [
-            (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
+            (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self.timeout_us))
             for partition, position in self._positions.items()
             if position != 0 or self._seek
         ]
@@ -334,7 +334,7 @@ class StreamBeginning(Beginning):
         if self._version is not None:
             return []
         view = View(fresh=True, at_least=0)
-        return [(self._partition, get_version(self._origin, self._partition, self._stream, view, self._timeout_us))]
+        return [(self._partition, get_version(self._origin, self._partition, self._stream, view, self.timeout_us))]
 
     def accept(self, partition: int, newest: int | Start) -> None:
         """Record the stream's version."""

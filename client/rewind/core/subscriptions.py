@@ -77,6 +77,10 @@ class Feeds:
 
     # ── what is wanted ──────────────────────────────────────────────────────────────────────────────────────────────
 
+    def may_exceed_limit(self, subscriptions: int) -> bool:
+        """Return whether so many subscriptions could cover more partitions than `add` allows. Any thread may ask."""
+        return subscriptions * len(self._routing.partitions) > PARTITIONS_MAX
+
     def add(self, tail: Tail, now_us: int) -> None:
         """Begin a subscription."""
         if not tail.may_share:

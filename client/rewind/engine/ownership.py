@@ -1,7 +1,7 @@
 """The lifetime of a store: its connections stay open while anybody holds it, or something that it has returned.
 
 A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
-`with_context` borrows them, and closes only its own subscriptions and groups.
+`with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
 """
 
 import warnings
@@ -35,8 +35,14 @@ class Ownership(Generic[E]):
         self.engine = engine
         self.owner: Ownership[E] | None = None if lender is None else lender.owner or lender
         self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()  # subscriptions and groups, where it is borrowed
+        self.submitted: set[Any] = set()  # futures of appends in flight, where it is borrowed
         if lender is None:
             weakref.finalize(self, _close_unclosed, engine, name).atexit = False
+
+    def track(self, future: Any) -> None:
+        """Keep the future of an append until it is done, so that closing a store that borrows can wait for it."""
+        self.submitted.add(future)
+        future.add_done_callback(self.submitted.discard)
 
     def share(self, holder: T) -> T:
         """Return a reader that keeps the connections open for as long as it lives."""

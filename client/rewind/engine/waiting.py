@@ -84,6 +84,11 @@ class Callers:
         self.relay = Relay()
         self._consumers: WeakSet[Consumer] = WeakSet()
 
+    @property
+    def consumer_count(self) -> int:
+        """How many subscriptions and groups are still referenced, closed ones included."""
+        return len(self._consumers)
+
     def watch_over(self, consumer: Consumer) -> None:
         """Take in a consumer."""
         self._consumers.add(consumer)

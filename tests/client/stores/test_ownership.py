@@ -1,6 +1,7 @@
 """Stores that share connections, stores that nobody holds, and the systems that the client is imported on."""
 
 import asyncio
+import copy
 import gc
 import pickle
 import subprocess
@@ -77,6 +78,30 @@ def test_closing_a_borrowed_store_ends_its_own_consumers_and_nothing_else(shell:
             tenant.call(*call)
     assert other.call("append", "s", EVENT).version == other.take(others, 1)[0].version == 1
     assert shell.call("version", "s") == 0
+
+
+def test_closing_a_borrowed_store_waits_for_the_appends_that_it_has_submitted(shell: Any) -> None:
+    tenant = tenant_of(shell)
+
+    async def submit_and_close() -> list[bool]:
+        futures = [await tenant.store.submit("s", EVENT) for _ in range(50)]
+        await tenant.store.close()
+        return [future.done() for future in futures]
+
+    if isinstance(shell, AsyncioShell):
+        done = shell.run(submit_and_close())
+    else:
+        futures = [tenant.store.submit("s", EVENT) for _ in range(50)]
+        tenant.store.close()
+        done = [future.done() for future in futures]
+
+    assert all(done)
+
+
+def test_a_shallow_copy_of_a_store_works(shell: Any) -> None:
+    shell.store = copy.copy(shell.store)
+
+    assert shell.call("append", "s", EVENT).version == 1
 
 
 def test_closing_the_store_that_connected_closes_those_that_borrow(shell: Any) -> None:

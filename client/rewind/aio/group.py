@@ -19,7 +19,7 @@ from typing import Any, Self
 from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Claim, Held
-from rewind.core.group_deliveries import VERDICT_WAIT_US, Deliveries
+from rewind.core.group_deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.group_requests import Joining
 from rewind.core.inbox import check_poll
 from rewind.engine.clock import now_us, time_limit
@@ -165,6 +165,11 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
 
     async def __aenter__(self) -> Self:
         await self._begin()
+        with suppress(TimeoutError):  # so that `group_status` finds the group once this returns
+            async with time_limit(min(JOIN_WAIT_US, self._joining.beginning.timeout_us)):
+                while not (self._deliveries.is_registered or self._deliveries.ended):
+                    self._changed.clear()
+                    await self._changed.wait()
         return self
 
     async def __aexit__(
@@ -222,7 +227,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
 
         The list is empty if none came. It has at most one event of each stream, because the next comes only when that
         one is settled. `timeout`: 0 does not wait, None is the store's own. A call that `close` interrupts returns an
-        empty list, and later ones raise `Closed`. A cancelled call loses nothing.
+        empty list, and later ones raise `Closed`. A cancelled call loses nothing. If the member has not begun, it
+        begins first, within the `timeout` of `group`.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.group("warehouse") as group:

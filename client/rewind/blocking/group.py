@@ -10,7 +10,7 @@ from typing import Self
 
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
 from rewind.core.group_claim import Held
-from rewind.core.group_deliveries import VERDICT_WAIT_US, Deliveries
+from rewind.core.group_deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
 from rewind.core.group_requests import Membership
 from rewind.core.inbox import check_poll
 from rewind.engine.thread import Engine, now_us
@@ -75,7 +75,7 @@ class Group(Iterator[Delivery]):
     ('OrderPlaced', 1, 2, True, True)
     """
 
-    def __init__(self, engine: Engine, who: Membership, timeout_us: int) -> None:
+    def __init__(self, engine: Engine, who: Membership, timeout_us: int, join_timeout_us: int) -> None:
         self._engine = engine
         self._who = who
         self._timeout_us = timeout_us
@@ -90,6 +90,10 @@ class Group(Iterator[Delivery]):
         )
         engine.watch_over(self._deliveries, partial(engine.core.groups.join, who, self._deliveries))
         weakref.finalize(self, engine.tell, partial(engine.core.groups.abandon, self._deliveries)).atexit = False
+        if not engine.is_current:  # so that `group_status` finds the group once this returns
+            with changed:
+                wait_s = min(JOIN_WAIT_US, join_timeout_us) / 1e6
+                changed.wait_for(lambda: self._deliveries.is_registered or self._deliveries.ended, wait_s)
 
     @property
     def name(self) -> str:

@@ -19,6 +19,7 @@ from rewind.group_failures import Blame, Delivery, Failure, describe, find_failu
 from rewind_cluster.group_messages import GROUP_LEASE_US
 
 VERDICT_WAIT_US = GROUP_LEASE_US  # a cluster that is silent for longer may be so because of who waits here
+JOIN_WAIT_US = 750_000  # for the coordinator's first answer; a program must start while the cluster is down, too
 
 
 class Deliveries:
@@ -43,6 +44,7 @@ class Deliveries:
         self.claims: dict[int, Claim] = {}  # by partition
         self.ended = False
         self.error: RewindError | None = None
+        self.is_registered = False  # the group's coordinator has answered, so the cluster lists this member
         self.left = False  # everything was told that there was to tell, and the claims were given up, or lost
         self.holder: object = None  # what tells that nobody holds the member any more
         self.clock = clock

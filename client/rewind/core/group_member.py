@@ -173,6 +173,9 @@ class Member:
             for number in self._assigned - assigned:
                 self._patience.forget(number)
             self._assigned = assigned
+            if not self.deliveries.is_registered:
+                self.deliveries.is_registered = True
+                self.deliveries.changed()
 
     def _compare(self, unlike: str, now_us: int) -> None:
         """Complain where another member wants other events."""

@@ -28,6 +28,7 @@ from rewind.arguments import TIMEOUT_MAX_S
 from rewind.core.append import Append
 from rewind.core.connections import Work
 from rewind.core.core import Core
+from rewind.core.feed import Tail
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine import forks
@@ -210,6 +211,15 @@ class Engine:
             self.check_open()
             self._callers.watch_over(consumer)
         self.tell(begin)
+
+    def check_admitted(self, tail: Tail, timeout_us: int) -> None:
+        """Raise `Overloaded` if the core refuses a new subscription. Waits for the thread only near the limit."""
+        if self.core.feeds.may_exceed_limit(self._callers.consumer_count) and not self.is_current:
+            handled = threading.Event()
+            self.tell(lambda _: handled.set())
+            handled.wait(timeout_us / 1e6)
+            if tail.error is not None:
+                raise tail.error
 
     def tell(self, news: Callable[[int], None]) -> None:
         """Have the thread call `news` with the time; it is passed over if the store has closed."""

@@ -173,8 +173,8 @@ PLANTS = (
             Change(
                 Beginning.wanted,
                 """
-                - (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self._timeout_us))
-                + (partition, ask(self._origin, partition, View(fresh=False, at_least=0), self._timeout_us))
+                - (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self.timeout_us))
+                + (partition, ask(self._origin, partition, View(fresh=False, at_least=0), self.timeout_us))
                 """,
             ),
         ),

@@ -79,7 +79,7 @@ def show(options: Options, name: str) -> None:
     console.print(_table(rows, plain=not console.is_terminal))
     for member in members:
         has = ",".join(map(str, member["holds"])) or "nothing"
-        wants = f", wants {member['wanted']}" if member["wanted"] else ""
+        wants = f", wants {shown_text(member['wanted'])}" if member["wanted"] else ""
         click.echo(f"member {shown_text(member['label'])} ({member['member']}) has {has}{wants}")
     if len({member["wanted"] for member in members} - {""}) > 1:
         click.echo(UNLIKE)

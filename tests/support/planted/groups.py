@@ -195,6 +195,13 @@ PLANTS = (
                 """,
             ),
             Change(
+                Claim._evict,
+                """
+                - if not self.reporting.keeps_waits:
+                + if True:
+                """,
+            ),
+            Change(
                 Claim._close,
                 """
                 - if following is not None:

@@ -1,10 +1,10 @@
-"""Plans that are made for the bugs of placement and health that few drawn plans show."""
+"""Plans that are made for the bugs of placement, health and consumer groups that few drawn plans show."""
 
 from dataclasses import replace
 
 from simulator.faults import outages
 from simulator.forsaken import forsaken_leaders
-from simulator.plan import Fault, Plan
+from simulator.plan import Fault, Operation, Plan
 
 
 def plan_of(*faults: Fault, **shape: int) -> Plan:
@@ -26,7 +26,35 @@ def fault(at_s: float, kind: str, host: int = 0, for_s: float = 0, choice: int =
     return Fault(int(at_s * 1e6), kind, (host,), int(for_s * 1e6), choice)
 
 
+def consumers(*, deadly: int) -> Plan:
+    """Return a plan without faults, for one polling member that is restarted often and has a small window."""
+    plan = forsaken_leaders()
+    parts = [[f"account-{number}", 2, "any"] for number in range(6)]
+    appends = [
+        replace(
+            plan.operations[0],
+            number=number,
+            arguments=plan.operations[0].arguments | {"parts": [part]},
+            at_us=1_000_000 + number * 50_000,
+        )
+        for number, part in enumerate(parts * 7, 1)
+    ]
+    fates = {"flaky": 2_500, "hopeless": 0, "bad": 0, "slow": 0, "deadly": deadly}
+    group = {"context": "default", "group": "mailer", "after": "start", "types": None, "prefix": "", "max_attempts": 3}
+    member = {"lives": [[3_000, "close"], [1_000, "close"], None], "rest_ms": 10, "hands": 20, "work_ms": 20}
+    waits = {"fates": fates, "window": 16, "long_retry_ms": 12_000, "timeout_ms": 5_000}
+    joining = Operation(len(appends) + 2, 2_000_000, 0, "member", group | member | waits)
+    return replace(
+        plan,
+        shape=replace(plan.shape, elastic=True, miniature=True, short=True),
+        faults=(),
+        operations=(*appends, joining),
+    )
+
+
 PLANS = {
+    "waiting streams": consumers(deadly=0),
+    "failing batches": consumers(deadly=1_000),
     "forgetting": plan_of(fault(2.5, "newcomer-forgets")),
     "returning": plan_of(fault(2.5, "there-and-back", choice=3), duration_us=12_200_000),  # its leader cut off
     "slow copy": plan_of(fault(1, "copy-target-crash", for_s=3)),
@@ -43,6 +71,13 @@ PLANS = {
     ),
 }
 SHOWN_BY = {
+    "attempts forgotten on takeover": "waiting streams",
+    "backlog not extended": "waiting streams",
+    "batch blamed on each of its events": "failing batches",
+    "delay forgotten on takeover": "waiting streams",
+    "group checkpoint before delivery": "waiting streams",
+    "release that tells nothing": "failing batches",
+    "streams not waited for": "waiting streams",
     "highest replica ID not kept": "forgetting",
     "data deleted before its group has settled": "slow copy",
     "learner promoted before it has the log": "slow disk",

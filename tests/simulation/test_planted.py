@@ -7,10 +7,24 @@ import pytest
 from planted.catalogue import PLANTS
 from planted.hunt import COUNTED, hunt
 from planted.plant import Change, Plant, PlantError, planted
+from simulator import short_runs
 from simulator.forsaken import forsaken_leaders
 from simulator.run import run
 
 SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
+SHORT_SEEDS_MAX = 40
+ON_SHORT_RUNS = (
+    "deleted context takes appends",
+    "deletion acknowledged and not applied",
+    "follower attached without the history",
+    "idempotent append compares IDs alone",
+    "idempotent append without a condition",
+    "marks left out of checkpoints",
+    "poll takes one more than it returns",
+    "retry recognised by IDs alone",
+    "stale mark written all the same",
+    "stream subscription starts at its beginning",
+)
 QUICK = (
     "acknowledged without the consistency check",
     "at_least ignored",
@@ -65,6 +79,13 @@ FORSAKEN = (
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_found_and_its_seed_is_clean_without_it(name: str) -> None:
     catch = hunt(PLANTS[name], SEEDS_MAX, BEGIN_AT.get(name, 1))
+
+    assert catch.good, catch
+
+
+@pytest.mark.parametrize("name", ON_SHORT_RUNS)
+def test_a_planted_bug_is_found_on_short_runs(name: str) -> None:
+    catch = hunt(PLANTS[name], SHORT_SEEDS_MAX, short_runs.FIRST_SEED)
 
     assert catch.good, catch
 

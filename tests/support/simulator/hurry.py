@@ -22,6 +22,7 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (departures, "GRACE_US", 2_000_000),
     (leads, "STEADY_US", 3_000_000),
 )
+SHORT_RUN_US = ((departures, "GRACE_US", 1_000_000), (leads, "STEADY_US", 1_000_000))  # waits that only cost time there
 MINIATURE_LAG_MAX = 4
 MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256, inflight_appends_max=8)
 MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
@@ -32,9 +33,9 @@ MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
 
 
 @contextmanager
-def hurried(*, miniature: bool = False) -> Iterator[None]:
+def hurried(*, miniature: bool = False, short: bool = False) -> Iterator[None]:
     """Have a controller in a hurry for a while."""
     with ExitStack() as stack:
-        for owner, name, value in SHORT_US + (MINIATURE_SIZES if miniature else ()):
+        for owner, name, value in SHORT_US + (MINIATURE_SIZES if miniature else ()) + (SHORT_RUN_US if short else ()):
             stack.enter_context(patch.object(owner, name, value))
         yield

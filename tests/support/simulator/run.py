@@ -49,7 +49,7 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
         world.turned += [invariants.look, health.look]
         world.at(0, health.watch)
     try:
-        with hurried(miniature=plan.shape.miniature) if plan.shape.elastic else nullcontext():
+        with hurried(miniature=plan.shape.miniature, short=plan.shape.short) if plan.shape.elastic else nullcontext():
             findings = _course(world, plan, workload, leaderships)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
         findings = [of_exception(error)]

@@ -86,6 +86,8 @@ class Verdict:
             left = ", ".join(self._workload.left())
             self._found(CALL_NEVER_ENDS, f"{CALLS_END_US // 1_000_000} s after everything was healed: {left}")
         self._see_service()
+        if plan.shape.short:
+            self._workload.hurry_consumers()  # while the cluster settles, which saves simulated time
         if plan.shape.elastic and not self._cut_pair:
             self._see_settling()
         self._see_catching_up()

@@ -94,7 +94,8 @@ def test_the_history_knows_every_outcome_and_both_contexts(outcome):
 def test_an_append_of_unknown_outcome_is_made_again_with_the_same_ids_and_expectations(outcome):
     made: dict[tuple[object, ...], list[Answer]] = {}
     for append in sorted(outcome.history.appends, key=lambda append: append.begun_us):
-        made.setdefault(append.parts, []).append(append.outcome)
+        if "command" not in outcome.records.operations[append.client, append.number].arguments:
+            made.setdefault(append.parts, []).append(append.outcome)
 
     again = [answers for answers in made.values() if len(answers) > 1]
     assert again

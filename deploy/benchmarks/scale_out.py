@@ -20,6 +20,7 @@ import psutil
 from cpu_quotas import PERIOD_US, QUOTA_US_MIN, CpuQuotas, cpu_hierarchy
 from own_cluster import NODES, cpu_s_of, running, status_of
 from programs import ended_in_one_line, numbers, rotated, say
+from stores.rewind_servers import PARTITIONS
 from tables import OUTPUT, Table, cell, conditions, publish
 from workloads import SINGLES, Workload, clients_of, tasks_of
 
@@ -28,7 +29,6 @@ from rewind.bench.fleet import BenchError, Fleet
 from rewind.bench.machine import look_at_machine
 from rewind.bench.nodes import Usage
 from rewind_node.local.local_cluster import LocalCluster
-from rewind_node.options import DEFAULTS
 
 EVENT_BYTES = 256
 IN_FLIGHT = 512  # of each of two clients; in the proportional series, for every three nodes
@@ -77,7 +77,7 @@ class Subject:
 def started(series: str, nodes: int, quotas: CpuQuotas, share: float) -> Iterator[Subject]:
     """Start a cluster and its clients at full speed, warm them up, and then limit each node."""
     is_fixed = series == "fixed"
-    partitions = DEFAULTS["partitions"] if is_fixed else PARTITIONS_PER_NODE * nodes
+    partitions = PARTITIONS if is_fixed else PARTITIONS_PER_NODE * nodes
     workload = replace(SINGLES, in_flight=IN_FLIGHT if is_fixed else IN_FLIGHT * nodes // NODES)
     with ExitStack() as stack:
         cluster = stack.enter_context(running("scale-out", partitions, nodes))

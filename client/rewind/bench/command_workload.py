@@ -43,7 +43,8 @@ class RewindStreams:
 
     async def read_after(self, stream: str, version: int) -> list[int]:
         """Read a stream's events above a version, and return their versions."""
-        return [event.version async for event in self._store.read(stream, after=version) if event.data is not None]
+        events = [(event.version, event.data) async for event in self._store.read(stream, after=version)]
+        return [version for version, _ in events]
 
     async def append_after(self, stream: str, version: int, data: bytes) -> int:
         """Append an event if the stream is at this version, and return the new version."""

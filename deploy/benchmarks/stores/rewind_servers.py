@@ -16,7 +16,7 @@ from stores.server_processes import output_of
 from stores.system import Facts, Servers
 
 NODES = 3
-PARTITIONS = DEFAULTS["partitions"]
+PARTITIONS = int(str(DEFAULTS["partitions"]))
 
 
 class RewindServers(Servers):

@@ -20,6 +20,7 @@ from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 SPACE_INTERVAL_US = 100_000
 SNAPSHOT_INTERVAL_US = 500_000
+STATUS_INTERVAL_US = 4_000_000  # while nobody asks: HTTP shows the last status of a node that hangs
 DRAIN_TIME_MAX_US = 5_000_000  # a leadership that cannot be handed over by then is left to an election
 DRAIN_LINGER_US = 50_000  # after the last hand-over: the answers that are still under way
 
@@ -90,10 +91,10 @@ def run(
     descriptors: DescriptorReserve,
     stopping: Stopping,
     lookups: LookupDesk,
-    publish: Callable[[], None],
+    publish: Callable[[bool], None],
 ) -> None:
-    """Run a node until it is told to stop; `publish` hands a snapshot to the admin process."""
-    space_us = snapshot_us = 0
+    """Run a node until it is told to stop; `publish` hands over a snapshot, with or without the status."""
+    space_us = snapshot_us = status_us = 0
     while True:
         transport.dial(node.state.peers.dialled)
         if transport.backlogs:
@@ -109,8 +110,11 @@ def run(
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)
 
         lookups.work()
-        if now_us >= snapshot_us:
-            publish()
+        if now_us >= snapshot_us or lookups.is_status_wanted:
+            with_status, lookups.is_status_wanted = lookups.is_status_wanted or now_us >= status_us, False
+            publish(with_status)
+            if with_status:
+                status_us = now_us + STATUS_INTERVAL_US
             snapshot_us = now_us + SNAPSHOT_INTERVAL_US
         if stopping.is_over(node, now_us):
             node.finish()

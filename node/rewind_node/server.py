@@ -94,13 +94,13 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         published, lookups = admin, LookupDesk(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
 
-        def now_and_then() -> None:
+        def now_and_then(with_status: bool) -> None:
             if key_file is not None:
                 key_file.refresh()
                 keyring.keys, keyring.new, keyring.revision = key_file.contents
                 keyring.file_trouble = key_file.trouble
             self_check.run()
-            _publish(published, node, directory)
+            _publish(published, node, directory, with_status=with_status)
 
         run(node, transport, directory, descriptors, stopping, lookups, now_and_then)
         log.info("stopped")
@@ -160,7 +160,7 @@ def _node_id(store: Store) -> str:
     return node_id
 
 
-def _publish(admin: AdminProcess, node: Node, directory: DataDirectory) -> None:
+def _publish(admin: AdminProcess, node: Node, directory: DataDirectory, *, with_status: bool) -> None:
     metrics = node.state.metrics
     metrics.clients_connected = len(node.client_protocol)
     metrics.subscriptions = len(node.subscriptions)
@@ -174,7 +174,7 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory) -> None:
     node.state.activity.cpu_s = time.process_time()
     node.state.activity.memory_bytes = _memory_bytes()
     measure_groups(node.state)
-    admin.publish(snapshot(node.state))
+    admin.publish(snapshot(node.state, with_status=with_status))
 
 
 def _memory_bytes() -> int:

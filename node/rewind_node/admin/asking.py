@@ -12,7 +12,7 @@ from typing import Any
 from starlette.exceptions import HTTPException
 
 from rewind_cluster.errors import ProtocolError
-from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound
+from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound, StatusWanted
 
 OPEN_MAX = 32  # lookups under way; others wait here, where they cost the node nothing
 PATIENCE_S = 10.0  # for one of them, behind all the others, at a node under full load
@@ -56,6 +56,10 @@ class Asking:
             waiting = self._open.get(answer.request) if isinstance(answer, Found | NotFound) else None
             if waiting is not None and not waiting.done():
                 waiting.set_result(answer)
+
+    def request_status(self) -> None:
+        """Ask the node to publish its status document."""
+        self._send(LOOKUP_CODEC.encode(StatusWanted()))
 
     def log(self, text: str, *, is_warning: bool = False, **details: object) -> None:
         """Have the node write a line, unless it has lately."""

@@ -88,6 +88,11 @@ class Server(uvicorn.Server):
         """Capture none."""
         yield
 
+    async def main_loop(self) -> None:
+        """Update the header `Date` once a second. Uvicorn's own loop wakes ten times as often, to look for signals."""
+        while not await self.on_tick(0):  # noqa: ASYNC110 - a timer, not a wait for a condition
+            await asyncio.sleep(1.0)
+
     async def serve_at(self, listening: socket.socket) -> None:
         """Serve until the task is cancelled."""
         listening.setblocking(False)

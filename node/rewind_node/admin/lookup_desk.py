@@ -11,13 +11,14 @@ from typing import Protocol
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.peer_messages import PeerFound, PeerLookup
 from rewind_node.admin.finding import best_node, find, find_contexts
-from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
 
 REST_FACTOR = 19  # times as long as the work before it
 REST_US_MAX = 2_000_000  # what asks for more was no work: the process was stopped, or the disk stood still
 LOOK_US = 10_000  # from one look for work to the next, which is a system call
 ALERT_US = 1_000_000  # how long the loop is woken for that after a lookup: a page takes several, one after the other
+STATUS_WANTED = LOOKUP_CODEC.encode(StatusWanted())
 LOOKUP_BYTES_MAX = 64 * 1024  # the longest names of a page of streams
 
 
@@ -42,6 +43,7 @@ class LookupDesk:
         self._clock = clock
         self._due_us = 0
         self._alert_until_us = 0
+        self.is_status_wanted = False  # until the loop has published it
 
     @property
     def deadline_us(self) -> int:
@@ -56,7 +58,11 @@ class LookupDesk:
         if self._state.now_us < self._due_us:
             return
         peers, began_us = self._state.peers, self._clock()
-        peers.lookups.extend((None, packed) for packed in self._asker.receive())
+        for packed in self._asker.receive():
+            if packed == STATUS_WANTED:
+                self.is_status_wanted = True
+            else:
+                peers.lookups.append((None, packed))
         if not peers.lookups and not peers.found:
             self._due_us = began_us + LOOK_US
             return

@@ -84,6 +84,11 @@ class LogLine:
     details: dict[str, Any]
 
 
+@message(LOOKUP_CODEC, 21)
+class StatusWanted:
+    """Asks for a snapshot with the status document, at once."""
+
+
 class EventRow(NamedTuple):
     """An event in `Found`. `size` is that of all its data."""
 

@@ -12,7 +12,7 @@ GET /                a page that shows all this
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from typing import Any
@@ -36,6 +36,7 @@ from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.admin.throughput import STEP_S, Throughput
 
 SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it hangs, whatever it may say
+STATUS_WAIT_S = 1.0  # for a status document that was asked for; an idle loop takes 0.1 s to notice
 BROWSING_MAX = 8  # requests for streams and events at once: more would only wait, for the node's share is fixed
 BROWSING_S = 25.0  # for one of them, less than its connection is given
 BUSY = "too many are looking at events through this node: try again in a moment"
@@ -54,15 +55,35 @@ class State:
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._taken_at = now()
+        self._taken_at = self._status_at = now()
+        self._has_status = asyncio.Event()  # set while the last snapshot came with a status document
         self.snapshot: dict[str, Any] | None = None
+        self.has_had_status = False
         self.throughput = Throughput()
 
     def take(self, snapshot: dict[str, Any]) -> None:
         """Take in the next snapshot."""
-        self.snapshot = snapshot
         self._taken_at = self._now()
+        if "status" in snapshot:
+            self.snapshot, self._status_at = snapshot, self._taken_at
+            self.has_had_status = True
+            self._has_status.set()
+        else:
+            self.snapshot = {**snapshot, "status": self.snapshot["status"] if self.snapshot else {}}
+            self._has_status.clear()
         self.throughput.take(snapshot["appended"])
+
+    async def refresh_status(self, request: Callable[[], None]) -> None:
+        """Request the status document and wait for it, unless the last snapshot had it or the node hangs."""
+        if not self._has_status.is_set() and not self.complaint:
+            request()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_status.wait(), STATUS_WAIT_S)
+
+    @property
+    def status_age_s(self) -> float:
+        """Seconds since the last status document."""
+        return self._now() - self._status_at
 
     @property
     def age_s(self) -> float:
@@ -135,16 +156,20 @@ class Application:
 
     async def _metrics(self, request: Request) -> Response:
         self._guard.check_metrics(request)
+        await self._state.refresh_status(self._node.request_status)
         encode, media_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encode(self._registry), media_type=media_type)
 
     async def _status(self, request: Request) -> Response:
         self._guard.check_status(request)
         state = self._state
-        body = {**(state.snapshot["status"] if state.snapshot else {}), "age_ms": int(state.age_s * 1000)}
+        await state.refresh_status(self._node.request_status)
+        document = state.snapshot["status"] if state.snapshot else {}
+        body = {**document, "age_ms": int(state.status_age_s * 1000)}
+        is_old = state.status_age_s > SNAPSHOT_AGE_MAX_S or not state.has_had_status
         # What is old is still shown, but not under a 200: nobody should take a hanging node's word for the truth.
-        if state.complaint:
-            return JSONResponse({**body, "error": state.complaint}, HTTPStatus.SERVICE_UNAVAILABLE)
+        if complaint := state.complaint or ("the node's loop has not reported its status in time" if is_old else ""):
+            return JSONResponse({**body, "error": complaint}, HTTPStatus.SERVICE_UNAVAILABLE)
         return JSONResponse(body)
 
     async def _throughput(self, request: Request) -> Response:

@@ -40,7 +40,6 @@ QUICK = (
     "groups left out of checkpoints",
     "half-copied replica in the clients' map",
     "live voter demoted first",
-    "own address not logged",
     "refusal judged on a tail that vanishes",
     "release that tells nothing",
     "resumed one too early",

@@ -61,6 +61,9 @@ PLANS = {
     "slow disk": plan_of(fault(5, "slow-disk", 3, for_s=2), fault(5, "leave", 1)),
     "new disk": plan_of(fault(3, "new-disk", 2), nodes=3, short=True, ntp=True),
     "no dialling out": outage("no-dial-out"),
+    "moved majority": plan_of(
+        fault(2.5, "crash", 2, for_s=4), Fault(3_000_000, "move-most", (0, 1), 100_000, 0), nodes=3, elastic=False
+    ),
     "leaving": plan_of(fault(3, "leave", 1)),
     "crossfire": plan_of(fault(1, "crossfire", for_s=3, choice=1)),
     "outrun": plan_of(fault(2.5, "outrun")),
@@ -89,6 +92,7 @@ SHOWN_BY = {
     "never well": "new disk",
     "ready on an old confirmation": "no dialling out",
     "unheard node counts as up": "no dialling out",
+    "own address not logged": "moved majority",
     "older place obeyed": "outrun",
     "silence not counted anew": "silent controller",
     "level raised over an old node": "half upgraded",

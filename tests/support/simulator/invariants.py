@@ -118,8 +118,7 @@ class Invariants:
         for partition, replica in host.node.state.replicas.items():
             if replica.raft.role is Role.LEADER:
                 self._see_steps(host, partition, replica)
-                if partition in host.node.state.map.moving:
-                    self._see_copied(partition, replica.raft)
+                self._see_copied(partition, replica.raft)
         self._see_map(host)
         self._see_plans(host)
         self._see_copies(host)
@@ -249,6 +248,8 @@ class Invariants:
     def _see_copied(self, partition: int, raft: Raft) -> None:
         """Remember the replicas that have had nearly all of the log: a copy is over then, even if it lags again."""
         for member in raft.membership.members:
+            if (partition, member) in self._copied:
+                continue
             progress = raft.progress(member)
             if progress is None or progress.voter or progress.match >= raft.commit - self._lag_max:
                 self._copied.add((partition, member))

@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from fuzzing.twin_calls import CALLS, ODD_APPENDS, STRANGERS, USUAL, at_limits
+from fuzzing.twin_calls import CALLS, ODD_APPENDS, STORED_EVENTS, STORED_RUN, STRANGERS, USUAL, at_limits, stored
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -102,13 +102,24 @@ def test_limits_are_the_same_to_the_byte(native: ModuleType, beyond: int) -> Non
     assert differing == []
 
 
-@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "unpack_run"])
+@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "read_part", "unpack_run"])
 def test_damage_is_judged_alike_wherever_it_is(native: ModuleType, name: str) -> None:
     pair, (sound, *others) = PAIRS[name], USUAL[name]
 
     for damaged in spoilt(sound):
         if type(damaged) is type(sound):
             assert outcome(pair.twin(native), (damaged, *others)) == outcome(pair.reference, (damaged, *others))
+
+
+@pytest.mark.parametrize("part", [("a", 1, 2), ("{b}", 7, 1), ("a", 3, 1), ("a", 1, 1)], ids=str)
+def test_a_wrong_record_under_a_valid_checksum_is_judged_alike(native: ModuleType, part: tuple[str, int, int]) -> None:
+    pair = PAIRS["read_part"]
+    twin = pair.twin(native)
+    entries = [stored(run, STORED_EVENTS) for run in spoilt(STORED_RUN) if isinstance(run, bytes)]
+    entries += [stored(STORED_RUN, events) for events in spoilt(STORED_EVENTS) if isinstance(events, bytes)]
+
+    for entry in entries:
+        assert outcome(twin, (*entry, *part)) == outcome(pair.reference, (*entry, *part))
 
 
 @pytest.mark.parametrize("name", USUAL)

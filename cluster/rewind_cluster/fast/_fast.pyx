@@ -21,4 +21,5 @@ def built_from():
 include "names.pxi"
 include "index.pxi"
 include "records.pxi"
+include "parts.pxi"
 include "events.pxi"

@@ -5,16 +5,19 @@ promises. A mismatch is `DamagedError`, never served.
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from xxhash import xxh3_128_digest
+from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, read_place
 from rewind_cluster.errors import ClusterError, DamagedError
-from rewind_cluster.records import RecordKind, unpack_record, unpack_run
+from rewind_cluster.fast import shortcut
+from rewind_cluster.names import STREAM_BYTES_MAX
+from rewind_cluster.records import VERSION_MAX, RecordKind, unpack_record, unpack_run
+from rewind_cluster.wire import ENCODER
 from rewind_node.partition.applying import EventIndex
 from rewind_node.storage.store import Store, StreamRow
 
@@ -37,63 +40,58 @@ class Chunk(NamedTuple):
 class StoredRun:
     """A record of appends, verified and unpacked: the parts of one stream are often found in one record."""
 
-    __slots__ = ("_events", "_numbers", "_packed", "_position", "_run", "_starts", "_timestamp")
-
     def __init__(self, data: bytes, offset: int, length: int) -> None:
         position, timestamp = read_place(data)
         record = unpack_record(data[HEADER_BYTES + offset : HEADER_BYTES + offset + length])
         if record.kind != RecordKind.RUN:
             raise DamagedError("an index leads to a record that holds no appends")
-        run = self._run = unpack_run(record.payload)
+        run = unpack_run(record.payload)
         self._events = unpack_events(record.events)
         self._packed = record.events
         self._position = position + run.place
         self._timestamp = timestamp + run.place
         # Where each part starts among the events, and where the last one stops.
-        self._starts = range(len(run.streams) + 1) if run.counts is None else [0, *accumulate(run.counts)]
-        self._numbers: dict[tuple[str, int], int] | None = None  # of the parts, by stream and first version
+        bounds = range(len(run.streams) + 1) if run.counts is None else accumulate(run.counts, initial=0)
+        self._parts = dict(zip(zip(run.streams, run.first_versions, strict=True), pairwise(bounds), strict=True))
 
     def part(self, stream: str, first_version: int, event_count: int) -> ChunkRow:
         """Return the part that an index row describes."""
-        number = self._find(stream, first_version)
-        start, stop = (0, 0) if number is None else (self._starts[number], self._starts[number + 1])
+        start, stop = self._parts.get((stream, first_version), (0, 0))
         stored_count = len(self._events.types)
         if not 0 < event_count == stop - start or stop > stored_count:
             raise DamagedError(f"the index of stream {stream!r} leads to another append")
         packed = self._packed if event_count == stored_count else pack_events(self._events.slice(start, stop))
         return ChunkRow(first_version, self._position + start, self._timestamp + start, packed)
 
-    def _find(self, stream: str, first_version: int) -> int | None:
-        """Return the number of a part. Most records are searched once, so only a second search builds a table."""
-        streams, versions = self._run.streams, self._run.first_versions
-        if self._numbers is None:
-            self._numbers = {}
-            if stream in streams and versions[number := streams.index(stream)] == first_version:
-                return number
-        if not self._numbers:
-            self._numbers = dict(zip(zip(streams, versions, strict=True), range(len(streams)), strict=True))
-        return self._numbers.get((stream, first_version))
+
+@shortcut(ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX)
+def read_part(data: bytes, offset: int, length: int, stream: str, first_version: int, event_count: int) -> ChunkRow:
+    """Return one part of a record in an entry, verified. The native twin builds no objects for the other parts."""
+    return StoredRun(data, offset, length).part(stream, first_version, event_count)
 
 
 class StoredRuns:
-    """The records that were opened last in one piece of work: what is read next is often in one of them."""
+    """The records that were opened last in one piece of work: what is read next is often in one of them.
+
+    Of most records one part is read. So a record is unpacked and kept only when a second part is asked for.
+    """
 
     def __init__(self) -> None:
         self.opened_bytes = 0
-        self._runs: dict[tuple[int, int], StoredRun] = {}  # by entry and offset, the least recently used first
+        self._runs: dict[tuple[int, int], StoredRun | None] = {}  # by entry and offset, the least recently used first
 
     def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
         """Return the append that an index row leads to, verified."""
         first_version, event_count, index, offset, length = row
-        runs = self._runs
-        run = runs.pop((index, offset), None)
-        if run is None:
-            run = StoredRun(store.entry(partition, index), offset, length)
-            self.opened_bytes += length
-            if len(runs) == OPEN_RUNS_MAX:
-                del runs[next(iter(runs))]
-        runs[index, offset] = run
-        return run.part(stream, first_version, event_count)
+        runs, key = self._runs, (index, offset)
+        if key in runs:
+            run = runs[key] = runs.pop(key) or StoredRun(store.entry(partition, index), offset, length)
+            return run.part(stream, first_version, event_count)
+        if len(runs) == OPEN_RUNS_MAX:
+            del runs[next(iter(runs))]
+        runs[key] = None
+        self.opened_bytes += length
+        return read_part(store.entry(partition, index), offset, length, stream, first_version, event_count)
 
 
 class Part(NamedTuple):

@@ -8,7 +8,7 @@ from rewind_cluster.batches import BATCH_BYTES_MAX, AppendRun, pack_runs
 from rewind_cluster.client_messages import SESSION_WINDOW, AppendsDone, Code, Refused
 from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, MESSAGE_BYTES_MAX
-from rewind_node.partition.stream_reader import StoredRun
+from rewind_node.storage.store import Store
 
 STREAM = "{run}"
 
@@ -169,19 +169,19 @@ def test_an_entry_of_the_largest_runs_fits_into_a_frame_between_nodes(cluster, c
     assert max(len(log.entry(index).data) for index in range(1, log.last_index + 1)) < MESSAGE_BYTES_MAX * 0.9
 
 
-def test_a_run_that_is_appended_again_elsewhere_is_opened_once(cluster, client, partition, monkeypatch):
+def test_a_run_that_is_appended_again_elsewhere_is_not_opened_for_each_append(cluster, client, partition, monkeypatch):
     leader = cluster.leader(partition)
     appends = [one(0, f"e{number}", f"{STREAM}-{number}") for number in range(500)]
     send(client, leader, partition, [run_of(1, appends)])
     first = answers(client, 500)
     other = cluster.client("other")
     opened = []
-    monkeypatch.setattr(StoredRun, "__init__", lambda *a, init=StoredRun.__init__: (opened.append(a), init(*a))[1])
+    monkeypatch.setattr(Store, "entry", lambda *a, entry=Store.entry: (opened.append(a), entry(*a))[1])
 
     send(other, leader, partition, [run_of(1, appends)])
 
     assert answers(other, 500) == first
-    assert len(opened) == 1
+    assert len(opened) == 2  # for its first part alone, then for the 499 others
 
 
 def test_a_chunk_opens_no_more_bytes_than_it_may_hold(cluster, client, partition):

@@ -6,16 +6,19 @@ from dataclasses import dataclass, replace
 from typing import Any
 from uuid import UUID
 
+import msgpack
 from hypothesis import strategies as st
+from xxhash import xxh3_64_intdigest
 
 import rewind_node.node  # noqa: F401 - with it all of a node's pairs are known
 from rewind import NewEvent
 from rewind.core.append import RUN_BYTES_TARGET, Append, Single
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
+from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.names import DATA_BYTES_MAX, SLOTS, STREAM_BYTES_MAX, TYPE_BYTES_MAX
 from rewind_cluster.ranges import EventRow
-from rewind_cluster.records import pack_record
+from rewind_cluster.records import VERSION_MAX, pack_record
 from rewind_node.storage.stream_blocks import ROW
 
 STRANGERS = (None, True, -1, 0, 1 << 63, (1 << 63) + 1, 1 << 70, 1.0, "", "\0", "é" * 128, b"", [], {}, (), array("Q"))
@@ -106,6 +109,28 @@ def appends(draw: st.DrawFn) -> list[Numbered]:
     return [*others, replace(last, **draw(st.sampled_from([{}, *ODD_APPENDS])))]
 
 
+def stored(run: bytes, packed_events: bytes) -> tuple[bytes, int, int]:
+    """Return an entry with a record of any bytes under a valid checksum, and that record's offset and length."""
+    before = pack_record(2, ())
+    record = msgpack.packb([1, xxh3_64_intdigest(packed_events, xxh3_64_intdigest(run)), run, packed_events])
+    body = before + record + before
+    entry = Entry.build(
+        EntryKind.RECORDS, term=1, index=2, timestamp=900, previous_digest=NO_DIGEST, body=body, first_position=50
+    )
+    return entry.data, len(before), len(record)
+
+
+@st.composite
+def stored_parts(draw: st.DrawFn) -> tuple[Any, ...]:
+    streams, versions = draw(with_one_each(some(st.sampled_from(["a", "ab", "{a}", "é"])), st.integers(1, 2)))
+    counts = draw(st.none() | exactly(len(streams), st.integers(1, 2)))
+    run = [*draw(exactly(4, NUMBERS)), streams, versions, counts, draw(st.sampled_from([None, [len(streams)]]))]
+    columns = draw(events(len(streams) if counts is None else sum(counts), DATAS))
+    columns = draw(st.sampled_from([columns._replace(types=["T"] * columns.event_count), columns]))
+    wanted = draw(st.sampled_from(list(zip(streams, versions, counts or [1] * len(streams), strict=True))))
+    return *stored(msgpack.packb(run), pack_events(columns)), *wanted
+
+
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "are_plain_names": st.tuples(some(NAMES, 2)),
     "checksums_of": st.tuples(some(NAMES | st.text())),
@@ -136,10 +161,15 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
         st.just(ORIGIN),
     ),
     "_make_events": rows_with_events(),
+    "read_part": stored_parts(),
 }
 
 _EVENTS = Events(bytes(range(2 * ID_BYTES)), ["Placed", "P" * 32], [b"{}", b""], None)
 _RUN = [5, 300, 1, 0, ["a", "b"], [1, 7], [2, 1], None]
+STORED_RUN = msgpack.packb([5, 300, 1, 4, ["a", "{b}", "a"], [1, 7, 3], [2, 1, 1], [2, 1]])
+STORED_EVENTS = pack_events(
+    Events(bytes(range(4 * ID_BYTES)), list("TUVW"), [b"1", b"", b"3", b"4"], [None] * 3 + [b"m"])
+)
 USUAL: dict[str, tuple[Any, ...]] = {
     "are_plain_names": (["order-1"],),
     "checksums_of": (["order-1", "é"],),
@@ -163,6 +193,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+    "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
 }
 
 
@@ -172,6 +203,10 @@ def at_limits(beyond: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
     yield "check_stream", (stream,)
     yield "are_plain_names", ([stream],)
     yield "unpack_run", ([5, 1, 1, 0, [stream], [1], None, None],)
+    run, packed = [5, 1, 1, 0, [stream, "a"], [1, 1], None, None], pack_events(_EVENTS)
+    yield "read_part", (*stored(msgpack.packb(run), packed), "a", 1, 1)
+    run[4:6] = ["s", "a"], [VERSION_MAX + beyond, 1]
+    yield "read_part", (*stored(msgpack.packb(run), packed), "a", 1, 1)
     for kind, data in (("T" * (TYPE_BYTES_MAX + beyond), b""), ("T", b"d" * (DATA_BYTES_MAX + beyond))):
         yield "checked_ids", (pack_events(Events(bytes(ID_BYTES), [kind], [data], None)), 1)
         yield "only_event", (NewEvent(kind, data), Ids())

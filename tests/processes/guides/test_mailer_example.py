@@ -53,7 +53,7 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
     assert said == f"{CUSTOMERS} customers registered\n"
     assert sorted(letters(outbox)) == sorted(expected)
     assert len(parked) == BAD_ADDRESSES
-    assert {each.reason for each in parked} == {"'nowhere' is no address"}
+    assert {each.reason for each in parked} == {"NoAddressError: 'nowhere' is no address"}
 
 
 def test_an_interrupted_mailer_hands_over_at_once(cluster: RealCluster, tmp_path: Path) -> None:

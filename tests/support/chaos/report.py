@@ -33,7 +33,7 @@ PROMISES = {
     "6 fresh": ("stale read", "wrong range", "wrong context"),
     "7 no gap": (
         *("gap", "event order", "wrong checkpoint", "consumer stays behind", "group stays behind"),
-        *("group state", "fencing", "unearned settlement", "lost settlement", "attempts"),
+        *("group state", "fencing", "unearned settlement", "lost settlement", "attempts", "early retry"),
     ),
     "8 sound": ("phantom", "damaged replica"),
     "9 one log": ("diverged replica",),

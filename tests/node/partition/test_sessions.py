@@ -1,0 +1,36 @@
+"""The session table: which answers it remembers for retries."""
+
+from rewind_node.partition.sessions import SessionTable
+from rewind_node.storage.store import SessionRun
+
+SESSION = 1
+
+
+def settle(table: SessionTable, first: int, count: int, low: int) -> SessionRun:
+    run = SessionRun(SESSION, first, count, len(table.find(SESSION).runs) + 1, 0, low, [])
+    assert table.settle(run) is run
+    return run
+
+
+def test_a_retry_finds_a_run_that_was_settled_after_an_earlier_retry() -> None:
+    table = SessionTable()
+    table.opened(SESSION)
+    session = table.find(SESSION)
+    second = settle(table, 3, 2, low=1)
+    assert [session.find(number) for number in (2, 3, 4, 5)] == [None, second, second, None]
+
+    first, third = settle(table, 1, 2, low=1), settle(table, 5, 1, low=1)
+
+    assert [session.find(number) for number in range(1, 7)] == [first, first, second, second, third, None]
+
+
+def test_a_run_is_forgotten_only_when_all_its_numbers_are_below_the_low_water_mark() -> None:
+    table = SessionTable()
+    table.opened(SESSION)
+    settle(table, 1, 2, low=1)
+    straddling = settle(table, 3, 2, low=1)
+
+    newest = settle(table, 5, 1, low=4)
+
+    assert [table.find(SESSION).find(number) for number in range(2, 6)] == [None, None, straddling, newest]
+    assert table.take_rows() == ([straddling, newest], [])

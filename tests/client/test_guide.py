@@ -1,4 +1,4 @@
-"""The recipes of client/README.md, run as they are written."""
+"""The recipes of the client's manual, run as they are written."""
 
 import re
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ import rewind
 from rewind import NewEvent
 from rewind_node.testing import MemoryCluster
 
-GUIDE = (Path(__file__).parents[2] / "client" / "README.md").read_text("utf-8")
+GUIDE = "".join(page.read_text("utf-8") for page in (Path(__file__).parents[2] / "client").glob("*.md"))
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def names() -> Iterator[dict[str, Any]]:
 
 
 def run(heading: str, names: dict[str, Any], block: int = 0) -> None:
-    section = GUIDE.split(f"# {heading}\n")[1]
+    _, section = GUIDE.split(f"# {heading}\n")
     exec(re.findall(r"```python\n(.*?)```", section, re.DOTALL)[block], names)  # noqa: S102 - our own guide
 
 
@@ -36,7 +36,7 @@ def test_the_loop_of_deciding_appends_its_decision_even_an_empty_one(names: dict
 
 
 def test_the_recipes_for_ids_write_each_event_once(names: dict[str, Any]) -> None:
-    run("Event IDs and idempotency", names)
+    run("Deduplication by event ID", names)
     run("Correlation and causation IDs", names)
 
     [invoice] = names["store"].read("invoices-2")
@@ -51,7 +51,7 @@ def test_the_consumer_that_appends_gives_its_event_back_when_the_append_fails() 
         names = {"rewind": rewind, "NewEvent": NewEvent, "uuid5": uuid5, "invoice_for": lambda _: b""}
 
         with cluster.unavailable():
-            run("Appending once", names | {"store": impatient, "group": [delivery]})
+            run("Appending from a consumer", names | {"store": impatient, "group": [delivery]})
 
     assert delivery.method_calls == [call.nack(retry_after=5.0)]
 

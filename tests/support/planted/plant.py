@@ -37,7 +37,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Plant:
-    """One bug. `promise`: the number of the promise in client/README.md that it breaks; 0 for the cluster's peace.
+    """One bug. `promise`: the number of the promise in client/GUARANTEES.md that it breaks; 0 for the cluster's peace.
 
     `flavours`: those of `simulator.flavours` whose seeds are likely to show it; with `in_groups` those of them that
     have consumer groups, with `of_identity` those that have copies of disks and hosts that move,

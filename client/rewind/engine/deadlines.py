@@ -69,6 +69,7 @@ class Outcome(Future[Any]):
     call: Call | None  # until it has ended
     deadline_us: int
     watchdog: Watchdog
+    _value: Any = None  # the result, once it can be read without the future's lock
 
     def cancel(self) -> bool:
         """Return False."""
@@ -82,6 +83,7 @@ class Outcome(Future[Any]):
         """Complete the future."""
         self.call = None
         Future.set_result(self, result)
+        self._value = result
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Complete the future with an error."""
@@ -90,6 +92,8 @@ class Outcome(Future[Any]):
 
     def result(self, timeout: float | None = None) -> Any:
         """Return the call's result, or raise its error."""
+        if self._value is not None:
+            return self._value
         try:
             return Future.result(self, timeout if self.call is None else self._wait(timeout))
         finally:

@@ -162,7 +162,7 @@ class Engine:
         raise order.take_error()
 
     def start(self, call: Call) -> Future[Any]:
-        """Hand a call to the thread and return its future."""
+        """Hand a call to the thread and return its future. `check_open` must have passed."""
         call.future = future = Outcome()
         future.call, future.watchdog = call, self._watchdog
         future.deadline_us = now_us() + call.timeout_us
@@ -171,6 +171,7 @@ class Engine:
 
     def prefetch(self, request: Request) -> Reply:
         """Hand a reader's request to the thread and return its reply, which nobody has to wait for."""
+        self.check_process()
         reply = Reply(request, self._watchdog)
         self._hand_over(request)
         return reply
@@ -184,10 +185,11 @@ class Engine:
         """Queue a call for the thread, and return how many microseconds are left of its timeout."""
         left_us = call.timeout_us
         try:
-            if self._pid != getpid():  # first: in a fork nobody may be left to give the lock back
-                raise forks.belongs_to(self._pid)
-            if call.told is not None and threading.get_ident() == self._thread_id:
-                raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
+            if call.told is not None:
+                if self._pid != getpid():  # first: in a fork nobody may be left to give the lock back
+                    raise forks.belongs_to(self._pid)
+                if threading.get_ident() == self._thread_id:
+                    raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
             with self._lock:
                 if self._closed:
                     raise Closed(self._closed)

@@ -2,8 +2,8 @@
 #
 #     docker build --file deploy/container/Dockerfile --tag rewind .
 #
-# A container wants REWIND_NAME, REWIND_SEEDS, the cluster's key as /etc/rewind/cluster.key, and a volume at
-# /var/lib/rewind that user 10001 may write to. compose.yaml, beside this file, starts three.
+# A container needs REWIND_NAME, REWIND_SEEDS, the cluster key at /etc/rewind/cluster.key, and a volume at
+# /var/lib/rewind that user 10001 may write to. compose.yaml, beside this file, starts three nodes.
 
 FROM debian:12-slim AS python
 RUN apt-get update -q \
@@ -11,7 +11,7 @@ RUN apt-get update -q \
     && apt-get clean \
     && rm -rf /var/lib/apt/lists/*
 
-# The compiler and pip stay behind in this stage.
+# A build stage keeps the compiler and pip out of the final image.
 FROM python AS build
 RUN apt-get update -q \
     && apt-get install -q -y --no-install-recommends gcc libc6-dev libpython3-dev python3-pip
@@ -24,12 +24,12 @@ RUN python3 -m venv --without-pip /opt/rewind \
     && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node]"
 
 FROM python
-# A new volume gets the owner of the folder that it is mounted on.
+# A new volume inherits the owner of its mount point.
 RUN useradd --uid 10001 --user-group --home-dir /tmp --shell /usr/sbin/nologin rewind \
     && install -d -o rewind -g rewind -m 700 /var/lib/rewind /etc/rewind
 COPY --from=build /opt/rewind /opt/rewind
-# The data lies a folder below the volume's root, which may belong to root and hold a lost+found.
-# 0.0.0.0 takes IPv4 only. Where there is only IPv6, set the three addresses to [::]:7070 and so on, which take both.
+# The data is in a subdirectory, because the volume's root may be owned by root and contain lost+found.
+# 0.0.0.0 is IPv4 only. On an IPv6-only network, set the three addresses to [::]:7070 and so on, which accept both.
 ENV PATH=/opt/rewind/bin:/usr/sbin:/usr/bin \
     PYTHONFAULTHANDLER=1 \
     REWIND_DATA_DIR=/var/lib/rewind/data \
@@ -37,7 +37,7 @@ ENV PATH=/opt/rewind/bin:/usr/sbin:/usr/bin \
     REWIND_LISTEN=0.0.0.0:7070 \
     REWIND_PEER_LISTEN=0.0.0.0:7071 \
     REWIND_HTTP_LISTEN=0.0.0.0:7072
-# By number, so that Kubernetes can tell that it is not root.
+# Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
 WORKDIR /tmp
 EXPOSE 7070 7071 7072

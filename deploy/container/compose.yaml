@@ -1,15 +1,15 @@
-# Three nodes with a key on one machine, to develop and test against. In this folder:
+# Three nodes with a cluster key on one machine, for development and tests. In this folder:
 #
 #     docker compose up --detach --build
 #     docker compose exec n1 rewind --timeout 60 append greetings --type Said --data '"hello"'
 #     docker compose exec n1 rewind status
 #
-# An application gets a user, and a file that it names in REWIND_CREDENTIALS:
+# Create a user for your application, and copy out its credentials file:
 #
 #     docker compose exec n1 rewind user add shop --read default --append default
 #     (umask 077; docker compose exec -T n1 cat shop.rewind > shop.rewind)
 #
-# The file names the nodes as another service finds them: n1:7070 and so on. From this machine, name their ports:
+# The file has the addresses inside the Compose network: n1:7070 and so on. From the host, use the published ports:
 #
 #     export REWIND_CREDENTIALS=shop.rewind REWIND_SERVERS=127.0.0.1:7070,127.0.0.1:7080,127.0.0.1:7090
 #
@@ -33,7 +33,7 @@ x-node: &node
   stop_grace_period: 30s
   ulimits: {nofile: 65536}
   healthcheck:
-    # Not urllib, which would ask the proxy that Docker's configuration hands to containers.
+    # Not urllib, which would use any proxy that Docker's configuration passes to containers.
     test:
       - CMD
       - python3
@@ -53,7 +53,7 @@ x-environment: &environment
   REWIND_CREDENTIALS: /etc/rewind/cluster.key
 
 services:
-  # Draws the cluster's key at the first start, and ends.
+  # Generates the cluster key at the first start, and exits.
   key:
     <<: *confined
     build: {context: ../.., dockerfile: deploy/container/Dockerfile}

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Restarts the pods of rewind.yaml in kubectl's current namespace, one at a time, and each only while all is well.
-# Run it after `kubectl apply` has changed the image or anything else in the pods: that restarts nothing by itself.
+# Rolling restart of the pods of rewind.yaml in kubectl's current namespace: one at a time, and only while the cluster
+# is healthy. Run it after `kubectl apply` has changed the pod template, which restarts nothing by itself.
 #
-# It stops with exit code 1 if a wait takes longer than TIMEOUT_S seconds. It can be run again at any time.
+# It exits with code 1 if a wait takes longer than TIMEOUT_S seconds. It is safe to run again at any time.
 set -euo pipefail
 
 readonly timeout_s="${TIMEOUT_S:-1800}"
 
-# Waits until a pod is ready, which means that its node has caught up, and the cluster is well.
+# Waits until a pod is ready, which means that its node has caught up, and the cluster is healthy.
 wait_until_well() {
     local deadline=$((SECONDS + timeout_s)) output
     # Plain `status`, because a pod may still run a version without `--check`.

@@ -1,5 +1,5 @@
-# Three nodes with a key, on three machines of a Kubernetes cluster. Build the image of ../container/Dockerfile, push it
-# to your registry, and write its name behind `image:` below. Then, in this folder, for kubectl's current namespace:
+# Three nodes with a cluster key, on three machines of a Kubernetes cluster. Build ../container/Dockerfile, push the
+# image to your registry, and set `image:` below. Then, in this folder, for kubectl's current namespace:
 #
 #     rewind-node key ~/cluster.key
 #     kubectl create secret generic rewind --from-file ~/cluster.key
@@ -7,22 +7,22 @@
 #     kubectl wait statefulset/rewind --for=jsonpath={.status.readyReplicas}=3 --timeout=10m
 #     kubectl exec rewind-0 -- rewind status
 #
-# An application gets a user, and a secret with its file, which it mounts and names in REWIND_CREDENTIALS:
+# Create a user for your application, and a secret with its credentials file to mount and name in REWIND_CREDENTIALS:
 #
 #     kubectl exec rewind-0 -- rewind user add shop --read default --append default
 #     kubectl exec rewind-0 -- cat shop.rewind | kubectl create secret generic shop --from-file shop.rewind=/dev/stdin
 #
 # A change to the pods, such as a new image, takes effect with ./restart.sh.
-# ../README.md says how to grow, shrink and upgrade.
+# ../README.md says how to scale and upgrade.
 apiVersion: v1
 kind: Service
 metadata:
   name: rewind
   labels: {app.kubernetes.io/name: rewind}
 spec:
-  # Clients talk to each node, so there is a name for each pod and no balancer.
+  # Headless, because clients connect to each node directly.
   clusterIP: None
-  # Nodes are ready once they have found each other, by these names.
+  # Nodes must resolve each other before they can become ready.
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: rewind}
   ports:
@@ -36,8 +36,8 @@ metadata:
   name: rewind
   labels: {app.kubernetes.io/name: rewind}
 spec:
-  # However many nodes there are: any two may hold two of a partition's three replicas. The budget holds for
-  # evictions, as by `kubectl drain`, and counts a pod as available once it is ready: when it has caught up.
+  # One at any cluster size, because any two nodes may hold two of a partition's three replicas. The budget applies to
+  # evictions, such as `kubectl drain`, and counts a pod as available once it is ready, which means caught up.
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: rewind}
@@ -50,10 +50,10 @@ metadata:
 spec:
   replicas: 3
   serviceName: rewind
-  # The first node is not ready before the others run.
+  # The first node cannot become ready until the others run.
   podManagementPolicy: Parallel
   # No rolling update: with `Parallel`, most versions of Kubernetes delete the last pod even while another is down,
-  # which costs partitions their majority. Updates ignore the disruption budget, too. restart.sh asks the cluster.
+  # which costs partitions their majority. Updates also ignore the disruption budget. Use restart.sh instead.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: rewind}
@@ -68,7 +68,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Take `affinity` out to try it on a single machine.
+      # Remove `affinity` to try this on a single machine.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -93,10 +93,10 @@ spec:
             - {name: REWIND_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7070"}
             - {name: REWIND_PEER_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7071"}
             - {name: REWIND_HTTP_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7072"}
-            # These three found the cluster. Further pods join through them.
+            # These three bootstrap the cluster. Further pods join through them.
             - {name: REWIND_SEEDS, value: "rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071"}
             - {name: REWIND_LOG_FORMAT, value: json}
-            # Where pods have IPv6 addresses only:
+            # For IPv6-only pods:
             #- {name: REWIND_LISTEN, value: "[::]:7070"}
             #- {name: REWIND_PEER_LISTEN, value: "[::]:7071"}
             #- {name: REWIND_HTTP_LISTEN, value: "[::]:7072"}
@@ -117,13 +117,13 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Readiness routes no traffic here. It feeds the disruption budget, which must learn of trouble at once.
+          # Readiness routes no traffic here. It feeds the disruption budget, which must see a failure immediately.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 1
-          # No limits: a leader that is throttled misses its heartbeats, and spare memory caches the store.
+          # No limits: a CPU-throttled leader misses heartbeats, and spare memory serves as page cache.
           resources:
             requests: {cpu: "1", memory: 1Gi}
           securityContext:
@@ -132,7 +132,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/rewind}
-            # The whole folder: a file that is mounted by `subPath` does not follow a change of the secret.
+            # The whole directory, because a file mounted with `subPath` is not updated when the secret changes.
             - {name: key, mountPath: /etc/rewind, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
@@ -141,7 +141,7 @@ spec:
         - name: tmp
           emptyDir: {medium: Memory, sizeLimit: 16Mi}
   volumeClaimTemplates:
-    # The default storage class must give block devices or local disks. LMDB rules out NFS and the like.
+    # The default storage class must provide block devices or local disks. LMDB does not support NFS and the like.
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]

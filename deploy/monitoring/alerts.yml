@@ -1,6 +1,6 @@
-# Prometheus' rules for Rewind: silent while all is well, whatever the number of nodes and partitions.
-# They take each job whose name begins with "rewind" for a cluster. prometheus.yml says how to install them, and
-# ../RUNBOOK.md what to do. After a change, in this folder:
+# Prometheus alerting rules for Rewind. None fires on a healthy cluster, whatever its size.
+# Each job whose name begins with "rewind" is treated as one cluster. prometheus.yml says how to install the rules, and
+# ../RUNBOOK.md how to respond. After a change, in this folder:
 #
 #     promtool check rules alerts.yml
 groups:
@@ -22,7 +22,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer: it is down, cut off, or refuses Prometheus' token"
 
       - alert: RewindNodeHangs
-        # Its HTTP process goes on answering, with the last figures that it was given.
+        # The HTTP process of a hung node keeps serving the last metrics that it received.
         expr: rewind_snapshot_age_seconds > 5
         for: 1m
         labels: {severity: critical}
@@ -37,7 +37,7 @@ groups:
           summary: "{{ $labels.instance }} is not ready: `rewind status` says why"
 
       - alert: RewindNeedsAttention
-        # Too few copies, a replica far behind, a wrong clock: each node may be up and ready all the same.
+        # Catches problems that leave every node up and ready: too few replicas, a lagging replica, a wrong clock.
         expr: max by (job) (rewind_attention_lines) > 0
         for: 15m
         labels: {severity: warning}
@@ -52,7 +52,7 @@ groups:
           summary: "{{ $labels.instance }} would not come back after a restart: `rewind status` names the file"
 
       - alert: RewindCertificateExpires
-        # The node judges this, because the notice depends on the certificate's lifetime.
+        # The node decides this, because the warning period depends on the certificate's lifetime.
         expr: rewind_warnings{topic="certificate"} > 0
         for: 5m
         labels: {severity: warning}
@@ -88,7 +88,7 @@ groups:
           summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
 
       - alert: RewindDiskFillsUp
-        # The forecast counts once there are hours to judge by: the first minutes of a cluster always point downwards.
+        # The forecast needs five hours of history, because a new cluster's first minutes always trend downwards.
         expr: >
           rewind_storage_free_bytes < 1e9
           or (
@@ -101,7 +101,7 @@ groups:
           summary: "the disk of {{ $labels.instance }} is full within a day, or nearly is: then appends are refused"
 
       - alert: RewindLeadersUnsteady
-        # Each restart of a node changes the leaders of what it led; three times all of them is more than an upgrade.
+        # Every restart moves leaderships, but three changes per partition are more than a rolling upgrade causes.
         expr: >
           increase(rewind_leader_changes_total[10m])
           > on(job) group_left() 3 * sum by (job) (rewind_partitions_led)

@@ -1,4 +1,4 @@
-# What the rules of alerts.yml say of some courses of events. In this folder:
+# Unit tests for the rules in alerts.yml. In this folder:
 #
 #     promtool test rules alerts_test.yml
 rule_files: [alerts.yml]

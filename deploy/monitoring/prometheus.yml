@@ -1,19 +1,19 @@
-# Prometheus for a cluster with a key, whose nodes tell their metrics over TLS, to who has a token. Write your machines'
-# names below and into the first command. Once, as root; copy the files that it makes to where they are used:
+# Prometheus for a cluster with a key, scraped over TLS with a token. Put your machines' names into the first command
+# and into the targets below. Run this once, as root, and copy the resulting files to the machines that use them:
 #
 #     openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -keyout ~/http.key -out ~/http.crt -subj /CN=rewind \
 #         -addext subjectAltName=DNS:a.example,DNS:b.example,DNS:c.example
 #     export REWIND_SERVERS=a.example:7070 REWIND_CREDENTIALS=~/cluster.key
 #     (umask 077; /opt/rewind/bin/rewind token add prometheus > ~/rewind.token)
 #
-# On each node that ../systemd has set up, one after the other:
+# On each node set up with ../systemd, one at a time:
 #
 #     install -o rewind -m 600 ~/http.crt ~/http.key /etc/rewind/
 #     sed -i 's/^#http-/http-/' /etc/rewind/node.toml
 #     systemctl restart rewind-node
 #
-# Where Debian's Prometheus runs, in this folder. If it has other work, too, add what stands below to its own file,
-# and leave out the fourth command:
+# On the machine with Debian's Prometheus, in this folder. If it already scrapes other jobs, merge the settings below
+# into its configuration and skip the fourth command:
 #
 #     install -o prometheus -m 600 ~/rewind.token /etc/prometheus/rewind.token
 #     install -m 644 ~/http.crt /etc/prometheus/rewind.crt
@@ -23,14 +23,14 @@
 #     systemctl restart prometheus
 rule_files: [rewind-alerts.yml]
 
-# Prometheus shows alerts on its own page. An Alertmanager sends them to people:
+# Prometheus shows alerts on its own page. To get notifications, add an Alertmanager:
 #alerting: {alertmanagers: [{static_configs: [{targets: ["localhost:9093"]}]}]}
 
 scrape_configs:
-  # For several clusters: a job each, whose name begins with "rewind".
+  # For several clusters, add one job each, with a name that begins with "rewind".
   - job_name: rewind
     scrape_interval: 10s
-    # Nodes with `metrics-open` or `insecure` want none of these three lines.
+    # Remove these three lines for nodes with `metrics-open` or `insecure`.
     scheme: https
     tls_config: {ca_file: rewind.crt}
     authorization: {credentials_file: rewind.token}

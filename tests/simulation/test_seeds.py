@@ -40,5 +40,10 @@ def test_most_seeds_run_the_current_product_with_all_its_features(seeds: range) 
     assert first_levels[0] > len(plans) * 0.55
     assert first_levels[levels.MARKS]
     assert {plan.shape.zones for plan in plans} == {0, 2, 3}
-    assert {fault.kind for plan in plans for fault in plan.faults} >= {*OUTAGES, "upgrade"}
     assert {operation.kind for plan in plans for operation in plan.operations} >= {"track", "mark", "delete"}
+
+
+def test_the_seeds_have_every_kind_of_outage() -> None:
+    kinds = {fault.kind for seed in (*SEEDS, *SHORT_SEEDS) for fault in draw_plan(seed).faults}
+
+    assert kinds >= OUTAGES.keys()

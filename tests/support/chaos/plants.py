@@ -151,8 +151,8 @@ BUGS = (
                 Change(
                     Peers.down,
                     """
-                    - return self._forget(link)
-                    + return None
+                    - return self._bulk_down(link) if isinstance(link, BulkLink) else self._forget(link)
+                    + return self._bulk_down(link) if isinstance(link, BulkLink) else None
                     """,
                 ),
                 Change(

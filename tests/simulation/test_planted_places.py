@@ -10,5 +10,5 @@ from planted.made_plans import SHOWN_BY
 def test_a_planted_bug_is_found_and_its_plan_is_clean_without_it(name: str, plan: str) -> None:
     catch = hunt(PLANTS[name], seeds_max=0)
 
-    assert catch.seed == plan
+    assert str(catch.seed).startswith(plan), catch
     assert catch.clean

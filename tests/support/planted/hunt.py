@@ -7,7 +7,7 @@ shows it must find nothing in the code as it is.
 
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import chain, count, islice
 
@@ -35,7 +35,9 @@ COUNTED = frozenset(
     {*map(str, Kind), *ELASTIC, CALL_NEVER_ENDS, CONSUMER_BEHIND, GROUP_BEHIND, NO_CATCH_UP, NO_SERVICE, TERMS_RISE}
 )
 
-Seed = int | str  # the number of a drawn plan, or the name of a made one
+VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product
+
+Seed = int | str  # the number of a drawn plan, or the name and variant of a made one
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,12 +76,18 @@ def hunt(plant: Plant, seeds_max: int, lowest: int = 1) -> Catch:
 
     A plan that is made for it comes before the first seed.
     """
-    made = [SHOWN_BY[plant.name]] if plant.name in SHOWN_BY and lowest <= 1 else []
+    variants = range(VARIANTS if plant.name in SHOWN_BY and lowest <= 1 else 0)
+    made = [f"{SHOWN_BY[plant.name]}, {variant}" for variant in variants]
     return hunt_on(plant, chain(made, islice(seeds_of(plant, lowest), seeds_max)))
 
 
 def _plan(seed: Seed) -> Plan:
-    return PLANS[seed] if isinstance(seed, str) else draw_plan(seed)
+    if isinstance(seed, int):
+        return draw_plan(seed)
+    name, _, number = seed.rpartition(", ")
+    plan, variant = PLANS[name], int(number)
+    faults = tuple(replace(fault, choice=fault.choice + variant) for fault in plan.faults)
+    return replace(plan, seed=plan.seed + variant, faults=faults)
 
 
 @cache

@@ -65,7 +65,7 @@ PLANS = {
         fault(2.5, "crash", 2, for_s=4), Fault(3_000_000, "move-most", (0, 1), 100_000, 0), nodes=3, elastic=False
     ),
     "leaving": plan_of(fault(3, "leave", 1)),
-    "crossfire": plan_of(fault(1, "crossfire", for_s=3, choice=1)),
+    "crossfire": plan_of(fault(1, "crossfire", for_s=3, choice=13)),
     "outrun": plan_of(fault(2.5, "outrun")),
     "silent controller": plan_of(fault(2, "impatience"), fault(2.5, "cut-off", for_s=9), duration_us=11_000_000),
     "half upgraded": plan_of(fault(1, "upgrade"), old_level=1),

@@ -44,6 +44,7 @@ FROM_SHARE = 0.15  # of a run, which goes by before there is anything to change
 UPGRADE_US = 200_000
 OUTRUN_US = 2_000_000  # enough for a place to be logged by its group, and for another leader
 OUTRUN_LOOK_US = 50_000
+SUCCESSORS = "successors chosen by an operator"
 
 
 def elastic_shape(random: Random, shape: "Shape") -> "Shape":
@@ -85,6 +86,8 @@ def order(world: World, verb: str, arguments: Mapping[str, str]) -> bool:
 
     def tell(code: Code, text: str) -> None:
         world.note("ordered", verb=verb, **arguments, code=code.name, text=text)
+        if verb == "node replace" and code is Code.OK:
+            world.tally[SUCCESSORS] += 1
 
     control.change(lambda: changes_for(verb, arguments, current_situation(state)), tell)
     state.touch(control)
@@ -286,6 +289,8 @@ def settle_down(world: World) -> None:
             order(world, "node undrain", {"node": node})
         elif node not in there and info.name not in staying:
             order(world, "node remove", {"node": node})  # nothing else says that it never comes back
+    if world.tally[SUCCESSORS] and not cluster_map.moving and not cluster_map.settings.balance:
+        order(world, "set", {"name": "balance", "value": "yes"})  # a successor gets its replicas whatever its zone
 
 
 def _replace_damaged_disk(world: World) -> None:

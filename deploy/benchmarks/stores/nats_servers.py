@@ -17,6 +17,8 @@ SERVERS = 3
 VERSION_MIN = (2, 11)
 STREAM = "events{}"  # numbered; its subjects are p{}.STREAM
 HTTP_TIMEOUT_S = 2.0
+CREATE_TIMEOUT_S = 2.0
+CREATE_ATTEMPTS = 15  # a new cluster sometimes drops its first requests
 
 _http = build_opener(ProxyHandler({}))
 
@@ -70,18 +72,27 @@ class NatsServers(Servers):
 
     async def _create_streams(self) -> None:
         import nats
+        from nats.errors import TimeoutError as NoAnswer
         from nats.js.api import StorageType
+        from nats.js.errors import APIError
 
         connection = await nats.connect(self.address()["servers"])
-        jetstream = connection.jetstream(timeout=30)
+        jetstream = connection.jetstream(timeout=CREATE_TIMEOUT_S)
         for number in range(PARTITIONS):
-            await jetstream.add_stream(
-                name=STREAM.format(number),
-                subjects=[f"p{number}.*"],
-                num_replicas=3,
-                storage=StorageType.FILE,
-                allow_direct=True,
-            )
+            for attempts_left in reversed(range(CREATE_ATTEMPTS)):
+                try:
+                    await jetstream.add_stream(
+                        name=STREAM.format(number),
+                        subjects=[f"p{number}.*"],
+                        num_replicas=3,
+                        storage=StorageType.FILE,
+                        allow_direct=True,
+                    )
+                    break
+                except (NoAnswer, APIError):
+                    if not attempts_left:
+                        raise
+                    await asyncio.sleep(0.2)
         await connection.close()
 
     def address(self) -> Mapping[str, Any]:

@@ -1,6 +1,6 @@
-"""What holds for every test: it has a tier, is never skipped, and sees no settings from outside.
+"""Rules for every test: it has a tier, is never skipped, and sees no settings from outside.
 
-Side by side with others (`pytest -n`) a test process has a network of its own, so that no two ever want the same port.
+In parallel runs (`pytest -n`) each worker has its own network namespace, so that ports never collide.
 """
 
 import ctypes
@@ -21,9 +21,9 @@ from tiers import tier_of
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
 SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
 GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
-GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread any row of neighbours evenly
+GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread neighbouring tests evenly
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
-LONG_SHARE = 0.7  # of the run, within which tests begin that may take long: no core is to idle at the end
+LONG_SHARE = 0.7  # long tests start within this fraction of the run, so that no core idles at the end
 
 # A machine that is shared by others is slow at times, which says nothing about the code under test.
 settings.register_profile("rewind", deadline=None, print_blob=True)
@@ -31,9 +31,9 @@ settings.load_profile("rewind")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Forget what whoever runs the tests has set, and would change the programs under test.
+    """Reset inherited settings that would change the programs under test.
 
-    These are the `REWIND_` variables, and that a shell lets what runs in its background ignore Ctrl-C.
+    These are the `REWIND_` variables, and the ignored SIGINT that a shell passes to its background jobs.
     """
     for name in [name for name in os.environ if name.startswith("REWIND_")]:
         del os.environ[name]
@@ -45,9 +45,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _leave_the_shared_network() -> None:
-    """Give this process, one of several that run tests, a loopback device that it shares with nobody.
+    """Give this pytest worker its own loopback device.
 
-    Only root may. Others share their ports, of which each cluster looks for free ones.
+    This needs root. Without it the workers share their ports, and each cluster searches for free ones.
     """
     if ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0:
         with socket.socket() as any_socket:
@@ -56,7 +56,7 @@ def _leave_the_shared_network() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
-    """Side by side, where the processor is what tests wait for, fork nodes instead of starting each anew."""
+    """In parallel runs, which are limited by CPU, fork nodes from a preloaded process."""
     with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
 
@@ -70,17 +70,17 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Where tests run side by side, keep those in one process that share a fixture of their file, and mix the rest."""
+    """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))
     if hasattr(config, "workerinput"):
-        places = {item: _place(number, item) for number, item in enumerate(items)}
+        places = {item: _start_order(number, item) for number, item in enumerate(items)}
         items.sort(key=places.__getitem__)
 
 
-def _place(number: int, item: pytest.Item) -> float:
-    """Return when a test begins, from 0 to 1: those that wait for processes run beside those that compute."""
+def _start_order(number: int, item: pytest.Item) -> float:
+    """Return a test's start order, from 0 to 1, so that waiting tests run beside CPU-bound ones."""
     if item.get_closest_marker("xdist_group"):
         return 0
     is_long = item.get_closest_marker("processes") or LONG_FOLDERS.intersection(item.nodeid.split("/"))
@@ -88,13 +88,13 @@ def _place(number: int, item: pytest.Item) -> float:
 
 
 def pytest_collection_finish() -> None:
-    """Spare the garbage collector the modules and thousands of tests, which live to the end."""
+    """Exempt the modules and the thousands of tests from garbage collection, because they live to the end."""
     gc.freeze()
     gc.set_threshold(GC_ALLOCATIONS)
 
 
 def _shares_a_fixture(item: pytest.Item) -> bool:
-    """Return whether a test uses what is made once for its file: a cluster, or a long run of the simulator."""
+    """Return whether a test uses a module fixture, such as a cluster or a long simulation."""
     assert isinstance(item, pytest.Function)
     used = item._fixtureinfo.name2fixturedefs.values()
     return any(fixture.scope == "module" for fixtures in used for fixture in fixtures)

@@ -1,4 +1,4 @@
-"""Journals: what a client process has written down is known, whenever it was killed."""
+"""Client journals keep all that a process has recorded, whenever it is killed."""
 
 import json
 from dataclasses import replace
@@ -30,7 +30,7 @@ def test_an_append_without_an_end_has_an_unknown_outcome(tmp_path: Path) -> None
     assert (second.outcome, second.ended_us, second.places[0].position) == (Outcome.OK, 120, 7)
 
 
-def test_a_line_that_was_cut_by_the_end_of_its_process_is_passed_over(tmp_path: Path) -> None:
+def test_a_line_truncated_by_a_kill_is_skipped(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "j")
     journal.write("append", 5, 1, 1, 2, 100, PARTS)
     with (tmp_path / "j").open("ab") as file:
@@ -41,7 +41,7 @@ def test_a_line_that_was_cut_by_the_end_of_its_process_is_passed_over(tmp_path: 
     assert append.outcome is Outcome.UNKNOWN
 
 
-def test_a_subscription_that_was_killed_was_given_what_it_wrote_down(tmp_path: Path) -> None:
+def test_a_killed_subscription_keeps_the_events_that_it_recorded(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "j")
     journal.write("scan", 5, 1, 1, 100, {1: 3, 2: 0}, False, ["Happened"], "order-")
     journal.write("event", 5, 1, 1, 150, 7, *EVENT)
@@ -55,7 +55,7 @@ def test_a_subscription_that_was_killed_was_given_what_it_wrote_down(tmp_path: P
     assert (first.types, first.prefix, first.newest) == (("Happened",), "order-", None)
 
 
-def test_where_a_subscription_begins_with_now_is_a_position_that_it_was_told(tmp_path: Path) -> None:
+def test_a_subscription_from_now_records_its_start_as_the_newest_position(tmp_path: Path) -> None:
     Journal(tmp_path / "j").write("scan", 5, 1, 1, 100, {1: 3}, True, None, "")
 
     (scan,) = read(tmp_path / "j").history.scans
@@ -63,7 +63,7 @@ def test_where_a_subscription_begins_with_now_is_a_position_that_it_was_told(tmp
     assert scan.newest == scan.after == 3
 
 
-def test_a_verdict_counts_unless_it_was_in_vain(tmp_path: Path) -> None:
+def test_a_verdict_counts_unless_the_library_rejected_it(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "j")
     journal.write("member", 5, 1, 1, 100, "mailer", "aa" * 16, {1: 0}, 3, None, "")
     for position in (7, 8, 9):
@@ -81,7 +81,7 @@ def test_a_verdict_counts_unless_it_was_in_vain(tmp_path: Path) -> None:
     )
 
 
-def test_what_was_said_to_a_leader_is_known_with_its_answer_or_without(tmp_path: Path) -> None:
+def test_a_group_request_is_read_back_with_or_without_its_reply(tmp_path: Path) -> None:
     claim = Claim(1, "mailer", b"m" * 16, 0, 3, 0)
     said = GroupSaid(5, 0, 1, 2, 100, None, claim)
     journal = Journal(tmp_path / "j")
@@ -95,7 +95,7 @@ def test_what_was_said_to_a_leader_is_known_with_its_answer_or_without(tmp_path:
     assert (second.said, second.ended_us, second.epoch, second.attempts) == (claim, 140, 9, ((7, 1),))
 
 
-def test_a_refusal_of_what_was_said_to_a_leader_is_known(tmp_path: Path) -> None:
+def test_the_refusal_of_a_group_request_is_read_back(tmp_path: Path) -> None:
     said = GroupSaid(5, 0, 1, 2, 100, None, Claim(1, "mailer", b"m" * 16, 0, 3, 0))
     journal = Journal(tmp_path / "j")
     journal.said(5, 0, said)

@@ -1,4 +1,4 @@
-"""Where replicas are by the word of a status: the verdict and the faults that move them wait for that."""
+"""Reading replica placement from a status document, which the verdict and the moving faults wait on."""
 
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ from chaos.places import misplaced, movers
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
-    """Return one of three nodes with a spare machine."""
+    """Return a cluster of three nodes and a spare machine."""
     nodes = [ChaosNode(f"n{number}", number, tmp_path, spare=number == 4) for number in (1, 2, 3, 4)]
     return Cluster(nodes, 1, None, None)
 
@@ -65,7 +65,7 @@ def test_an_upgrade_that_is_not_over_is_not_waited_for(cluster: Cluster) -> None
     assert misplaced(status_of(WHOLE, "n3 runs 0.1: upgrade all nodes"), mixed) == ""
 
 
-def test_whoever_takes_part_in_a_copy_is_known_by_its_part() -> None:
+def test_the_nodes_of_a_copy_are_found_by_role() -> None:
     copying = status_of(WHOLE, "goes to n4 61 %", nodes="n1 n2 n3 n4")
     copied = status_of(WHOLE, "will leave n3 ", nodes="n1 n2 n3 n4")
 
@@ -73,7 +73,7 @@ def test_whoever_takes_part_in_a_copy_is_known_by_its_part() -> None:
     assert movers(copied) == {}
 
 
-def test_a_node_that_comes_later_joins_by_the_founders_and_changes_no_number_of_replicas(cluster: Cluster) -> None:
+def test_a_node_added_later_uses_the_initial_seeds_and_replication_factor(cluster: Cluster) -> None:
     flags = cluster._flags(cluster.node("n4"))
 
     assert flags[flags.index("--seeds") + 1].count(",") == 2

@@ -1,4 +1,4 @@
-"""Plans follow from their seeds; reports count what was there, and find the longest time without a write."""
+"""Fault plans are determined by their seeds. Reports count operations and findings, and find the longest write gap."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -19,7 +19,7 @@ PARTS = (Part("order-1", 0, (EventContent("ab", "digest"),)),)
 
 
 def told_of(acknowledged_s: dict[int, Sequence[float]]) -> Told:
-    """Return what clients were told that had appends acknowledged at these times, by partition."""
+    """Return a history with appends acknowledged at these times, by partition."""
     history = History()
     for partition, times in acknowledged_s.items():
         for number, at_s in enumerate(times):
@@ -59,7 +59,7 @@ def test_what_a_machine_lacks_leaves_out_the_faults_that_need_it_and_no_others()
     assert "kill -9 of all" not in left_out
 
 
-def test_every_bug_has_a_course_of_faults_that_there_are() -> None:
+def test_every_planted_bug_names_existing_fault_kinds() -> None:
     for bug in BUGS:
         assert [each.kind.name for each in scripted(bug.seed, bug.course)] == [name for _, name, _ in bug.course]
 
@@ -70,10 +70,10 @@ def test_the_write_gap_is_that_of_the_partition_that_waited_longest() -> None:
     rows = report.rows_of([fault(10, 12)], told, [], partitions=2)
 
     assert rows[KINDS[0].name].gap_s == 3.5
-    assert rows[KINDS[0].name].operations == 3  # those that begun while it lasted
+    assert rows[KINDS[0].name].operations == 3  # those that began while it lasted
 
 
-def test_a_gap_that_nothing_ends_lasts_to_the_end_of_what_is_looked_at() -> None:
+def test_a_gap_that_never_ends_lasts_to_the_end_of_the_window() -> None:
     told = told_of({1: [9.9, 10.5]})
 
     rows = report.rows_of([fault(10, 12)], told, [], partitions=1)
@@ -115,7 +115,7 @@ def test_strikes_are_counted_and_one_that_missed_in_all_runs_is_named() -> None:
     assert list(report.table(summary))[-3:] == [
         "| receiver killed | 0 | 2 |",
         "| sender killed | 1 | 1 |",
-        "NEVER STRUCK, so nothing is shown of it: receiver killed",
+        "NEVER STRUCK, so not tested: receiver killed",
     ]
 
 

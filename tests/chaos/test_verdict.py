@@ -1,4 +1,4 @@
-"""What the verdict makes of a node whose data cannot be read in the end."""
+"""The verdict on a node whose data cannot be read at the end of a run."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -1,4 +1,4 @@
-"""What is told of a node that catches up: by phases, and whether the steady appends kept their rate."""
+"""The catch-up benchmark's report: figures by phase, and whether the steady appends kept their rate."""
 
 from io import StringIO
 from pathlib import Path
@@ -53,7 +53,7 @@ def test_a_second_counts_for_the_phase_in_which_its_middle_lies() -> None:
     assert meanwhile["append p50, ms"] == pytest.approx(90.0, rel=0.01)
 
 
-def test_the_rate_is_that_of_all_seconds_and_the_slowest_one_is_told_too() -> None:
+def test_the_rate_is_that_of_all_seconds_and_the_slowest_one_is_reported_too() -> None:
     slices = [slice_at(0.5, 100, 2.0), slice_at(1.5, 50, 2.0, not_begun=50)]
 
     figures = figures_between(slices, 0.0, 2.0)
@@ -89,7 +89,7 @@ def test_megabytes_a_second_are_of_the_event_data_that_was_missed() -> None:
     assert told["catching up"]["events a second"] == 2500
 
 
-def test_people_are_told_figures_of_each_phase_and_whether_the_rate_was_kept() -> None:
+def test_the_output_shows_figures_of_each_phase_and_whether_the_rate_was_kept() -> None:
     meanwhile = figures_between([slice_at(0.5, 60, 90.0, not_begun=40)], 0.0, 1.0)
     printed = StringIO()
 

@@ -1,4 +1,4 @@
-"""What a growing cluster is told to append, and the tables of what that cost."""
+"""The growth benchmark: its step sizes and its tables."""
 
 from itertools import pairwise, repeat
 

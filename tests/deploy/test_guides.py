@@ -1,4 +1,4 @@
-"""What `deploy/` has people copy fits what nodes take and tell."""
+"""The samples and scripts in `deploy/` match the options and metrics of nodes."""
 
 import re
 import subprocess
@@ -35,12 +35,12 @@ def test_the_sample_serves_three_machines_that_differ_in_its_first_two_lines(sam
 
 
 def test_alerts_and_the_guide_name_only_metrics_that_nodes_have() -> None:
-    told = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
+    defined = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
     named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))
     named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY / "MONITORING.md").read_text("utf-8"))
 
     assert len(named) > 20
-    assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= told
+    assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= defined
 
 
 @pytest.mark.parametrize(("well_times", "restarted"), [(0, ""), (2, "ab"), (4, "abc")])

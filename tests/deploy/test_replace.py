@@ -1,4 +1,4 @@
-"""What is read from nodes' logs, acknowledgements and histograms when nodes are replaced and others join."""
+"""The node replacement benchmark: its analysis of logs, acknowledgements and histograms."""
 
 from collections import Counter
 from datetime import UTC, datetime
@@ -24,7 +24,7 @@ LOG = """\
 """  # noqa: E501 - as nodes write them
 
 
-def test_logs_tell_of_copies_votes_and_leaders_each_of_them_once() -> None:
+def test_copies_voter_changes_and_leaders_are_each_read_once_from_logs() -> None:
     changes = changes_in(LOG.splitlines(), clocks_apart_s=NOON_S)
 
     assert [(each.partition, each.leader, each.at_s) for each in changes.leaders] == [(2, "n4", pytest.approx(2.25))]
@@ -37,7 +37,7 @@ def test_logs_tell_of_copies_votes_and_leaders_each_of_them_once() -> None:
     ("replicas", "nodes", "least"),
     [([4, 4, 4], 6, 6), ([4, 4, 4], 5, 4), ([5, 4], 3, 3), ([2, 2, 2], 3, 0), ([1, 1, 1], 6, 0)],
 )
-def test_the_least_moves_are_those_that_level_nodes(replicas: list[int], nodes: int, least: int) -> None:
+def test_the_least_moves_are_those_that_balance_nodes(replicas: list[int], nodes: int, least: int) -> None:
     assert least_moves(replicas, nodes) == least
 
 

@@ -98,7 +98,7 @@ class Fake(Servers):
     fails = False
 
     @classmethod
-    def missing(cls) -> str | None:  # type: ignore[override] # told by each class below
+    def missing(cls) -> str | None:  # type: ignore[override] # set by each class below
         return cls.complaint
 
     def versions(self) -> str:

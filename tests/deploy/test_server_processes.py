@@ -41,7 +41,7 @@ def test_a_server_is_waited_for_and_stopped(tmp_path: Path) -> None:
     assert not listens(port)
 
 
-def test_a_server_that_ends_at_once_is_told_with_its_last_words(tmp_path: Path) -> None:
+def test_a_server_that_exits_at_once_is_reported_with_its_last_log_line(tmp_path: Path) -> None:
     processes = Processes()
     processes.start([sys.executable, "-c", "import sys; sys.exit('no such option')"], tmp_path / "log")
 
@@ -71,7 +71,7 @@ def test_servers_end_with_the_comparison_even_if_it_is_killed(tmp_path: Path) ->
         assert parent.stdout is not None
         server = psutil.Process(int(parent.stdout.readline()))
         give_up = time.monotonic() + 30
-        # The kernel is asked in setpriv, which then becomes the server.
+        # setpriv sets the parent-death signal, and then execs the server.
         while "setpriv" in server.name() and time.monotonic() < give_up:
             time.sleep(0.01)
 

@@ -3,7 +3,7 @@
     locust -f tests/load/locustfile.py --host 127.0.0.1:7070                        # with its UI, http://localhost:8089
     locust -f tests/load/locustfile.py --host 127.0.0.1:7070 --headless -u 100 -r 20 -t 60s
 
-Each user does ten things a second, so `-u` is the load; `README.md` beside this has more, distributed runs too. A
+Each user makes ten calls a second, so `-u` sets the load; `README.md` has more, including distributed runs. A
 change expects the version that its user has seen, and an order belongs to one user, so no call may fail.
 """
 
@@ -21,7 +21,7 @@ ITEMS = ("Momo", "Die unendliche Geschichte", "Jim Knopf")
 
 
 class Customer(RewindUser):
-    """Somebody who orders books, changes their mind and looks."""
+    """A customer who places, changes and reads book orders."""
 
     wait_time = constant_throughput(10)
 
@@ -41,7 +41,7 @@ class Customer(RewindUser):
 
     @task(4)
     def change(self) -> None:
-        """Change an order, on the condition that it is as this user knows it."""
+        """Change an order, expecting the version that this user last saw."""
         if not self.orders:
             return
         order = self.random.choice(list(self.orders))

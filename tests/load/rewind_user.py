@@ -1,10 +1,9 @@
-"""A Locust user of Rewind that does not hold up gevent's loop, and tells Locust of each call.
+"""A Locust user class for Rewind that does not block gevent's loop, and reports each call to Locust.
 
-Locust has made all of Python cooperative by the time this is imported: threads are greenlets, and locks, futures and
-plain sockets yield. ZeroMQ's sockets do not by themselves: their wait would stop every user of this process. pyzmq has
-a second set that does, so the two modules of the client that wait on sockets are given that one. The client's own
-thread is then one more greenlet, and the users of a process share one store, as an application's threads do: what they
-append at the same time travels together.
+Locust has monkey-patched Python before this is imported: threads are greenlets, and locks, futures and plain sockets
+yield. ZeroMQ's sockets do not, so waiting on one would stop every user of the process. The two client modules that wait
+on sockets therefore get `zmq.green`. The client's I/O thread is then one more greenlet. The users of a process share
+one store, as an application's threads do, so their concurrent appends are batched.
 """
 
 import time
@@ -24,11 +23,11 @@ if not gevent.monkey.is_module_patched("threading"):
     raise RuntimeError("run this with the locust command, which makes Python's threads cooperative first")
 for module in (rewind.engine.thread, rewind.engine.sockets):
     module.zmq = zmq.green  # type: ignore[attr-defined]
-# The loop's clock stood still while all this was imported: without a look at it --run-time would count from before.
+# The loop's clock stood still during the imports. Without this update, --run-time would include them.
 gevent.get_hub().loop.update_now()
 
 Answer = TypeVar("Answer")
-TIMEOUT_S = 30.0  # beyond any takeover, so that one shows as slow answers and not as failures
+TIMEOUT_S = 30.0  # longer than any failover, so that one shows as slow replies and not as failures
 MS = 1000.0
 
 _stores: dict[tuple[str, str], rewind.Store] = {}
@@ -44,7 +43,7 @@ def shared_store(servers: str, context: str = "default") -> rewind.Store:
 
 @events.quitting.add_listener
 def close_stores(**_: Any) -> None:
-    """See what is being written to its end when Locust is about to."""
+    """Let in-flight appends finish when Locust quits."""
     while _stores:
         _stores.popitem()[1].close()
 
@@ -60,7 +59,7 @@ class RewindUser(User):
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
-        assert self.host is not None, "tell where the cluster is: --host 127.0.0.1:7070"
+        assert self.host is not None, "give the cluster's address: --host 127.0.0.1:7070"
         self.store = shared_store(self.host, self.rewind_context)
 
     def append(
@@ -69,19 +68,19 @@ class RewindUser(User):
         """Append to a stream."""
         batch = [new] if isinstance(new, NewEvent) else list(new)
         size = sum(len(event.data) for event in batch)
-        return self._tell("append", name, lambda: self.store.append(stream, batch, expected), lambda _: size)
+        return self._measure("append", name, lambda: self.store.append(stream, batch, expected), lambda _: size)
 
     def read(self, name: str, stream: str, after: int = 0) -> list[Event]:
         """Read a stream."""
-        return self._tell(
+        return self._measure(
             "read",
             name,
             lambda: list(self.store.read(stream, after=after)),
             lambda found: sum(len(event.data) for event in found),
         )
 
-    def _tell(self, kind: str, name: str, call: Callable[[], Answer], size: Callable[[Answer], int]) -> Answer:
-        """Make a call and tell Locust what came of it; what failed is raised again, and so ends the task."""
+    def _measure(self, kind: str, name: str, call: Callable[[], Answer], size: Callable[[Answer], int]) -> Answer:
+        """Make a call and report its outcome to Locust. An error is raised again, which ends the task."""
         began_s = time.perf_counter()
         failure: BaseException | None = None
         length = 0

@@ -1,4 +1,4 @@
-"""Steady load from the asyncio client, recorded: the client's side of every check."""
+"""A steady, recorded append load from the asyncio client. It supplies the history for the checker."""
 
 import asyncio
 import time
@@ -11,10 +11,10 @@ from recorded import Record, RecordedAsyncStore
 import rewind
 from rewind import NewEvent
 
-PATIENCE_S = 90.0
+WAIT_MAX_S = 90.0
 POLL_S = 0.005
 DATA = bytes(range(256))
-READ_EVERY = 16  # appends to a stream; what is read is checked like what is written
+READ_EVERY = 16  # appends to a stream; reads are checked too
 
 
 class AppendLoad:
@@ -36,7 +36,7 @@ class AppendLoad:
             await self._fill(f"load-{number}-{uuid4().hex[:8]}", expects=number % 4 == 1)
 
     async def _fill(self, stream: str, *, expects: bool) -> None:
-        """Append to one stream until the end, or until an outcome is unknown: then nobody knows its version."""
+        """Append to one stream until stopped, or until an unknown outcome makes its version unknown."""
         version = 0
         while not self._stopping:
             if self._pause_s:
@@ -56,18 +56,18 @@ class AppendLoad:
                     await self._store.read(stream, after=version - 1, timeout_s=self._timeout_s)
 
     async def go_on(self, count: int) -> None:
-        """Wait until so many more appends have been acknowledged."""
+        """Wait until `count` more appends have been acknowledged."""
         goal = self.record.acknowledged + count
         await self.until(lambda: self.record.acknowledged >= goal, f"{count} more appends are acknowledged")
 
     async def until(self, condition: Callable[[], bool], complaint: str) -> None:
         """Wait until a condition holds while the load goes on; fail if a worker does, or if it never holds."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
             for task in self.tasks:
                 if task.done():
                     task.result()
-            assert time.monotonic() < give_up, f"it never came to this: {complaint}; {self._newest_refusal()}"
+            assert time.monotonic() < give_up, f"timed out waiting until {complaint}; {self._newest_refusal()}"
             await asyncio.sleep(POLL_S)
 
     def _newest_refusal(self) -> str:
@@ -75,7 +75,7 @@ class AppendLoad:
         return f"{type(failures[-1]).__name__}: {failures[-1]}" if failures else "none was refused"
 
     async def stop(self) -> None:
-        """Let each worker finish its append, and fail if one met what it should not have."""
+        """Let each worker finish its append, and raise any unexpected error."""
         self._stopping = True
         await asyncio.gather(*self.tasks)
 
@@ -85,7 +85,7 @@ async def append_load(
     url: str, record: Record, workers: int = 32, timeout_s: float = 30.0, data: bytes = DATA, pause_s: float = 0.0
 ) -> AsyncIterator[AppendLoad]:
     """Append to a cluster while the context lasts; each worker pauses for `pause_s` between two appends."""
-    async with rewind.connect_async(url, timeout=PATIENCE_S) as store:
+    async with rewind.connect_async(url, timeout=WAIT_MAX_S) as store:
         load = AppendLoad(await RecordedAsyncStore.open(store, record), record, workers, timeout_s, data, pause_s)
         try:
             yield load

@@ -1,6 +1,6 @@
 """Fixtures for the tests with real processes: clusters, single programs, and file systems of a few megabytes.
 
-The helpers stand in modules of this folder, which is no package: its path is added here, so that tests and helpers
+The helpers are modules in this folder, which is not a package. Its path is added here, so that tests and helpers
 import them by name.
 """
 
@@ -45,7 +45,7 @@ def cluster(make_cluster: Callable[..., RealCluster]) -> RealCluster:
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
-    """Return such a cluster for all tests of a module that leave it whole: each uses names or contexts of its own."""
+    """Return a cluster shared by the tests of a module that do not break it. Each uses its own names or contexts."""
     directory = tmp_path_factory.mktemp("served")
     with RealCluster(directory, nodes=3, partitions=PARTITIONS, port_base=free_port_base(3)) as cluster:
         yield cluster.serve()
@@ -53,7 +53,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
 
 @pytest.fixture
 def context(served: RealCluster) -> str:
-    """Return the name of a context in it that no other test uses."""
+    """Return the name of a context in `served` that no other test uses."""
     with rewind.connect(served.url) as store:
         return store.create_context(f"context-{uuid4().hex[:12]}").name
 

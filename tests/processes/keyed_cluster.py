@@ -34,7 +34,7 @@ def key_command(path: Path, *flags: str) -> Path:
 
 
 class KeyedCluster(RealCluster):
-    """`more`: the further flags of nodes that are started from here on."""
+    """A cluster with a key. `more` holds the extra flags of nodes that are started from now on."""
 
     def __init__(self, directory: Path, nodes: int = 3) -> None:
         super().__init__(directory, nodes=nodes, partitions=2, port_base=free_port_base(nodes))

@@ -1,4 +1,4 @@
-"""The protocols spoken by hand: what no well-behaved client or node would send, and when none would send it."""
+"""Raw protocol sockets, for messages and timings that no well-behaved client or node would produce."""
 
 import time
 from types import TracebackType
@@ -10,7 +10,7 @@ from rewind_cluster.client_messages import CLIENT_CODEC, Hello, Welcome
 from rewind_cluster.peer_messages import PEER_CODEC
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Codec
 
-PATIENCE_S = 60.0
+WAIT_MAX_S = 60.0
 
 
 class RawDealer:
@@ -25,16 +25,16 @@ class RawDealer:
         self.socket.connect(f"tcp://{address}")
 
     def send(self, message: object, *frames: bytes) -> None:
-        """Send a message as the protocol has it."""
+        """Encode and send a message."""
         self.socket.send_multipart([self._codec.encode(message), *frames])
 
     def send_frames(self, *frames: bytes) -> None:
-        """Send anything."""
+        """Send arbitrary frames."""
         self.socket.send_multipart(frames)
 
-    def receive(self, kind: type[Any], patience_s: float = PATIENCE_S, **fields: object) -> tuple[Any, list[bytes]]:
+    def receive(self, kind: type[Any], timeout_s: float = WAIT_MAX_S, **fields: object) -> tuple[Any, list[bytes]]:
         """Return the next message of a kind whose fields have these values, with its frames; others are dropped."""
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + timeout_s
         while (left_s := give_up - time.monotonic()) > 0:
             if not self.socket.poll(left_s * 1000):
                 break
@@ -42,11 +42,11 @@ class RawDealer:
             message = self._codec.decode(header)
             if isinstance(message, kind) and all(getattr(message, name) == value for name, value in fields.items()):
                 return message, frames
-        raise AssertionError(f"no {kind.__name__} with {fields} came within {patience_s:.0f} s")
+        raise AssertionError(f"no {kind.__name__} with {fields} came within {timeout_s:.0f} s")
 
     def wait_dropped(self) -> None:
         """Wait until the node has dropped the connection once more."""
-        assert self._drops.poll(PATIENCE_S * 1000), "the node did not drop the connection"
+        assert self._drops.poll(WAIT_MAX_S * 1000), "the node did not drop the connection"
         self._drops.recv_multipart()
 
     def __enter__(self) -> Self:
@@ -60,7 +60,7 @@ class RawDealer:
 
 
 class RawClient(RawDealer):
-    """A client that says no more than it is told to."""
+    """A client that sends only what the test gives it."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address, CLIENT_CODEC)
@@ -72,7 +72,7 @@ class RawClient(RawDealer):
 
 
 class RawPeer(RawDealer):
-    """Something that connects where nodes do."""
+    """A connection to a node's peer port."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address, PEER_CODEC)

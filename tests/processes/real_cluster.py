@@ -1,4 +1,4 @@
-"""A cluster of real nodes as tests use it: violence, waiting for conditions, and what is in the data directories."""
+"""A test cluster of real nodes: killing them, waiting for conditions, and checking their data directories."""
 
 import asyncio
 import os
@@ -14,20 +14,20 @@ from recorded import Record
 
 from rewind_node.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
-PATIENCE_S = 90.0  # for anything that takes a second on an idle machine: other tests and others' work want it, too
+WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machine
 POLL_S = 0.02
 
 
-def eventually(condition: Callable[[], bool], complaint: str, patience_s: float = PATIENCE_S) -> None:
-    """Wait until a condition holds; fail with a complaint if it does not in time."""
-    give_up = time.monotonic() + patience_s
+def eventually(condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S) -> None:
+    """Wait until a condition holds; on a timeout, fail with `complaint`, which describes it."""
+    give_up = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < give_up, f"within {patience_s:.0f} s it never came to this: {complaint}"
+        assert time.monotonic() < give_up, f"timed out after {timeout_s:.0f} s waiting until {complaint}"
         time.sleep(POLL_S)
 
 
 class RealCluster(LocalCluster):
-    """Nodes that are killed, stopped and looked into. Methods that wait block: use `asyncio.to_thread` under load."""
+    """Nodes that are killed, stopped and inspected. Methods that wait block: use `asyncio.to_thread` under load."""
 
     @property
     def url(self) -> str:
@@ -41,7 +41,7 @@ class RealCluster(LocalCluster):
         return self
 
     def wait_serving(self) -> None:
-        """Wait until every node that runs is ready, and every partition has a leader by its word."""
+        """Wait until every node that runs is ready, and every partition has a leader."""
         self.wait_ready()
         eventually(lambda: None not in self.leaders().values(), "every partition has a leader")
 
@@ -51,10 +51,10 @@ class RealCluster(LocalCluster):
             self.start_node(node)
         await asyncio.to_thread(self.wait_serving)
 
-    # Violence.
+    # Faults.
 
     def kill_all(self) -> None:
-        """End all nodes at once as a power cut would."""
+        """Kill all nodes at once with SIGKILL."""
         for node in self.nodes:
             assert node.process is not None
             node.process.kill()
@@ -70,15 +70,15 @@ class RealCluster(LocalCluster):
 
     @staticmethod
     def terminate(node: LocalNode) -> int:
-        """Stop a node in good order and return its exit code."""
+        """Shut a node down gracefully and return its exit code."""
         assert node.process is not None
         node.process.terminate()
-        return node.process.wait(PATIENCE_S)
+        return node.process.wait(WAIT_MAX_S)
 
-    # Looking.
+    # Queries.
 
     def leaders(self, *, but: LocalNode | None = None) -> dict[int, str | None]:
-        """Return the leader of each data partition, by the word of the first node that answers."""
+        """Return the leader of each data partition, according to the first node that answers."""
         status = self.status(but=but) or {"partitions": []}
         leaders = {row["partition"]: row["leader"] for row in status["partitions"] if row["partition"] != 0}
         return leaders or {-1: None}
@@ -89,7 +89,7 @@ class RealCluster(LocalCluster):
         return self.node(str(self.leaders()[partition]))
 
     def wait_replaced(self, node: LocalNode) -> None:
-        """Wait until the other nodes follow others in every data partition."""
+        """Wait until another node leads every data partition."""
         eventually(
             lambda: not {None, node.name} & set(self.leaders(but=node).values()), f"others lead in place of {node.name}"
         )
@@ -106,7 +106,7 @@ class RealCluster(LocalCluster):
             asked = time.monotonic()
             status = self.status_of(node)
             if status is None or asked - status["age_ms"] / 1000 < since:
-                return False  # what it says is older than the question
+                return False  # its status is older than the wait
             rows = []
             for partition in status["partitions"]:
                 own = next((row["applied"] for row in partition["replicas"] if row["node"] == node.name), None)
@@ -128,7 +128,7 @@ class RealCluster(LocalCluster):
     def check(self, record: Record, logs: list[StoredLog] | None = None, copies: int | None = None) -> list[str]:
         """Return every promise that was broken to clients, going by what the nodes have stored.
 
-        `copies`: on how many nodes each acknowledged append must stand, on all of them if not given.
+        `copies`: on how many nodes each acknowledged append must be stored; on all of them if not given.
         """
         nodes = len(self.nodes)
         violations = check(

@@ -1,4 +1,4 @@
-"""One `rewind-node run` with any flags: whether it ends, how, and what it says."""
+"""One `rewind-node run` process with any flags: its readiness, its exit code and its output."""
 
 import subprocess
 import time
@@ -11,7 +11,7 @@ from typing import Self
 from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, complaint_of
 from rewind_node.local.parent_death import dying_with_this_process
 
-PATIENCE_S = 90.0
+WAIT_MAX_S = 90.0
 POLL_S = 0.02
 
 
@@ -46,26 +46,26 @@ class RealProgram:
 
     def wait(self) -> int:
         """Wait until it ends and return its exit code."""
-        return self._process.wait(PATIENCE_S)
+        return self._process.wait(WAIT_MAX_S)
 
     def terminate(self) -> int:
-        """Stop it in good order and return its exit code."""
+        """Shut it down gracefully and return its exit code."""
         self._process.terminate()
         return self.wait()
 
     def kill(self) -> None:
-        """End it as a power cut would."""
+        """Kill it with SIGKILL."""
         self._process.kill()
         self._process.wait()
 
     @property
     def said(self) -> str:
-        """All that it has said on standard error."""
+        """Its standard error so far."""
         return self.log_file.read_text(errors="replace")
 
     @property
     def farewell(self) -> list[str]:
-        """The lines that are meant for whoever started it, not log lines."""
+        """Its exit messages, as opposed to log lines."""
         return [line for line in self.said.splitlines() if line.startswith("rewind-node:")]
 
     @property
@@ -76,7 +76,7 @@ class RealProgram:
 
     def wait_until(self, words: str | None) -> None:
         """Wait until its complaint contains these words; None: until it has none."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while True:
             complaint = self.complaint
             if complaint is None if words is None else words in (complaint or ""):

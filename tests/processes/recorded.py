@@ -1,7 +1,7 @@
-"""Stores that record what is asked of them and what they answer, for `histories.checker`.
+"""Stores that record their calls and results for `histories.checker`.
 
-Everything that is appended to a cluster whose logs are checked goes through one of these: what stands in a log and was
-appended by nobody is a violation.
+Every append to a cluster whose logs are checked must go through one of these, because an event in a log that no client
+has recorded is a violation.
 """
 
 import time
@@ -25,7 +25,7 @@ def now_us() -> int:
 
 @dataclass(slots=True)
 class Record:
-    """What all clients of a test were told."""
+    """The history of all clients of a test."""
 
     history: History = field(default_factory=History)
     clients: int = 0
@@ -34,7 +34,7 @@ class Record:
     unknown: int = 0
 
     def add(self, append: AppendDone) -> None:
-        """Take in how an append ended."""
+        """Record the outcome of an append."""
         self.history.add(append)
         self.acknowledged += append.outcome is Outcome.OK
         self.unknown += append.outcome is Outcome.UNKNOWN
@@ -68,7 +68,7 @@ class Recorder:
         return end
 
     def read(self, partition: int, stream: str, begun_us: int, **answer: Any) -> None:
-        """Record a read, or a question for the version, that has just been answered."""
+        """Record a read, or a version query, that has just been answered."""
         number = self._next_number()
         self.record.history.add(
             ReadDone(self._client, number, self.context, partition, begun_us, now_us(), stream, **answer)
@@ -156,7 +156,7 @@ class RecordedAsyncStore:
         except RewindError as error:
             told = error
             raise
-        finally:  # a task that is cancelled is told nothing
+        finally:  # a cancelled task gets no result
             end(told)
         return told  # type: ignore[no-any-return]
 

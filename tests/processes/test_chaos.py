@@ -1,7 +1,7 @@
-"""The short form of the chaos that `tox -e chaos` is made of: one cluster, one short fault of a kind, a fixed seed.
+"""A short run of `tox -e chaos`: one cluster, one short fault of each kind, and a fixed seed.
 
-Most kinds that move replicas are left to `tox -e chaos`. In order to mount disks and to have a network of its own it
-needs root, and what `.ci/run` installs. Where that is not to be had it breaks what it can, and says what it could not.
+Most kinds that move replicas are left to `tox -e chaos`. Mounts and network namespaces need root, and the programs that
+`.ci/run` installs. Without them the run leaves out the faults that need them, and says so.
 """
 
 from pathlib import Path
@@ -35,12 +35,12 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
 
     found = [f"{finding.kind}: {finding.text}" for finding in verdict.findings]
     assert not found, "\n".join(found)
-    assert len(rows) == len(faults), "each fault has been, and was healed"
+    assert len(rows) == len(faults), "each fault ran and was healed"
     assert verdict.told.operations >= CALLS_MIN
     assert Path(scratch).exists() is False, "nothing is left behind"
 
 
-def test_no_node_says_that_all_is_well_while_one_is_unheard_behind_or_without_its_data(tmp_path: Path) -> None:
+def test_no_node_says_that_all_is_well_while_one_is_unreachable_behind_or_without_its_data(tmp_path: Path) -> None:
     course = [(3.0, "cannot dial out", 14.0), (20.0, "far behind", 14.0), (41.0, "disk lost, refilled slowly", 14.0)]
     shape = Shape(clients=2, pause_ms=120, zones="abc")
 

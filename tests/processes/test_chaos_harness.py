@@ -1,4 +1,4 @@
-"""The harness that breaks nodes: each way of breaking does what it says, and a bug of the nodes does not pass."""
+"""The chaos harness itself: each fault has its stated effect, and a planted bug is found."""
 
 import os
 import subprocess
@@ -26,8 +26,8 @@ BUG = "commit without sync"
 ATTEMPTS_MAX = 4
 DAY_S = 86_400
 SERVER = "import socket; s = socket.create_server(('', 7)); print('up', flush=True); [s.accept() for _ in range(99)]"
-PATIENCE_S = 60.0
-FAR_AHEAD_S = 1000.0  # far more than the patience
+WAIT_MAX_S = 60.0
+FAR_AHEAD_S = 1000.0  # far more than `WAIT_MAX_S`
 SUPPORT = Path(__file__).parents[1] / "support"
 
 
@@ -45,7 +45,7 @@ def network() -> Iterator[Network]:
 
 @pytest.fixture
 def server(network: Network) -> Iterator[None]:
-    """Have somebody at port 7 of b."""
+    """Run a listener on port 7 of machine b."""
     command = [*network.command("b"), sys.executable, "-c", SERVER]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -55,14 +55,14 @@ def server(network: Network) -> Iterator[None]:
 
 
 def call(network: Network, machine: str) -> str:
-    """Return how a call from a machine to port 7 of b goes: "", or the error's name."""
+    """Connect from a machine to port 7 of b, and return the error's name or ""."""
     asked = f"socket.create_connection(('{network.address('b')}', 7), 1)"
     code = f"import socket\ntry: {asked}\nexcept OSError as error: print(type(error).__name__)"
     return run(*network.command(machine), sys.executable, "-c", code).strip()
 
 
 @pytest.mark.usefixtures("server")
-def test_a_cut_is_for_whom_it_names_and_ends(network: Network) -> None:
+def test_a_cut_blocks_only_the_named_machine_until_it_is_removed(network: Network) -> None:
     rules = network.dropped(["a"])
 
     network.add("b", rules)
@@ -182,7 +182,7 @@ def test_waits_take_their_time_though_the_clock_is_far_ahead(scratch: Path) -> N
         time.sleep(FAR_AHEAD_S / 10_000)
         clock.set_speed(1000)
         try:
-            said, _ = process.communicate("go on\n", timeout=PATIENCE_S)
+            said, _ = process.communicate("go on\n", timeout=WAIT_MAX_S)
         finally:
             process.kill()
 
@@ -201,7 +201,7 @@ def begin_run(temporary: Path, log: Path) -> "subprocess.Popen[bytes]":
 
 
 def until(condition: Callable[[], bool], complaint: Callable[[], str]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_MAX_S
     while not condition():
         assert time.monotonic() < give_up, complaint()
         time.sleep(0.05)
@@ -215,20 +215,20 @@ def left_of(pid: int, temporary: Path) -> list[str]:
     return [*interfaces, *spaces, *mounts, *(path.name for path in temporary.glob("rewind-chaos-*"))]
 
 
-def test_a_run_that_is_told_to_end_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_a_terminated_run_leaves_nothing_behind(tmp_path: Path) -> None:
     temporary = tmp_path / "tmp"
     temporary.mkdir()
     process = begin_run(temporary, tmp_path / "log")
 
     before = left_of(process.pid, temporary)
     process.terminate()
-    process.wait(PATIENCE_S)
+    process.wait(WAIT_MAX_S)
 
     assert before
     until(lambda: left_of(process.pid, temporary) == [], lambda: str(left_of(process.pid, temporary)))
 
 
-def test_what_a_killed_run_has_left_the_next_one_removes(tmp_path: Path) -> None:
+def test_the_next_run_removes_the_leftovers_of_a_killed_one(tmp_path: Path) -> None:
     temporary = tmp_path / "tmp"
     temporary.mkdir()
     process = begin_run(temporary, tmp_path / "log")
@@ -244,8 +244,8 @@ def test_what_a_killed_run_has_left_the_next_one_removes(tmp_path: Path) -> None
 
 
 def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for patience in ("ARRIVE_S", "GROUPS_S"):  # consumers wait in vain for what is lost
-        monkeypatch.setattr(f"chaos.verdict.{patience}", 1.0)
+    for timeout in ("ARRIVE_S", "GROUPS_S"):  # consumers wait in vain for what is lost
+        monkeypatch.setattr(f"chaos.verdict.{timeout}", 1.0)
     missing = missing_means(scratch)
     bug = PLANTS[BUG]
     shown = {"lost acknowledgement", "fencing", "phantom", "false refusal"}
@@ -256,5 +256,5 @@ def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pyte
         verdict, _ = play(seed, scripted(seed, bug.course), Shape(pause_ms=120), place, missing, click.echo, BUG)
         return not shown.isdisjoint(finding.kind for finding in verdict.findings)
 
-    # Real processes do not do the same twice: now and then a whole run kills none of them at the wrong moment.
+    # Real processes are not deterministic: occasionally a whole run kills none at the critical moment.
     assert any(map(finds, range(ATTEMPTS_MAX)))

@@ -1,11 +1,11 @@
-"""Bytes of a stopped node's database are flipped: nothing wrong is ever served, and a peer's copy mends it."""
+"""Bit flips in a stopped node's database: corrupt data is never served, and is repaired from a peer."""
 
 import time
 from collections.abc import Callable
 
 import pytest
 from raw_protocol import RawClient
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record, RecordedStore
 
 import rewind
@@ -59,9 +59,9 @@ def read_here(client: RawClient, request: int, context: int, stream: str, deadli
 
 
 def read_until_whole(node: LocalNode, stream: str) -> list[Failed]:
-    """Read until all events come; return the refusals on the way. What comes is right each time."""
+    """Read until all events come; return the refusals on the way. Every reply must be correct."""
     refusals: list[Failed] = []
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_MAX_S
     with RawClient(node.address) as client:
         deadline_us = client.hello().time_us + FAR_US
         client.send(FindContext(1, "default", deadline_us))
@@ -74,7 +74,7 @@ def read_until_whole(node: LocalNode, stream: str) -> list[Failed]:
                 assert answer == [data_of(number) for number in range(len(answer))]
                 if len(answer) == EVENTS:
                     return refusals
-            assert time.monotonic() < give_up, f"the replica was never mended: {refusals[-1:]}"
+            assert time.monotonic() < give_up, f"the replica was never repaired: {refusals[-1:]}"
             time.sleep(0.02)
     raise AssertionError
 
@@ -90,7 +90,7 @@ def test_a_flipped_bit_is_never_served_and_is_repaired_from_a_peer(cluster: Real
     cluster.wait_ready()
     read_until_whole(damaged, stream)
 
-    eventually(lambda: "a replica has been repaired" in damaged.log_file.read_text(), "the log tells of the repair")
+    eventually(lambda: "a replica has been repaired" in damaged.log_file.read_text(), "the log reports the repair")
     assert "a replica is damaged and under quarantine" in damaged.log_file.read_text()
     eventually(lambda: "quarantined" not in str(cluster.status()), "nobody is under quarantine any more")
     cluster.wait_synced()
@@ -98,13 +98,13 @@ def test_a_flipped_bit_is_never_served_and_is_repaired_from_a_peer(cluster: Real
     assert cluster.check(record) == []
 
 
-def test_a_damaged_replica_without_peers_serves_the_rest_of_the_cluster_s_data_or_nothing_but_never_a_lie(
+def test_a_damaged_replica_without_peers_never_serves_corrupt_data(
     make_cluster: Callable[..., RealCluster],
 ) -> None:
     cluster = make_cluster(nodes=1, partitions=1).serve()
     stream, _ = fill(cluster)
     node = cluster.nodes[0]
-    cluster.terminate(node)  # which leaves all that it has in its database
+    cluster.terminate(node)  # a graceful stop leaves all data in the database
 
     assert flip(node, data_of(EVENTS // 2)) >= 1
     cluster.start_node(node)

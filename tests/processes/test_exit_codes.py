@@ -1,4 +1,4 @@
-"""A node that cannot run says why in one line, and its exit code says it to programs."""
+"""A node that cannot run prints the reason in one line, and exits with a code for that reason."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -30,7 +30,7 @@ def taken_port() -> Iterator[int]:
         yield listening.getsockname()[1]
 
 
-def assert_ends(program: RealProgram, code: int, words: str) -> None:
+def assert_exits(program: RealProgram, code: int, words: str) -> None:
     """Check the exit code, and that one line says these words and nothing is a traceback."""
     found = program.wait()
 
@@ -54,25 +54,25 @@ def assert_ends(program: RealProgram, code: int, words: str) -> None:
         ({"colour": "red"}, "--colour"),
     ],
 )
-def test_wrong_flags_end_with_2(
+def test_wrong_flags_exit_with_2(
     start_program: Start, base: int, tmp_path: Path, wrong: dict[str, str], words: str
 ) -> None:
     program = start_program(*flags_of(base, tmp_path / "data", **wrong))
 
-    assert_ends(program, 2, words)
+    assert_exits(program, 2, words)
     assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.parametrize("flag", ["listen", "peer_listen", "http_listen"])
-def test_an_address_in_use_ends_with_3(
+def test_an_address_in_use_exits_with_3(
     start_program: Start, base: int, tmp_path: Path, taken_port: int, flag: str
 ) -> None:
     program = start_program(*flags_of(base, tmp_path / "data", **{flag: f"{HOST}:{taken_port}"}))
 
-    assert_ends(program, 3, f"{HOST}:{taken_port}")
+    assert_exits(program, 3, f"{HOST}:{taken_port}")
 
 
-def test_a_data_directory_in_use_ends_with_4_and_its_user_lives_on(
+def test_a_data_directory_in_use_exits_with_4_and_its_user_lives_on(
     start_program: Start, base: int, tmp_path: Path
 ) -> None:
     first = start_program(*flags_of(base, tmp_path / "data"))
@@ -80,12 +80,12 @@ def test_a_data_directory_in_use_ends_with_4_and_its_user_lives_on(
 
     second = start_program(*flags_of(base + 100, tmp_path / "data"))
 
-    assert_ends(second, 4, str(tmp_path / "data"))
+    assert_exits(second, 4, str(tmp_path / "data"))
     assert first.complaint is None
     assert first.terminate() == 0
 
 
-def test_data_of_another_cluster_ends_with_5_and_is_kept(start_program: Start, base: int, tmp_path: Path) -> None:
+def test_data_of_another_cluster_exits_with_5_and_is_kept(start_program: Start, base: int, tmp_path: Path) -> None:
     own = start_program(*flags_of(base, tmp_path / "own"))
     own.wait_until(None)
     own.terminate()
@@ -94,13 +94,13 @@ def test_data_of_another_cluster_ends_with_5_and_is_kept(start_program: Start, b
 
     stray = start_program(*flags_of(base, tmp_path / "own", seeds=f"{HOST}:{base + 101}"))
 
-    assert_ends(stray, 5, "cluster")
+    assert_exits(stray, 5, "cluster")
     assert other.complaint is None
     own = start_program(*flags_of(base, tmp_path / "own"))
     own.wait_until(None)
 
 
-def test_data_of_a_newer_version_ends_with_6(start_program: Start, base: int, tmp_path: Path) -> None:
+def test_data_of_a_newer_version_exits_with_6(start_program: Start, base: int, tmp_path: Path) -> None:
     (tmp_path / "data" / SHARD).mkdir(parents=True)
     engine = LmdbEngine.open(tmp_path / "data" / SHARD)
     bring_to_format(engine, FORMAT_VERSION + 1)
@@ -108,10 +108,10 @@ def test_data_of_a_newer_version_ends_with_6(start_program: Start, base: int, tm
 
     program = start_program(*flags_of(base, tmp_path / "data"))
 
-    assert_ends(program, 6, "upgrade")
+    assert_exits(program, 6, "upgrade")
 
 
-def test_a_file_that_is_no_database_ends_with_7_and_is_not_touched(
+def test_a_file_that_is_no_database_exits_with_7_and_is_not_touched(
     start_program: Start, base: int, tmp_path: Path
 ) -> None:
     (tmp_path / "data" / SHARD).mkdir(parents=True)
@@ -120,29 +120,29 @@ def test_a_file_that_is_no_database_ends_with_7_and_is_not_touched(
 
     program = start_program(*flags_of(base, tmp_path / "data"))
 
-    assert_ends(program, 7, str(tmp_path / "data"))
+    assert_exits(program, 7, str(tmp_path / "data"))
     assert (tmp_path / "data" / SHARD / "data.mdb").read_bytes() == letter
 
 
-def test_a_data_directory_that_cannot_be_made_ends_with_7(start_program: Start, base: int, tmp_path: Path) -> None:
+def test_a_data_directory_that_cannot_be_made_exits_with_7(start_program: Start, base: int, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
 
     program = start_program(*flags_of(base, tmp_path / "file" / "data"))
 
-    assert_ends(program, 7, str(tmp_path / "file"))
+    assert_exits(program, 7, str(tmp_path / "file"))
 
 
-def test_a_file_system_that_cannot_be_written_ends_with_7(
+def test_a_file_system_that_cannot_be_written_exits_with_7(
     start_program: Start, base: int, tmp_path: Path, mount: Callable[..., Path]
 ) -> None:
     directory = mount(tmp_path / "read-only", options="ro")
 
     program = start_program(*flags_of(base, directory / "data"))
 
-    assert_ends(program, 7, str(directory))
+    assert_exits(program, 7, str(directory))
 
 
-def test_a_name_that_is_in_use_ends_with_2_and_its_owner_lives_on(
+def test_a_name_that_is_in_use_exits_with_2_and_its_owner_lives_on(
     start_program: Start, base: int, tmp_path: Path
 ) -> None:
     first = start_program(*flags_of(base, tmp_path / "first"))
@@ -150,11 +150,11 @@ def test_a_name_that_is_in_use_ends_with_2_and_its_owner_lives_on(
 
     second = start_program(*flags_of(base + 100, tmp_path / "second", seeds=f"{HOST}:{base + 1}"))
 
-    assert_ends(second, 2, "'n1' is in use")
+    assert_exits(second, 2, "'n1' is in use")
     assert first.complaint is None
 
 
-def test_seeds_that_differ_found_nothing_and_each_node_names_the_other(
+def test_seeds_that_differ_bootstrap_nothing_and_each_node_names_the_other(
     start_program: Start, base: int, tmp_path: Path
 ) -> None:
     both = f"{HOST}:{base + 1},{HOST}:{base + 101}"

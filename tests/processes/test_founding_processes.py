@@ -1,4 +1,4 @@
-"""Founding and joining with real processes: one cluster, whatever starts when, ends in between or comes late."""
+"""Bootstrap and joining with real processes: exactly one cluster forms, whatever the order of starts and crashes."""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -21,7 +21,7 @@ def cluster_ids(cluster: RealCluster) -> set[str | None]:
 
 
 def wait_waiting(cluster: RealCluster, number: int) -> None:
-    """Wait until a node says that it waits for the others: it is up and has founded nothing."""
+    """Wait until a node says that it waits for the others: it is up and has not bootstrapped."""
     node = cluster.nodes[number]
     eventually(
         lambda: "waiting to found or join" in (complaint_of(node) or ""), f"{node.name} waits for the other seeds"
@@ -36,7 +36,7 @@ def has_all_replicas(cluster: RealCluster, node: LocalNode) -> bool:
 
 
 @pytest.mark.parametrize("order", [(2, 1, 0), (0, 2, 1)])
-def test_seeds_found_one_cluster_though_each_is_killed_and_restarted_on_the_way(
+def test_seeds_bootstrap_one_cluster_though_each_is_killed_and_restarted_on_the_way(
     make_cluster: Callable[..., RealCluster], order: Sequence[int]
 ) -> None:
     cluster = make_cluster()
@@ -46,9 +46,9 @@ def test_seeds_found_one_cluster_though_each_is_killed_and_restarted_on_the_way(
         cluster.kill(cluster.nodes[number])
         cluster.start_node(cluster.nodes[number])
 
-    # The last one makes it complete; the founder dies as soon as anybody has heard of a cluster.
+    # The last seed completes the set. The bootstrapping node dies as soon as any node knows of a cluster.
     cluster.start_node(cluster.nodes[order[2]])
-    eventually(lambda: cluster_ids(cluster) - {None} != set(), "a cluster is founded")
+    eventually(lambda: cluster_ids(cluster) - {None} != set(), "a cluster is bootstrapped")
     cluster.kill(cluster.nodes[0])
     cluster.start_node(cluster.nodes[0])
     cluster.wait_serving()
@@ -59,9 +59,9 @@ def test_seeds_found_one_cluster_though_each_is_killed_and_restarted_on_the_way(
         assert store.append("order-1", NewEvent("OrderPlaced", b"")).version == 1
 
 
-def test_a_wiped_seed_founds_nothing_and_is_filled_by_the_others(cluster: RealCluster) -> None:
+def test_a_wiped_seed_bootstraps_nothing_and_is_filled_by_the_others(cluster: RealCluster) -> None:
     before = cluster_ids(cluster)
-    wiped = cluster.nodes[0]  # the first seed: the one that founded
+    wiped = cluster.nodes[0]  # the first seed: the one that bootstrapped
     with rewind.connect(cluster.url) as store:
         store.append("order-1", NewEvent("OrderPlaced", b""))
         cluster.terminate(wiped)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from append_load import append_load
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record, RecordedStore
 
 import rewind
@@ -27,14 +27,14 @@ class Filler:
     """Other files on the nodes' file systems."""
 
     def fill(self, nodes: Iterable[LocalNode], left_bytes: int = LEFT_BYTES) -> None:
-        """Leave only so many bytes free, and wait until the nodes have noticed."""
+        """Leave only `left_bytes` free, and wait until the nodes have noticed."""
         self.write(nodes, left_bytes)
         for node in nodes:
             eventually(lambda node=node: "disk space" in (complaint_of(node) or ""), f"{node.name} sees its disk full")
 
     @staticmethod
     def write(nodes: Iterable[LocalNode], left_bytes: int = LEFT_BYTES) -> None:
-        """Leave only so many bytes free."""
+        """Leave only `left_bytes` free."""
         for node in nodes:
             status = os.statvfs(node.directory)
             with (node.directory / "filler").open("wb") as file:
@@ -58,7 +58,7 @@ def full_cluster(make_cluster: Callable[..., RealCluster], mount: Callable[..., 
 
 
 def append(store: RecordedStore, count: int) -> None:
-    """Append events to streams of all partitions, each of which must be taken."""
+    """Append events to streams of all partitions, each of which must be accepted."""
     for number in range(count):
         stream = f"order-{number}"
         result = store.append(stream, NewEvent("Happened", bytes(1000)))
@@ -105,7 +105,7 @@ def test_one_full_disk_of_three_stops_no_appends(full_cluster: RealCluster, role
         full = leader if role == "leader" else next(node for node in cluster.nodes if node is not leader)
 
         filler.fill([full])
-        result = store.append(stream, NewEvent("Happened", b""), timeout=PATIENCE_S)
+        result = store.append(stream, NewEvent("Happened", b""), timeout=WAIT_MAX_S)
         append(store, 20)
         eventually(lambda: full.name not in cluster.leaders().values(), "the full node leads nothing any more")
         filler.free([full])
@@ -131,7 +131,7 @@ async def test_a_disk_that_the_node_s_own_log_fills_refuses_in_time_and_loses_no
     for node in cluster.nodes:
         cluster.start_node(node)
     eventually(lambda: None not in cluster.leaders().values(), "a leader is elected on full disks")
-    with rewind.connect(cluster.url, timeout=PATIENCE_S) as opened:
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as opened:
         store = RecordedStore(opened, record)
         streams = {part.stream for append in record.history.appends if append.places for part in append.parts}
         read = sum(len(store.read(stream)) for stream in sorted(streams))
@@ -143,7 +143,7 @@ async def test_a_disk_that_the_node_s_own_log_fills_refuses_in_time_and_loses_no
     assert cluster.check(record, copies=2) == []
 
 
-def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_under_way(full_cluster: RealCluster) -> None:
+def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_in_flight(full_cluster: RealCluster) -> None:
     cluster = full_cluster
     with rewind.connect(cluster.url) as store:
         stream = next(f"s-{number}" for number in range(100) if store.partition_of(f"s-{number}") == 1)
@@ -153,7 +153,7 @@ def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_under_wa
         for node in followers:
             cluster.signal(node, signal.SIGSTOP)
         with pytest.raises(rewind.OutcomeUnknown):
-            store.append(stream, NewEvent("Happened", b"under way"), timeout=2)
+            store.append(stream, NewEvent("Happened", b"in flight"), timeout=2)
     Filler().write(cluster.nodes)
     cluster.kill_all()
 
@@ -162,6 +162,6 @@ def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_under_wa
         cluster.start_node(node)
     eventually(lambda: cluster.leaders().get(1) == leader.name, "the old leader is elected again")
     with rewind.connect(cluster.url) as store:
-        events = [event.data for event in store.read(stream, timeout=PATIENCE_S)]
+        events = [event.data for event in store.read(stream, timeout=WAIT_MAX_S)]
 
     assert events[0] == b"acknowledged"

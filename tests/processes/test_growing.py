@@ -1,4 +1,4 @@
-"""A cluster gets a node, a new disk for another and loses a third, while clients append and notice nothing."""
+"""A node is added, another gets an empty disk and a third is removed, while clients append and notice nothing."""
 
 import asyncio
 import shutil
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from append_load import append_load
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record
 
 from rewind_node.exits import RemovedNodeError
@@ -66,11 +66,11 @@ def _is_filled(cluster: RealCluster, node: LocalNode) -> bool:
 
 
 def remove(cluster: RealCluster, node: LocalNode) -> int:
-    """Have a node removed as an operator does, and return the exit code of its process."""
+    """Remove a node as an operator would, and return the exit code of its process."""
     command = [REWIND, "--servers", cluster.servers, "node", "remove", node.name, "--wait"]
-    subprocess.run(command, check=True, timeout=PATIENCE_S)
+    subprocess.run(command, check=True, timeout=WAIT_MAX_S)
     assert node.process is not None
-    return node.process.wait(PATIENCE_S)
+    return node.process.wait(WAIT_MAX_S)
 
 
 @pytest.mark.asyncio

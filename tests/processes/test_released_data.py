@@ -1,4 +1,4 @@
-"""What an earlier version has written opens whole.
+"""Data directories written by released versions open without loss.
 
 `released/` has a data directory for each version: of a node that was stopped once and killed with `kill -9` later, with
 two contexts and a group. `order-1` to `order-8` were placed; the group acknowledged four of them and parked `order-3`;

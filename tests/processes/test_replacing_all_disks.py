@@ -17,7 +17,7 @@ from urllib.error import HTTPError
 import click
 import pytest
 from append_load import append_load
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record
 
 from rewind_node.local.local_cluster import LocalNode, fetch
@@ -43,7 +43,7 @@ def wait_for_readyz(_: RealCluster, node: LocalNode) -> None:
 
 
 def wait_for_status(cluster: RealCluster, _: LocalNode) -> None:
-    command = ["--servers", cluster.servers, "status", "--wait", "--timeout", str(PATIENCE_S)]
+    command = ["--servers", cluster.servers, "status", "--wait", "--timeout", str(WAIT_MAX_S)]
     done = subprocess.run([sys.executable, "-P", "-m", "rewind", *command], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -1,4 +1,4 @@
-"""Real nodes in three zones: replicas part by themselves, and a dead node is replaced from within its zone."""
+"""Real nodes in three zones: replicas spread automatically, and a dead node is replaced from within its zone."""
 
 import asyncio
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from append_load import append_load
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record
 
 from rewind_node.local.demo import free_port_base
@@ -17,11 +17,11 @@ from rewind_node.local.local_cluster import LocalNode
 pytestmark = pytest.mark.processes
 
 REWIND = Path(sys.executable).with_name("rewind")
-ZONES = {"n1": "west", "n2": "west", "n3": "north", "n4": "east"}  # the founding puts partition 1 on the first three
+ZONES = {"n1": "west", "n2": "west", "n3": "north", "n4": "east"}  # bootstrap puts partition 1 on the first three
 
 
 class ZonedCluster(RealCluster):
-    """Nodes that say in which zone they stand."""
+    """A cluster whose nodes have zone labels."""
 
     def _flags(self, node: LocalNode) -> list[str]:
         return [*super()._flags(node), "--label", f"zone={ZONES[node.name]}"]
@@ -44,13 +44,13 @@ def cluster(tmp_path: Path) -> Iterator[ZonedCluster]:
 
 
 @pytest.mark.asyncio
-async def test_each_zone_gets_one_replica_and_a_silent_node_is_replaced_without_a_command(
+async def test_each_zone_gets_one_replica_and_an_unresponsive_node_is_replaced_without_a_command(
     cluster: ZonedCluster,
 ) -> None:
     record = Record()
     await asyncio.to_thread(cluster.wait_placed, "n1 n3 n4", "n2 n3 n4")
     command = [REWIND, "--servers", cluster.servers, "settings", "replace-after", "6s"]
-    await asyncio.to_thread(subprocess.run, command, check=True, timeout=PATIENCE_S)
+    await asyncio.to_thread(subprocess.run, command, check=True, timeout=WAIT_MAX_S)
     async with append_load(cluster.url, record, workers=4) as load:
         await load.go_on(100)
 

@@ -1,4 +1,4 @@
-"""Subscribers of every kind under load: what they were given, when, and whether it is exactly what is stored."""
+"""Subscribers of every kind under load: what they received, when, and whether it equals what is stored."""
 
 import asyncio
 import threading
@@ -18,8 +18,8 @@ from rewind import Event, NewEvent
 TYPES = ("Opened", "Changed", "Closed")
 STREAMS = 40
 DATA = bytes(range(256))
-SLOWLY_S = 0.02  # at an event: half as fast as the load comes, until it hurries
-PATIENCE_S = 45.0
+SLOWLY_S = 0.02  # per event, until `hurry` is set: half the rate of the load
+WAIT_MAX_S = 45.0
 
 Place = tuple[int, UUID]  # position and ID
 
@@ -39,7 +39,7 @@ class Wish:
 
 
 class Watcher:
-    """One subscriber, on a thread of its own, and what it was given. Until `hurry` is set it may be slow."""
+    """A subscriber on its own thread, and the events that it received. It can be slow until `hurry` is set."""
 
     def __init__(self, url: str, wish: Wish, hurry: threading.Event) -> None:
         self.wish = wish
@@ -55,25 +55,25 @@ class Watcher:
     def start(self) -> None:
         """Subscribe from the start, and return once that has begun."""
         self._thread.start()
-        assert self._begun.wait(PATIENCE_S)
+        assert self._begun.wait(WAIT_MAX_S)
 
     def stop(self) -> None:
-        """End, and fail if it had ended before."""
+        """Close the subscription, and raise the error if it had failed."""
         self._close()
-        self._thread.join(PATIENCE_S)
+        self._thread.join(WAIT_MAX_S)
         if self.failure is not None:
             raise self.failure
 
     def _run(self) -> None:
         try:
             self._watch()
-        except BaseException as error:  # noqa: BLE001 - told by `stop`, in the test's own thread
+        except BaseException as error:  # noqa: BLE001 - raised by `stop`, in the test's own thread
             self.failure = error
 
     def _watch(self) -> None:
         wish = self.wish
         with (
-            rewind.connect(self._url, context=wish.context, timeout=PATIENCE_S) as store,
+            rewind.connect(self._url, context=wish.context, timeout=WAIT_MAX_S) as store,
             store.subscribe(types=wish.types, prefix=wish.prefix) as subscription,
         ):
             self._close = subscription.close
@@ -84,17 +84,17 @@ class Watcher:
                     time.sleep(SLOWLY_S)
 
     def take(self, event: Event) -> None:
-        """Note an event."""
+        """Record an event."""
         self.times.setdefault(event.id, time.monotonic())
         self.given[event.partition].append((event.position, event.id))
 
     @property
     def count(self) -> int:
-        """How many it was given."""
+        """The number of events received."""
         return sum(map(len, self.given.values()))
 
     def longest_wait_s(self, acknowledged: dict[UUID, float], since: float) -> float:
-        """Return how long an event took at most to come, from its acknowledgement or from `since`, if that is later."""
+        """Return the longest delivery delay, counted from an event's acknowledgement or from `since` if later."""
         waits = [
             delivered - max(acknowledged[event_id], since)
             for event_id, delivered in self.times.items()
@@ -112,7 +112,7 @@ class AsyncWatcher(Watcher):
     async def _watch_async(self) -> None:
         wish = self.wish
         async with (
-            rewind.connect_async(self._url, context=wish.context, timeout=PATIENCE_S) as store,
+            rewind.connect_async(self._url, context=wish.context, timeout=WAIT_MAX_S) as store,
             store.subscribe(types=wish.types, prefix=wish.prefix) as subscription,
         ):
             loop = asyncio.get_running_loop()
@@ -135,7 +135,7 @@ class Load:
     stopping: bool = False
 
     async def run(self) -> None:
-        """Append until told to stop, however slow the answers are, and wait for them."""
+        """Append at the rate until `stopping` is set, however slow the replies are, then wait for them."""
         begun = time.monotonic()
         async with asyncio.TaskGroup() as appends:
             for number in count():
@@ -153,7 +153,7 @@ class Load:
 
 @contextmanager
 def watching(url: str, wishes: list[tuple[type[Watcher], Wish]], hurry: threading.Event) -> Iterator[list[Watcher]]:
-    """Have watchers while the context lasts."""
+    """Run watchers while the context lasts."""
     watchers = [kind(url, wish, hurry) for kind, wish in wishes]
     for watcher in watchers:
         watcher.start()
@@ -163,8 +163,8 @@ def watching(url: str, wishes: list[tuple[type[Watcher], Wish]], hurry: threadin
 
 
 def check(url: str, context: str, load: Load, watchers: list[Watcher]) -> None:
-    """Wait until each watcher has as many events as it should, and hold what it was given against what is stored."""
-    with rewind.connect(url, context=context, timeout=PATIENCE_S) as store:
+    """Wait until each watcher has as many events as it should, and compare them with what is stored."""
+    with rewind.connect(url, context=context, timeout=WAIT_MAX_S) as store:
         stored = list(store.read_all())
     places = {event.id: (event.stream, event.version) for event in stored}
     assert len(places) == len(stored), "an event is stored twice"

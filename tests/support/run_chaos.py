@@ -1,13 +1,13 @@
-"""Break real nodes on purpose, by seeds, and print what came of it.
+"""Inject seeded faults into real nodes, and print the results.
 
     tox -e chaos -- --seconds 600 --seed 1 --report chaos.json      runs of five minutes each, seed after seed
     tox -e chaos -- --each                                          one short run with every kind of fault
     tox -e chaos -- --seed 7 --runs 1 --kind "power cut of all"     faults of one kind, or several
-    tox -e chaos -- --with-version OTHER/.venv/bin/rewind-node      each node runs another version, too, in turn
+    tox -e chaos -- --with-version OTHER/.venv/bin/rewind-node      nodes alternate with another version
 
-Needs root, for namespaces and mounts; without them it breaks what it can and says what it cannot. Exits with 1 if
-anything was found, or if something that was to strike amid a copy never did. What nodes and clients of a failed run
-have said is left in a directory, which is named.
+Needs root for namespaces and mounts; without them it leaves out the faults that need them, and says so. Exits with 1
+if anything was found, or if a fault aimed at a replica copy never hit one. The logs of a failed run are kept in a
+directory that the output names.
 """
 
 import shutil
@@ -35,12 +35,12 @@ HUGE = (".img", ".mdb", ".clock", ".so")
 
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))  # commands stay on their lines
-@click.option("--seconds", type=float, default=RUN_S, show_default=True, help="Begin runs for so long.")
-@click.option("--seed", type=int, default=1, show_default=True, help="The first run's; the next has the next.")
-@click.option("--runs", type=click.IntRange(min=1), help="So many at most.")
+@click.option("--seconds", type=float, default=RUN_S, show_default=True, help="Start new runs for this long.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first run; counts up.")
+@click.option("--runs", type=click.IntRange(min=1), help="Maximum number of runs.")
 @click.option("--run-seconds", type=float, default=RUN_S, show_default=True, help="How long faults go on in a run.")
 @click.option("--each", is_flag=True, help="One run with one short fault of each kind.")
-@click.option("--kind", "wanted", multiple=True, metavar="KIND", help="Faults of this kind only; may be given again.")
+@click.option("--kind", "wanted", multiple=True, metavar="KIND", help="Faults of this kind only; repeatable.")
 @click.option("--nodes", type=click.Choice(["3", "5"]), help="Nodes of a cluster. [default: 3; 5 at each fifth seed]")
 @click.option(
     "--with-version",
@@ -49,7 +49,7 @@ HUGE = (".img", ".mdb", ".clock", ".so")
     metavar="REWIND-NODE",
     help="Run this program of another version at every second start of a node.",
 )
-@click.option("--rolling", is_flag=True, help="One run that begins with that version: upgrade, back, upgrade.")
+@click.option("--rolling", is_flag=True, help="One run that begins with that version: upgrade, roll back, upgrade.")
 @click.option(
     "--with-clients",
     "clients_of",
@@ -57,11 +57,11 @@ HUGE = (".img", ".mdb", ".clock", ".so")
     metavar="CHECKOUT",
     help="Run half of the clients from this checkout of another version.",
 )
-@click.option("--plant", type=click.Choice(list(PLANTS)), help="Have this bug, and the run that should find it.")
-@click.option("--course-of", type=click.Choice(list(PLANTS)), help="Play that run without the bug.")
-@click.option("--report", "report_file", type=click.Path(path_type=Path), help="Where the figures go, as JSON.")
-@click.option("--keep", type=click.Path(path_type=Path), help="Keep what nodes and clients of all runs have said.")
-@click.option("--list", "listing", is_flag=True, help="Tell which faults and which bugs there are, and do nothing.")
+@click.option("--plant", type=click.Choice(list(PLANTS)), help="Plant this bug, and do the run that should find it.")
+@click.option("--course-of", type=click.Choice(list(PLANTS)), help="Do that run without the bug.")
+@click.option("--report", "report_file", type=click.Path(path_type=Path), help="Write the report to this JSON file.")
+@click.option("--keep", type=click.Path(path_type=Path), help="Keep the logs of all runs in this directory.")
+@click.option("--list", "listing", is_flag=True, help="List the fault kinds and planted bugs, and exit.")
 def main(
     seconds: float,
     seed: int,
@@ -87,7 +87,7 @@ def main(
     with ended_like_by_ctrl_c(), Scratch(Path(tempfile.gettempdir())) as scratch:
         missing = missing_means(scratch)
         if another is not None:
-            missing[Means.MOVES] = "nodes of another version may know nothing of it"
+            missing[Means.MOVES] = "nodes of another version may not support it"
         for means, why in missing.items():
             click.echo(f"not available here: {means}: {why}", err=True)
         kinds = [kind for kind in available(ALL_KINDS, missing) if not wanted or kind.name in wanted]
@@ -120,7 +120,7 @@ def main(
 
 def _check(wanted: tuple[str, ...], rolling: bool, another: Path | None) -> None:
     if unknown := set(wanted) - {kind.name for kind in ALL_KINDS}:
-        raise click.UsageError(f"there is no fault {min(unknown)!r}; --list tells what there is")
+        raise click.UsageError(f"there is no fault {min(unknown)!r}; --list shows all kinds")
     if rolling and another is None:
         raise click.UsageError("--rolling needs --with-version")
 
@@ -142,7 +142,7 @@ def _run(
     bug: str,
     keep: Path | None,
 ) -> dict[str, Any]:
-    """Play one plan, tell its story, and return its part of the report."""
+    """Execute one plan, log its steps, and return its part of the report."""
     begun_s = time.monotonic()
     click.echo(f"seed {seed}: {len(faults)} faults", err=True)
     verdict = Verdict()
@@ -156,7 +156,7 @@ def _run(
     if verdict.findings or keep is not None:
         kept = Path(tempfile.mkdtemp(prefix=f"chaos-seed-{seed}-")) if keep is None else keep / f"seed-{seed}"
         shutil.copytree(directory, kept, ignore=_huge, dirs_exist_ok=True)
-        click.echo(f"what nodes and clients have said: {kept}", err=True)
+        click.echo(f"logs of nodes and clients: {kept}", err=True)
     shutil.rmtree(directory, ignore_errors=True)
     rows = report.rows_of(faults, verdict.told, verdict.findings, shape.partitions)
     return report.run_as_json(seed, faults, verdict, rows, took_s)

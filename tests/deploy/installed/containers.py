@@ -1,6 +1,6 @@
 """Containers without an engine: buildah's chroot for their files, and a network namespace each for their addresses.
 
-No registry is asked: Debian is put together from its packages.
+No registry is used: Debian is assembled from its packages.
 """
 
 import os
@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 from chaos.network import Network
 from deploy_files import ROOT
-from real_cluster import PATIENCE_S, eventually
+from real_cluster import WAIT_MAX_S, eventually
 
 LEFT_OUT = ("doc", "info", "locale", "man")  # of /usr/share, as in Debian's slim images
 GET = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1]).read())"
@@ -29,10 +29,10 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 
 
 class Buildah:
-    """The program, with its images and containers in a directory."""
+    """The `buildah` program, with its images and containers in a directory."""
 
     def __init__(self, directory: Path) -> None:
-        # No overlay can be laid on an overlay, as where the tests run in a container. `vfs` copies instead.
+        # Overlayfs cannot be nested, as it would be where the tests run in a container. `vfs` copies instead.
         is_nested = "overlay" in run("stat", "--file-system", "--format=%T", directory)
         driver = ["--storage-driver=overlay", "--storage-opt=overlay.skip_mount_home=true"]
         self.command = ["env", "BUILDAH_ISOLATION=chroot", "buildah"]
@@ -104,12 +104,12 @@ class Container:
         assert self._service is not None
         (node,) = (each for each in self._processes() if each.name() == "rewind-node")
         node.send_signal(signal.SIGTERM)
-        code = self._service.wait(PATIENCE_S)
+        code = self._service.wait(WAIT_MAX_S)
         self._service = None
         return code
 
     def kill(self) -> None:
-        """End all processes of the service at once, if it runs."""
+        """Kill all processes of the service at once, if it runs."""
         if self._service is not None:
             for process in self._processes():
                 with suppress(psutil.NoSuchProcess):

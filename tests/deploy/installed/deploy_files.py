@@ -1,4 +1,4 @@
-"""The files of `deploy/` as their readers take them: the commands at their tops, and what they tell an engine."""
+"""Parsers for the files of `deploy/`: the commands in their headers, and the settings that they give an engine."""
 
 import json
 import re
@@ -22,7 +22,7 @@ def _text(path: Path) -> str:
 
 
 def commands(path: Path) -> list[list[str]]:
-    """Return the commands that stand indented in a file's comments, paragraph by paragraph."""
+    """Return the commands that are indented in a file's comments, paragraph by paragraph."""
     paragraphs = re.findall(r"(?:^# {5}.*\n)+", _text(path), re.MULTILINE)
     return [[line.lstrip("# ") for line in paragraph.splitlines()] for paragraph in paragraphs]
 

@@ -1,4 +1,4 @@
-"""What the checkers of systemd, Compose, Kubernetes and Prometheus say of the files, and what they cannot know."""
+"""The deployment files under the checkers of systemd, Compose, Kubernetes and Prometheus, and what those miss."""
 
 import os
 import re
@@ -28,7 +28,7 @@ from deploy_files import (
 from rewind_node.options import resolve
 
 PROGRAMS = Path(sys.executable).parent
-# Three pods. A deleted one is missing at the first look, not ready at the second, and the cluster is not well at the
+# Three pods. A deleted one is missing at the first poll, not ready at the second, and the cluster is not well at the
 # third. The pod named in BROKEN never comes back, and with DOWN the cluster is not well from the start.
 KUBECTL = """#!/bin/bash
 looks=$(cat looks)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from containers import Buildah, Container, Site, run, site_of
 from deploy_files import COMPOSE, DOCKERFILE, MANIFEST, commands, parsed, pod_variables, resource
-from real_cluster import PATIENCE_S
+from real_cluster import WAIT_MAX_S
 
 IMAGE = "rewind"
 IMAGE_MB_MAX = 250
@@ -42,7 +42,7 @@ def composed(site: Site, name: str, volumes: Path) -> Container:
 
 
 def executed(path: Path, engine: str) -> list[str]:
-    """Return the commands at a file's top that an engine runs in a container, up to where their output is led."""
+    """Return the commands at a file's top that an engine runs in a container, up to any pipe or redirection."""
     return [found[1] for lines in commands(path) for line in lines if (found := re.search(engine + "([^|>]*)", line))]
 
 
@@ -60,13 +60,13 @@ def test_a_container_without_a_key_does_not_serve(buildah: Buildah, default_comm
     with site_of(buildah, ["a.example"]) as site:
         container = confined(site, "a.example", {"REWIND_NAME": "a.example", "REWIND_SEEDS": "a.example:7071"})
 
-        said = container.shell(f"timeout {PATIENCE_S} {' '.join(default_command)} 2>&1 || echo ended with $?")
+        said = container.shell(f"timeout {WAIT_MAX_S} {' '.join(default_command)} 2>&1 || echo ended with $?")
 
     assert "/etc/rewind/cluster.key" in said
     assert said.endswith("ended with 2\n")
 
 
-def test_three_containers_found_a_cluster_lose_one_and_get_it_back(
+def test_three_containers_bootstrap_a_cluster_lose_one_and_get_it_back(
     buildah: Buildah, default_command: list[str], tmp_path: Path
 ) -> None:
     services = parsed(COMPOSE)["services"]
@@ -95,7 +95,7 @@ def test_three_containers_found_a_cluster_lose_one_and_get_it_back(
     assert [json.loads(line)["data"] for line in read.splitlines()] == ["hello", "without n3", "with n3"]
 
 
-def test_pods_found_a_cluster_answer_their_probes_and_take_in_a_fourth(
+def test_pods_bootstrap_a_cluster_answer_their_probes_and_admit_a_fourth(
     buildah: Buildah, default_command: list[str], tmp_path: Path
 ) -> None:
     spec = resource("StatefulSet")["spec"]["template"]["spec"]

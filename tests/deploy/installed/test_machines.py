@@ -1,7 +1,7 @@
 """Three fresh Debian machines and one with Prometheus, set up by the commands at the tops of the files.
 
 No systemd runs there. In place of `systemctl`, a node is started as the unit says, under strace, which shows whether
-the unit's confinement would have been in its way.
+the unit's confinement would have blocked it.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A program under gevent that appends while others of its greenlets go on; the test talks to it line by line."""
+"""A gevent program whose other greenlets keep running during an append. The test drives it line by line."""
 
 import sys
 from pathlib import Path
@@ -18,7 +18,7 @@ TICK_S = 0.02
 
 
 def main() -> None:
-    """Append once; when told to, begin another append, and tick until it is answered."""
+    """Append once; after a line of input, start another append, and tick until it is answered."""
     store = shared_store(sys.argv[1])
     store.append("green", NewEvent("Happened", b""))
     say("ready")
@@ -32,7 +32,7 @@ def main() -> None:
 
 
 def say(line: str) -> None:
-    """Tell the test."""
+    """Send a line to the test."""
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 

@@ -20,7 +20,7 @@ PARTITIONS = 3
 
 
 class Awaited:
-    """An `AsyncStore` under the blocking store's names: each call is run to its end on a loop of its own."""
+    """An `AsyncStore` with the blocking store's interface: each call runs to completion on a private loop."""
 
     def __init__(self, where: str, **options: Any) -> None:
         self._runner = asyncio.Runner()
@@ -63,7 +63,7 @@ Connect = Callable[..., Any]
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def connect(request: pytest.FixtureRequest) -> Connect:
-    """Return what connects, once for each client."""
+    """Return the connect function of each client in turn."""
     return rewind.connect if request.param == "blocking" else Awaited
 
 
@@ -100,7 +100,7 @@ def test_what_was_appended_is_read_back_in_every_detail(store: Any, name: str) -
     assert noted.metadata == {}
 
 
-def test_reading_takes_a_part_either_way(store: Any, name: str) -> None:
+def test_a_range_of_a_stream_is_read_forwards_or_backwards(store: Any, name: str) -> None:
     store.append(name, [NewEvent("Happened", str(number).encode()) for number in range(1, 101)])
 
     def versions(**part: Any) -> list[int]:
@@ -159,7 +159,7 @@ def test_streams_of_one_partition_are_appended_to_together_or_not_at_all(store: 
     assert (store.version(first), store.version(second)) == (1, 2)
 
 
-def test_streams_of_two_partitions_are_not(store: Any, name: str) -> None:
+def test_an_append_across_two_partitions_is_refused(store: Any, name: str) -> None:
     (here,), (there,) = streams_of(store, name, 1, 1), streams_of(store, name, 2, 1)
     event = NewEvent("Happened", b"")
 
@@ -209,7 +209,9 @@ def test_a_partitioned_context_holds_streams_of_its_own(
         store.create_context(name, ordered=True)
 
 
-def test_mistakes_are_told_and_nothing_is_written(served: RealCluster, connect: Connect, store: Any, name: str) -> None:
+def test_invalid_calls_raise_and_nothing_is_written(
+    served: RealCluster, connect: Connect, store: Any, name: str
+) -> None:
     with pytest.raises(rewind.ContextNotFound):
         connect(served.url, context=name)
     with pytest.raises(rewind.InvalidArgument):
@@ -226,7 +228,7 @@ def test_mistakes_are_told_and_nothing_is_written(served: RealCluster, connect: 
     assert store.version(name) == 0
 
 
-def test_an_event_of_the_largest_size_and_an_append_of_the_most_events_are_taken(store: Any, name: str) -> None:
+def test_an_event_of_the_largest_size_and_an_append_of_the_most_events_are_accepted(store: Any, name: str) -> None:
     large = bytes(1 << 20)
     store.append(name, NewEvent("Happened", large))
     result = store.append(name, [NewEvent("Happened", b"x")] * 4096, expected=1)
@@ -238,7 +240,7 @@ def test_an_event_of_the_largest_size_and_an_append_of_the_most_events_are_taken
     assert [event.version for event in events] == list(range(1, 4098))
 
 
-def test_nobody_at_the_address_is_unavailable_in_time(connect: Connect) -> None:
+def test_an_address_without_a_node_raises_unavailable(connect: Connect) -> None:
     with pytest.raises(rewind.Unavailable):
         connect(f"rewind://127.0.0.1:{free_port_base(1)}/default?timeout=0.5")
 

@@ -1,4 +1,4 @@
-"""One store, a crowd of callers: a hundred threads, or ten thousand tasks. All come right, and nothing piles up."""
+"""A hundred threads or ten thousand tasks share one store. All results are right, and memory stays bounded."""
 
 import asyncio
 import threading
@@ -19,10 +19,10 @@ pytestmark = pytest.mark.processes
 
 THREADS = 100
 ONE_BY_ONE = 10  # appends of a thread that waits for each
-AT_ONCE = 300  # appends of a thread that waits for none: of all threads, twice what a store takes
+AT_ONCE = 300  # pipelined appends per thread: in total, twice a store's in-flight limit
 TASKS = 10_000
 ROUNDS = 4
-GROWTH_MAX = 24 << 20  # between rounds alike: far less than one round's appends, answers and tasks take
+GROWTH_MAX = 24 << 20  # between equal rounds: far less than one round's appends, replies and tasks use
 TIMEOUT_S = 60.0
 SHARED = "shared"
 
@@ -34,8 +34,8 @@ def anonymous_bytes() -> int:
 
 
 @pytest.fixture
-def most_under_way(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Note how many appends a store had under way at most."""
+def most_in_flight(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Record the peak number of appends in flight."""
     most: Counter[str] = Counter()
     enter = Room.enter
 
@@ -49,7 +49,7 @@ def most_under_way(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 
 def test_a_hundred_threads_share_a_blocking_store(
-    served: RealCluster, context: str, most_under_way: Counter[str]
+    served: RealCluster, context: str, most_in_flight: Counter[str]
 ) -> None:
     together = threading.Barrier(THREADS)
 
@@ -74,12 +74,12 @@ def test_a_hundred_threads_share_a_blocking_store(
     assert everything == {SHARED: THREADS * ONE_BY_ONE} | {
         f"own-{number}": ONE_BY_ONE + AT_ONCE for number in range(THREADS)
     }
-    assert AT_ONCE < most_under_way["appends"] <= APPENDS_MAX
+    assert AT_ONCE < most_in_flight["appends"] <= APPENDS_MAX
 
 
 @pytest.mark.asyncio
 async def test_ten_thousand_tasks_share_an_asyncio_store(
-    served: RealCluster, context: str, most_under_way: Counter[str]
+    served: RealCluster, context: str, most_in_flight: Counter[str]
 ) -> None:
     async def work(store: rewind.AsyncStore, number: int, version: int) -> bool:
         stream = f"task-{number}"
@@ -96,17 +96,17 @@ async def test_ten_thousand_tasks_share_an_asyncio_store(
         everything = Counter([event.stream async for event in store.read_all()])
 
     assert everything == {f"task-{number}": 2 * ROUNDS for number in range(TASKS)}
-    assert TASKS // 2 < most_under_way["appends"] <= APPENDS_MAX
+    assert TASKS // 2 < most_in_flight["appends"] <= APPENDS_MAX
     assert max(held[1:]) - held[0] <= GROWTH_MAX
 
 
 @pytest.mark.asyncio
-async def test_twice_as_many_tasks_as_a_store_takes_wait_their_turn(
-    served: RealCluster, context: str, most_under_way: Counter[str]
+async def test_twice_as_many_tasks_as_the_in_flight_limit_wait_for_a_slot(
+    served: RealCluster, context: str, most_in_flight: Counter[str]
 ) -> None:
     async with rewind.connect_async(served.url, context=context, timeout=TIMEOUT_S) as store:
         appends = [store.append(f"task-{number}", NewEvent("T", b"")) for number in range(2 * APPENDS_MAX)]
         results = await asyncio.gather(*appends)
 
     assert [result.version for result in results] == [1] * len(appends)
-    assert most_under_way["appends"] == APPENDS_MAX
+    assert most_in_flight["appends"] == APPENDS_MAX

@@ -44,7 +44,7 @@ def test_each_save_is_recorded_and_followed_once_though_the_leader_is_killed(clu
         assert runner.projection.get_count(Aggregate.Created) == 100
 
 
-def test_with_keys_an_application_needs_its_file_and_rights_in_its_own_contexts_only(tmp_path: Path) -> None:
+def test_with_keys_an_application_needs_its_file_and_permissions_in_its_own_contexts_only(tmp_path: Path) -> None:
     def save(credentials: str) -> int:
         env = {"PERSISTENCE_MODULE": "rewind.eventsourcing", "APPLICATION_REWIND_CREDENTIALS": credentials}
         with Application(env) as application:

@@ -1,4 +1,4 @@
-"""Consumer groups with the blocking and the asyncio client against a real cluster: the same deliveries and ends."""
+"""Consumer groups with the blocking and the asyncio client against a real cluster: the same deliveries and results."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -87,7 +87,7 @@ class Asyncio:
         return len(self._group.partitions)
 
     def meanwhile(self, condition: Callable[[], bool]) -> Callable[[], bool]:
-        """Return a condition that lets the loop run before it is looked at."""
+        """Return a condition that lets the loop run before it is evaluated."""
         return lambda: self._runner.run(asyncio.sleep(0.05)) or condition()
 
     def __enter__(self) -> Self:
@@ -100,7 +100,7 @@ class Asyncio:
 
 @pytest.fixture(params=[Blocking, Asyncio], ids=["blocking", "asyncio"])
 def join(request: pytest.FixtureRequest, served: RealCluster, context: str) -> Any:
-    """Return what makes members, once for each client."""
+    """Return the member factory of each client in turn."""
     return lambda **options: request.param(served.url, context, **options)
 
 
@@ -109,7 +109,7 @@ def append(store: rewind.Store, *streams: str, kind: str = "T") -> None:
         store.append(stream, NewEvent(kind, b""), ANY)
 
 
-def test_events_are_dealt_with_once_and_the_next_member_goes_on(join: Any, operator: rewind.Store) -> None:
+def test_events_are_handled_once_and_the_next_member_resumes(join: Any, operator: rewind.Store) -> None:
     append(operator, *[f"s{number % 7}" for number in range(70)])
     seen = []
     for _ in range(2):
@@ -173,7 +173,7 @@ def test_a_new_group_begins_now_and_filters(join: Any, operator: rewind.Store) -
     assert operator.groups() == []
 
 
-def test_members_share_what_there_is(join: Any, operator: rewind.Store, context: str, served: RealCluster) -> None:
+def test_members_share_the_partitions(join: Any, operator: rewind.Store, context: str, served: RealCluster) -> None:
     in_use = len({operator.partition_of(f"s{number}") for number in range(50)})
     with join() as first, Blocking(served.url, context) as second:
 

@@ -14,7 +14,7 @@ import rewind
 pytestmark = pytest.mark.processes
 
 LOAD = Path(__file__).parents[2] / "load"
-PATIENCE_S = 120.0
+WAIT_MAX_S = 120.0
 
 
 def test_locust_users_load_a_cluster_and_every_append_they_count_is_there(served: RealCluster) -> None:
@@ -24,7 +24,7 @@ def test_locust_users_load_a_cluster_and_every_append_they_count_is_there(served
         [sys.executable, "-m", "locust", "-f", str(LOAD / "locustfile.py"), "--host", served.servers, *flags],
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_MAX_S,
         check=False,
     )
 
@@ -34,7 +34,7 @@ def test_locust_users_load_a_cluster_and_every_append_they_count_is_there(served
     assert all(row["num_requests"] > 0 and row["num_failures"] == 0 for row in counted.values())
     with rewind.connect(served.url) as store:
         types = [event.type for event in store.read_all()]
-    # A user that is stopped while it waits has appended what it no longer counts.
+    # A user that is stopped during an append does not count it.
     assert 0 <= types.count("OrderPlaced") - counted["place order"]["num_requests"] <= 4
     assert 0 <= types.count("OrderChanged") - counted["change order"]["num_requests"] <= 4
 

@@ -1,8 +1,8 @@
-"""A member of a consumer group as a process of its own: it notes each event in a file, then acknowledges it.
+"""A member of a consumer group in its own process: it records each event in a file, then acknowledges it.
 
     group_worker.py URL GROUP FILE CLIENT MAX_ATTEMPTS
 
-A line is one write to a file opened for appending, so the lines of all workers stand in the order of their work. An
+A line is one write to a file opened for appending, so the lines of all workers are in processing order. An
 event whose data is `poison` ends the process at once.
 """
 
@@ -19,7 +19,7 @@ POISON = b"poison"
 
 
 def note(file: int, delivery: Any) -> None:
-    """Do the work."""
+    """Record the event in the file."""
     event = delivery.event
     line = f"{event.stream} {event.version} {event.partition}:{event.position} {delivery.attempt} {os.getpid()}\n"
     os.write(file, line.encode())

@@ -1,6 +1,6 @@
-"""A client that sends the very same append again, to another leader and to nodes that all ended in between.
+"""Deduplication of a retried append: by the same leader, by a new one, and after all nodes have restarted.
 
-It does by hand what the client library does where an answer got lost, so that the moment is no matter of luck.
+The test does by hand what the client library does after a lost reply, so that the timing is deterministic.
 """
 
 from uuid import uuid4
@@ -68,7 +68,7 @@ class Retrying:
         return list(done.answers[0])
 
     def version(self) -> int:
-        """Return the stream's version by its leader's word."""
+        """Return the stream's version according to its leader."""
         with RawClient(self._leader().address) as client:
             deadline_us = client.hello().time_us + FAR_US
             client.send(GetVersion(3, PARTITION, self._context, self.stream, True, 0, deadline_us))

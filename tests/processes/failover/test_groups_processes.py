@@ -1,4 +1,4 @@
-"""Consumer groups of real processes on a real cluster: members and nodes are killed, and every event is dealt with.
+"""Consumer groups of real processes on a real cluster: members and nodes are killed, and every event is handled.
 
 `SOAK_KILLS` says how many leaders are killed under load, and twice as many members: `tox -e soak` has twenty.
 """
@@ -29,7 +29,7 @@ WORKER = Path(__file__).with_name("group_worker.py")
 STREAMS = 40
 TURNS = 2 * int(os.environ.get("SOAK_KILLS", "2"))
 TURN_S = 4.0
-IDLE_TURNS_MAX = 5  # of a partition: a lease, the patience of a new coordinator, and more deaths meanwhile
+IDLE_TURNS_MAX = 5  # of a partition: a lease, a new coordinator's grace period, and more kills meanwhile
 RATE = 200  # events a second: the nodes and the workers share the machine
 
 
@@ -66,16 +66,16 @@ class Workers:
             self.kill(worker)
 
     def lines(self) -> list[list[str]]:
-        """Return stream, version, place, attempt and process of all that was done, in order."""
+        """Return stream, version, position, attempt and process of each handled event, in order."""
         return [line.split() for line in self.path.read_text().splitlines()]
 
     def reached(self) -> dict[str, int]:
-        """Return the newest position of each partition that was done."""
+        """Return the newest position handled in each partition."""
         places = [line[2].split(":") for line in self.lines()]
         return {partition: int(position) for partition, position in sorted(places, key=lambda place: int(place[1]))}
 
     def done(self) -> list[tuple[str, int]]:
-        """Return stream and version of all that was done, in order."""
+        """Return stream and version of each handled event, in order."""
         return [(line[0], int(line[1])) for line in self.lines()]
 
 
@@ -92,7 +92,7 @@ def make_workers(tmp_path: Path) -> Iterator[Any]:
 
 
 def assert_in_order(done: list[tuple[str, int]]) -> None:
-    """Check that each event was first dealt with after the one before it in its stream."""
+    """Check that each event was first handled after the one before it in its stream."""
     reached: Counter[str] = Counter()
     for stream, version in done:
         assert version <= reached[stream] + 1, f"{stream} {version} came after {reached[stream]}"
@@ -100,7 +100,7 @@ def assert_in_order(done: list[tuple[str, int]]) -> None:
 
 
 async def append(store: rewind.AsyncStore, stop: asyncio.Event) -> int:
-    """Append events at a steady rate until told to stop, and return how many."""
+    """Append events at a steady rate until `stop` is set, and return how many."""
     futures = []
     began_s = time.monotonic()
     while not stop.is_set():
@@ -112,7 +112,7 @@ async def append(store: rewind.AsyncStore, stop: asyncio.Event) -> int:
 
 
 @pytest.mark.asyncio
-async def test_every_event_is_dealt_with_though_members_and_a_node_are_killed(
+async def test_every_event_is_handled_though_members_and_a_node_are_killed(
     cluster: RealCluster, make_workers: Any
 ) -> None:
     workers = make_workers(cluster.url, "mailer")
@@ -139,7 +139,7 @@ async def test_every_event_is_dealt_with_though_members_and_a_node_are_killed(
         count = await load
 
     expected = {(f"s{number % STREAMS}", number // STREAMS + 1) for number in range(count)}
-    await asyncio.to_thread(eventually, lambda: set(workers.done()) >= expected, "every event was dealt with")
+    await asyncio.to_thread(eventually, lambda: set(workers.done()) >= expected, "every event was handled")
     done = workers.done()
     assert set(done) == expected
     assert_in_order(done)
@@ -152,9 +152,9 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
         for number in range(30):
             store.append(f"s{number}", [NewEvent("T", b"")] * 3)
         workers.start("blocking")
-        # Of each partition the lowest event in hand is blamed for a death: so nothing is in hand before the deadly one.
-        eventually(lambda: len(set(workers.done())) == 90, "the first events were dealt with")
-        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows that all was dealt with")
+        # A crash is blamed on a partition's lowest in-flight event, so none may be in flight before the poison.
+        eventually(lambda: len(set(workers.done())) == 90, "the first events were handled")
+        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows that all was handled")
         deadly = store.append("s7", NewEvent("T", POISON))
         neighbours = [f"s{number}" for number in range(30) if store.partition_of(f"s{number}") == deadly.partition]
         for stream in neighbours:
@@ -168,7 +168,7 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
                 workers.start("blocking")
             return len(set(workers.done())) == 91 + len(neighbours) and store.group_status("mailer").lag == 0
 
-        eventually(all_done, "all but the deadly event were dealt with", patience_s=60.0)
+        eventually(all_done, "all but the deadly event were handled", timeout_s=60.0)
         parked = [each.event for each in store.parked("mailer")]
 
     assert [(event.partition, event.position) for event in parked] == [(deadly.partition, deadly.position)]
@@ -177,7 +177,7 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
 
 
 @pytest.mark.parametrize("client", ["blocking", "asyncio"])
-def test_a_group_goes_on_where_it_was_when_the_whole_cluster_comes_back(
+def test_a_group_resumes_where_it_was_when_the_whole_cluster_comes_back(
     cluster: RealCluster, make_workers: Any, client: str
 ) -> None:
     workers = make_workers(cluster.url, "mailer")
@@ -185,7 +185,7 @@ def test_a_group_goes_on_where_it_was_when_the_whole_cluster_comes_back(
         for number in range(50):
             store.append(f"s{number % 5}", NewEvent("T", b""))
         worker = workers.start(client)
-        eventually(lambda: len(set(workers.done())) == 50, "the first events were dealt with")
+        eventually(lambda: len(set(workers.done())) == 50, "the first events were handled")
         eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows")
         workers.kill(worker)
 
@@ -196,7 +196,7 @@ def test_a_group_goes_on_where_it_was_when_the_whole_cluster_comes_back(
         for number in range(50):
             store.append(f"s{number % 5}", NewEvent("T", b""))
         workers.start(client)
-        eventually(lambda: len(set(workers.done())) == 100, "the others were dealt with")
+        eventually(lambda: len(set(workers.done())) == 100, "the others were handled")
 
     assert max(Counter(workers.done()).values()) == 1
     assert_in_order(workers.done())

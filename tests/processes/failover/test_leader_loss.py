@@ -1,4 +1,4 @@
-"""A leader is killed, frozen or stopped under load: clients notice a pause, never a loss, a double or an old truth."""
+"""A leader is killed, frozen or stopped under load. Clients see a pause, but no loss, duplicate or stale read."""
 
 import asyncio
 import signal
@@ -16,11 +16,11 @@ from rewind_cluster.client_messages import ContextIs, Failed, FindContext, GetVe
 pytestmark = pytest.mark.processes
 
 FAR_US = 60_000_000
-WORKERS = 64  # so many that some are always answered by nobody when a leader ends
+WORKERS = 64  # enough that some appends are always in flight when a leader dies
 
 
 async def finish(cluster: RealCluster, record: Record) -> None:
-    """Stop the cluster once all nodes are level, and hold what they stored against what clients were told."""
+    """Stop the cluster once all nodes have caught up, and check the clients' history against the stored logs."""
     await asyncio.to_thread(cluster.wait_synced)
     cluster.stop()
     assert cluster.check(record) == []
@@ -29,14 +29,14 @@ async def finish(cluster: RealCluster, record: Record) -> None:
 
 
 @pytest.mark.asyncio
-async def test_appends_go_on_after_a_leader_was_killed_and_nothing_is_lost_or_doubled(cluster: RealCluster) -> None:
+async def test_appends_go_on_after_a_leader_was_killed_and_nothing_is_lost_or_duplicated(cluster: RealCluster) -> None:
     record = Record()
 
     async with append_load(cluster.url, record, workers=WORKERS) as load:
         for partition in (1, 2):
             victim = await asyncio.to_thread(cluster.leader, partition)
             await load.go_on(500)
-            cluster.kill(victim)  # no await since the load went on: much is under way
+            cluster.kill(victim)  # no await since the load went on: many appends are in flight
             await load.go_on(500)
             await asyncio.to_thread(cluster.wait_replaced, victim)
             await load.go_on(500)
@@ -46,7 +46,7 @@ async def test_appends_go_on_after_a_leader_was_killed_and_nothing_is_lost_or_do
 
 
 @pytest.mark.asyncio
-async def test_a_leader_stopped_in_good_order_exits_with_0_and_nothing_is_lost_or_doubled(cluster: RealCluster) -> None:
+async def test_a_leader_stopped_gracefully_exits_with_0_and_nothing_is_lost_or_duplicated(cluster: RealCluster) -> None:
     record = Record()
 
     async with append_load(cluster.url, record, workers=WORKERS) as load:
@@ -63,7 +63,7 @@ async def test_a_leader_stopped_in_good_order_exits_with_0_and_nothing_is_lost_o
 
 
 @pytest.mark.asyncio
-async def test_a_frozen_leader_is_replaced_and_answers_nothing_old_when_it_wakes(cluster: RealCluster) -> None:
+async def test_a_frozen_leader_is_replaced_and_serves_no_stale_read_when_it_wakes(cluster: RealCluster) -> None:
     record = Record()
 
     async with append_load(cluster.url, record, workers=WORKERS) as load, rewind.connect_async(cluster.url) as opened:
@@ -79,7 +79,7 @@ async def test_a_frozen_leader_is_replaced_and_answers_nothing_old_when_it_wakes
             asked = Recorder(record, context)
             begun_us = now_us()
             cluster.signal(frozen, signal.SIGSTOP)
-            # They lie in its sockets when it wakes, and it still takes itself for the leader.
+            # These requests wait in its sockets until it wakes, still believing that it leads.
             for request in range(2, 22):
                 client.send(GetVersion(request, 1, context, stream, True, 0, deadline_us))
             await asyncio.to_thread(cluster.wait_replaced, frozen)

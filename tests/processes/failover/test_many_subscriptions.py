@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 
 import pytest
-from real_cluster import PATIENCE_S, RealCluster
+from real_cluster import WAIT_MAX_S, RealCluster
 
 import rewind
 from rewind import AsyncStore, AsyncSubscription, NewEvent
@@ -25,10 +25,10 @@ def subscribe(store: AsyncStore, number: int) -> tuple[AsyncSubscription, list[s
 
 
 async def collect(subscription: AsyncSubscription, count: int) -> dict[str, list[int]]:
-    """Poll until so many events have come, and return their versions by stream."""
+    """Poll until `count` events have arrived, and return their versions by stream."""
     versions: dict[str, list[int]] = {}
     while count > 0:
-        for event in await subscription.poll(timeout=PATIENCE_S):
+        for event in await subscription.poll(timeout=WAIT_MAX_S):
             versions.setdefault(event.stream, []).append(event.version)
             count -= 1
     return versions
@@ -44,7 +44,7 @@ async def test_a_thousand_subscriptions_get_every_event_once_while_a_node_is_kil
 ) -> None:
     caplog.set_level(logging.INFO, "rewind.client")
     cluster = make_cluster(partitions=16).serve()
-    async with rewind.connect_async(cluster.url, timeout=PATIENCE_S) as store, asyncio.timeout(2 * PATIENCE_S):
+    async with rewind.connect_async(cluster.url, timeout=WAIT_MAX_S) as store, asyncio.timeout(2 * WAIT_MAX_S):
         await append_round(store)
         wishes = [subscribe(store, number) for number in range(1000)]
         past = await asyncio.gather(*(collect(each, len(streams)) for each, streams in wishes))

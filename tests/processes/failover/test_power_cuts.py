@@ -1,4 +1,4 @@
-"""All nodes end at once, again and again, in the middle of writing: what was acknowledged is there, once."""
+"""All nodes are repeatedly killed at once during writes. Every acknowledged append is stored exactly once."""
 
 import asyncio
 
@@ -17,7 +17,7 @@ MAJORITY = 2
 async def test_what_was_acknowledged_survives_three_power_cuts_of_all_nodes(cluster: RealCluster) -> None:
     record = Record()
 
-    # One client sends again what was under way, the other gives up before the nodes are back.
+    # One client retries its in-flight appends, the other gives up before the nodes are back.
     async with (
         append_load(cluster.url, record, workers=64) as load,
         append_load(cluster.url, record, workers=4, timeout_s=1.0),
@@ -43,5 +43,5 @@ async def test_an_acknowledged_event_is_on_a_majority_the_moment_it_is_acknowled
         cluster.kill_all()
         logs = cluster.read_logs()
 
-    # What the workers had under way has ended by now, most of it unknown.
+    # The workers' in-flight appends have ended by now, most with an unknown outcome.
     assert cluster.check(record, logs, copies=MAJORITY) == []

@@ -1,6 +1,6 @@
-"""Subscribers while one leader after the other is killed under load: nothing is missed, doubled or out of order.
+"""Subscribers while one leader after the other is killed under load: no event is missed, duplicated or reordered.
 
-`SOAK_KILLS` says how many leaders; `tox -e soak` has twenty, and then also asks that everyone is at the head in time.
+`SOAK_KILLS` sets the number of kills. `tox -e soak` has twenty, and also requires all to catch up within a second.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ KILLS = int(os.environ.get("SOAK_KILLS", "2"))
 AT_HEAD_S = 1.0 if SOAKING else 15.0  # short runs share their machine with other tests
 RATE = 150  # events a second in each context: the nodes and all clients share the machine
 BETWEEN_S = 1.0
-WISHES: list[tuple[type[Watcher], Wish]] = [
+WATCHERS: list[tuple[type[Watcher], Wish]] = [
     (AsyncWatcher, Wish("default")),
     (Watcher, Wish("default", types=TYPES[:1], prefix="even-")),
     (Watcher, Wish("journal")),
@@ -31,7 +31,7 @@ WISHES: list[tuple[type[Watcher], Wish]] = [
 
 
 async def kill_leaders(cluster: RealCluster, count: int) -> float:
-    """Kill so many leaders, let each come back but for the last, and return when that was killed."""
+    """Kill `count` leaders, restart all but the last, and return the time of the last kill."""
     for number in range(count):
         await asyncio.sleep(BETWEEN_S)
         victim = await asyncio.to_thread(cluster.leader, 1 + number % 3)
@@ -56,7 +56,7 @@ async def test_subscribers_of_every_kind_get_everything_once_and_in_order_while_
         await creator.create_context("journal", ordered=True)
         async with rewind.connect_async(cluster.url, context="journal", timeout=45) as journal:
             loads = {"default": Load(default, RATE), "journal": Load(journal, RATE)}
-            with watching(cluster.url, WISHES, hurry) as watchers:
+            with watching(cluster.url, WATCHERS, hurry) as watchers:
                 running = [asyncio.create_task(load.run()) for load in loads.values()]
                 killed = await kill_leaders(cluster, KILLS)
                 hurry.set()

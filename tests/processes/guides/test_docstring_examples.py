@@ -1,7 +1,7 @@
 """The examples in the public docstrings against a real cluster: each does what it shows.
 
-Each docstring has a context of its own, as `store`: a blocking one, or in an `Async…` class an asyncio one. `await`
-stands by itself there, as `python -m asyncio` takes it.
+Each docstring has a context of its own, as `store`: a blocking one, or in an `Async…` class an asyncio one. Top-level
+`await` is allowed, as in `python -m asyncio`.
 """
 
 import ast
@@ -63,7 +63,7 @@ async def outcome(source: str, names: dict[str, Any]) -> str:
 
 
 async def check(text: str, names: dict[str, Any]) -> None:
-    """Execute a docstring's examples one after the other, and hold what each prints against what it shows."""
+    """Execute a docstring's examples one after the other, and compare what each prints with what it shows."""
     checker = doctest.OutputChecker()
     for example in doctest.DocTestParser().get_examples(text):
         got = await outcome(example.source, names)

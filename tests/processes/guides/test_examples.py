@@ -95,7 +95,7 @@ projection.main(["--servers", {servers!r}, "--once", {file!r}])
 
 
 def die_before(statements: int, served: RealCluster, file: Path) -> None:
-    """Run the projection until it is about to execute its so many-th statement, and kill it there."""
+    """Run the projection until it is about to execute SQL statement number `statements`, and kill it there."""
     code = DYING.format(folder=str(EXAMPLES), statements=statements, servers=served.servers, file=str(file))
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -signal.SIGKILL
 
@@ -112,7 +112,7 @@ def table(file: Path) -> dict[str, tuple[int, int]]:
 
 
 class Meddler:
-    """A store in whose `append_many` something happens the first time."""
+    """A store that runs a callback before its first `append_many`."""
 
     def __init__(self, store: rewind.Store, meddle: Any) -> None:
         self.read = store.read
@@ -199,7 +199,7 @@ def test_the_projection_has_each_event_once_wherever_it_is_killed(
     assert {name: kept[name] for name in balances(bank, store)} == balances(bank, store)
 
 
-def test_the_projection_follows_what_comes_and_goes_on_after_a_kill(
+def test_the_projection_follows_new_events_and_resumes_after_a_kill(
     served: RealCluster, bank: ModuleType, store: rewind.Store, tmp_path: Path
 ) -> None:
     file = tmp_path / "accounts.sqlite"
@@ -219,7 +219,7 @@ def test_the_projection_follows_what_comes_and_goes_on_after_a_kill(
     assert {name: kept[name] for name in balances(bank, store)} == balances(bank, store)
 
 
-def test_the_projection_run_again_takes_in_nothing_twice(
+def test_the_projection_run_again_applies_nothing_twice(
     served: RealCluster, store: rewind.Store, tmp_path: Path
 ) -> None:
     file = tmp_path / "accounts.sqlite"
@@ -233,7 +233,7 @@ def test_the_projection_run_again_takes_in_nothing_twice(
     assert table(file) == kept
 
 
-def test_a_second_projection_into_the_same_table_is_told(
+def test_a_second_projection_into_the_same_table_is_refused(
     projection: ModuleType, store: rewind.Store, tmp_path: Path
 ) -> None:
     assert store.version("account-ada") > 0

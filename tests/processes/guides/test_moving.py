@@ -1,4 +1,4 @@
-"""The commands of `deploy/OPERATIONS.md` that move all events to another cluster, run as they stand there."""
+"""The commands of `deploy/OPERATIONS.md` that move all events to another cluster, run exactly as written."""
 
 import os
 import re
@@ -38,7 +38,7 @@ def register(cluster: RealCluster, context: str, customers: list[str]) -> None:
 
 
 def letters(cluster: RealCluster, context: str, count: int) -> list[str]:
-    """Return the customers that the first so many letters of a mailer go to."""
+    """Return the customers that the first `count` letters of a mailer go to."""
     written: list[str] = []
     with rewind.connect(cluster.servers, context=context) as store, store.group("mailer") as group:
         for delivery in group:

@@ -1,6 +1,6 @@
-"""What `deploy/RUNBOOK.md` shows is what nodes print: a cluster is broken in each of its ways, and held against it.
+"""The output shown in `deploy/RUNBOOK.md` is what nodes print when a cluster is broken in each of its ways.
 
-A block of the runbook names what it shows. Its lines, with `…` for what is different each time, must all be there.
+Each block of the runbook is named after its source. All its lines must appear there; `…` matches any text.
 """
 
 import re
@@ -30,20 +30,20 @@ pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
 RUNBOOK = Path(__file__).parents[3] / "deploy" / "RUNBOOK.md"
 SEED = 2  # with which no disk is in memory
-PATIENCE_S = 40.0
-LOOK_S = 0.05
+WAIT_MAX_S = 40.0
+POLL_S = 0.05
 LEFT_BYTES = 1 << 20
 
 
 @cache
 def blocks() -> dict[str, list[str]]:
-    """Return what the runbook shows, by name."""
+    """Return the runbook's output blocks, by name."""
     found = re.findall(r"^```text ([^\n]+)\n(.*?)^```", RUNBOOK.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     return {name: text.splitlines() for name, text in found}
 
 
 class Broken:
-    """A cluster that is being broken. `seen`: the blocks of the runbook that were held against it."""
+    """A cluster that is being broken. `seen`: the blocks of the runbook that have been verified."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -54,7 +54,7 @@ class Broken:
         return self.world.cluster.node(name)
 
     def begin(self) -> None:
-        """Look only at what logs say from now on."""
+        """Ignore all log lines written so far."""
         for node in self.world.cluster.nodes:
             self._read[node.name] = len(node.log_file.read_text())
 
@@ -76,31 +76,31 @@ class Broken:
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     def shows(self, block: str) -> None:
-        """Wait until what the runbook shows is shown."""
+        """Wait until all lines of a runbook block appear in the real output."""
         what, _, name = re.sub(r"^[^:]*: | afterwards$", "", block).rpartition(" ")
         look = {"log of": self.log, "readyz of": self.readyz, "status by": self.status}[what]
         lines = blocks()[block]
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while missing := [line for line in lines if not holds(look(name), line)]:
             assert time.monotonic() < give_up, f"{block}: {missing} is missing in\n{look(name)}"
             self.world.cluster.supervise()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         self.seen.add(block)
 
     def until(self, condition: Callable[[], bool], complaint: str) -> None:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
-            assert time.monotonic() < give_up, f"it never came to this: {complaint}"
-            time.sleep(LOOK_S)
+            assert time.monotonic() < give_up, f"timed out waiting until {complaint}"
+            time.sleep(POLL_S)
 
     def append(self, count: int = 60) -> None:
-        with rewind.connect(self.world.cluster.servers.split(","), timeout=PATIENCE_S) as store:
+        with rewind.connect(self.world.cluster.servers.split(","), timeout=WAIT_MAX_S) as store:
             for number in range(count):
                 store.append(f"order-{number}", new_event(0))
 
 
 def holds(text: str, line: str) -> bool:
-    """Return whether a line of the runbook stands in a text, wherever that is wrapped."""
+    """Return whether a line of the runbook appears in a text, however that is wrapped."""
     pattern = r".*?".join(re.escape(" ".join(piece.split())) for piece in line.split("…"))
     pattern = re.sub(r"(\\ )+", r"\\s+", pattern)
     joined = re.sub(r"[ \t]+", " ", text)
@@ -121,14 +121,14 @@ def broken_cluster(base: Path) -> Iterator[Broken]:
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broken]:
-    """Return a cluster for all tests that leave it whole."""
+    """Return a cluster for all tests that repair what they break."""
     with broken_cluster(tmp_path_factory.mktemp("shared")) as broken:
         yield broken
 
 
 @pytest.fixture
 def cluster(shared: Broken) -> Broken:
-    """Return it, with all that was said before forgotten."""
+    """Return the shared cluster once it is ready, ignoring its earlier log lines."""
     for node in shared.world.cluster.nodes:
         shared.until(lambda node=node: shared.world.cluster.complaint_of(node) is None, f"{node.name} is ready")  # type: ignore[misc]
     shared.begin()
@@ -139,7 +139,7 @@ def named(prefix: str) -> set[str]:
     return {name for name in blocks() if name.startswith(f"{prefix}:")}
 
 
-def test_a_cut_looks_like_that(cluster: Broken) -> None:
+def test_a_network_partition_matches_the_runbook(cluster: Broken) -> None:
     links = cluster.world.links
     others = [name for name in ("n1", "n2", "n3", "c1") if name != "n1"]
     cuts = [("n1", links.dropped(others)), *((other, links.dropped(["n1"])) for other in others)]
@@ -157,7 +157,7 @@ def test_a_cut_looks_like_that(cluster: Broken) -> None:
     assert named("cut") <= cluster.seen
 
 
-def test_a_power_failure_looks_like_that(cluster: Broken) -> None:
+def test_a_power_failure_matches_the_runbook(cluster: Broken) -> None:
     node = cluster.node("n3")
     assert isinstance(node.disk, LoopDisk)
     node.held += 1
@@ -165,7 +165,7 @@ def test_a_power_failure_looks_like_that(cluster: Broken) -> None:
 
     cluster.append(9)
     cluster.shows("power: log of n3")
-    cluster.until(lambda: not node.running, "n3 is down")  # it says why before it ends
+    cluster.until(lambda: not node.running, "n3 is down")  # it logs the reason before it exits
     assert node.exit_code() in DISK_ENDS
     cluster.shows("power: status by n2")
     cluster.begin()
@@ -176,7 +176,7 @@ def test_a_power_failure_looks_like_that(cluster: Broken) -> None:
     assert named("power") <= cluster.seen
 
 
-def test_a_full_disk_looks_like_that(cluster: Broken) -> None:
+def test_a_full_disk_matches_the_runbook(cluster: Broken) -> None:
     disk = cluster.node("n1").disk
     disk.fill(LEFT_BYTES)
 
@@ -189,7 +189,7 @@ def test_a_full_disk_looks_like_that(cluster: Broken) -> None:
     assert named("full") <= cluster.seen
 
 
-def test_too_many_connections_look_like_that(cluster: Broken) -> None:
+def test_too_many_connections_match_the_runbook(cluster: Broken) -> None:
     with crowded(cluster.world, cluster.node("n1")):
         for block in ("log of n1", "readyz of n1", "status by n2"):
             cluster.shows(f"crowd: {block}")
@@ -199,9 +199,9 @@ def test_too_many_connections_look_like_that(cluster: Broken) -> None:
     assert named("crowd") <= cluster.seen
 
 
-def test_damaged_data_looks_like_that(cluster: Broken) -> None:
+def test_damaged_data_matches_the_runbook(cluster: Broken) -> None:
     node = cluster.node("n1")
-    cluster.world.cluster.hold(node, SIGTERM)  # which leaves all that it has in its data file
+    cluster.world.cluster.hold(node, SIGTERM)  # a graceful stop leaves all data in the data file
     cluster.until(lambda: not node.running, "n1 is down")
     data = bytearray(node.disk.data_file.read_bytes())
     at = data.find(MARKER)
@@ -215,7 +215,7 @@ def test_damaged_data_looks_like_that(cluster: Broken) -> None:
     assert named("damage") <= cluster.seen
 
 
-def test_a_file_that_is_cut_short_and_a_node_without_its_data_look_like_that(tmp_path: Path) -> None:
+def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(tmp_path: Path) -> None:
     with broken_cluster(tmp_path) as cluster:
         node = cluster.node("n1")
         node.excuses |= DISK_ENDS

@@ -1,4 +1,4 @@
-"""From an open cluster to a secure one and back, and to another key and back: under load, and no call fails."""
+"""Securing a cluster, rotating its key, and undoing both: under load, and without a failed call."""
 
 import json
 import threading
@@ -8,7 +8,7 @@ from shutil import copy
 
 import pytest
 from keyed_cluster import KeyedCluster, command, key_command
-from real_cluster import PATIENCE_S, eventually
+from real_cluster import WAIT_MAX_S, eventually
 
 import rewind
 from rewind import NewEvent
@@ -23,10 +23,10 @@ RIGHTS = ("--append", "default", "--read", "default")
 
 @contextmanager
 def application(cluster, name, credentials):
-    """Append all the while, and follow that. Yields what waits until it has gone on; raises what any call has."""
+    """Append and subscribe continuously. Yield a function that waits for progress; raise any call's error."""
     ending, written = threading.Event(), []
     with (
-        rewind.connect(cluster.servers, credentials=credentials, timeout=PATIENCE_S) as store,
+        rewind.connect(cluster.servers, credentials=credentials, timeout=WAIT_MAX_S) as store,
         ThreadPoolExecutor() as threads,
         store.subscribe(prefix=name) as events,
     ):
@@ -61,7 +61,7 @@ def gets_in(cluster, credentials):
     return command("--servers", cluster.servers, "--credentials", credentials, "--timeout", 60, "status").code == 0
 
 
-def wait_told(cluster, text):
+def wait_for_security_line(cluster, text):
     """Wait for a line of the status and, as the guide asks, until all nodes have read the same key file."""
     eventually(lambda: text in (told := cluster.security()) and "differs" not in told, f"the status says: {text}")
 
@@ -73,19 +73,19 @@ def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):
         with application(cluster, "plain", "") as go_on:
             cluster.roll(cluster.half_open, go_on)
             file = cluster.user("billing", *RIGHTS)
-            wait_told(cluster, "clients have no credentials: ")
+            wait_for_security_line(cluster, "clients have no credentials: ")
 
         with application(cluster, "billing", file) as go_on:
             cluster.roll(cluster.locked, go_on)
             cluster.wait_secure()
-            wait_told(cluster, "files of billing still allow plain connections")
+            wait_for_security_line(cluster, "files of billing still allow plain connections")
             assert not gets_in(cluster, "")
 
             cluster.roll(cluster.half_open, go_on)
             assert gets_in(cluster, "")
             assert "wants credentials" in command("--servers", cluster.nodes[0].peer_address, "status").err
 
-            wait_told(cluster, "everybody is let in at n1, n2, n3")
+            wait_for_security_line(cluster, "everybody is let in at n1, n2, n3")
             cluster.admin("unsecure")
             cluster.roll(cluster.half_open, go_on)
             cluster.roll([], go_on)
@@ -100,14 +100,14 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
 
         with application(cluster, "billing", old_file) as go_on:
             key_command(cluster.key, "--add")
-            wait_told(cluster, "files of billing lack the new cluster key")
+            wait_for_security_line(cluster, "files of billing lack the new cluster key")
             key_command(cluster.key, "--cancel")
             eventually(lambda: cluster.security() == "", "all is as before")
 
             both = copy(key_command(cluster.key, "--add"), tmp_path / "both.key")
-            wait_told(cluster, "rewind user renew billing")
+            wait_for_security_line(cluster, "rewind user renew billing")
             cluster.admin("user", "renew", "--all")
-            wait_told(cluster, "restart the application with its renewed file")
+            wait_for_security_line(cluster, "restart the application with its renewed file")
             kept = command("--servers", cluster.servers, "--credentials", cluster.key, "user", "renew", *DROP_ALL)
             assert (kept.code, "kept the old keys of billing" in kept.err) == (1, True)
             key_command(cluster.key, "--swap")  # too early for the file in use, but its application learns the new key
@@ -117,10 +117,10 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
             assert [gets_in(cluster, each) for each in (old_key, old_file, new_file)] == [False, False, True]
 
             copy(both, cluster.key)
-            wait_told(cluster, "restart n1, n2, n3")
+            wait_for_security_line(cluster, "restart n1, n2, n3")
             cluster.roll(cluster.locked, go_on)
             assert gets_in(cluster, old_key)
 
         eventually(lambda: "restart the application" not in cluster.security(), "the old key is not in use")
         cluster.admin("user", "renew", *DROP_ALL)
-        wait_told(cluster, "run `rewind-node key FILE --swap`")
+        wait_for_security_line(cluster, "run `rewind-node key FILE --swap`")

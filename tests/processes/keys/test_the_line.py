@@ -1,4 +1,4 @@
-"""What somebody sees who records all that passes; and a client that meets a locked port for a while."""
+"""What an eavesdropper sees on the wire, and a plaintext client that meets an encrypted port for a while."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -41,7 +41,7 @@ async def tap(port, record, reader, writer):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_open", [True, False])
-async def test_names_and_data_are_on_the_line_only_where_ports_are_open(tmp_path, is_open):
+async def test_names_and_data_are_on_the_wire_only_where_ports_are_open(tmp_path, is_open):
     records = bytearray(), bytearray()  # of clients' ports, and of peers'
     async with AsyncExitStack() as stack:
         cluster = stack.enter_context(TappedCluster(tmp_path))
@@ -62,7 +62,7 @@ async def test_names_and_data_are_on_the_line_only_where_ports_are_open(tmp_path
     assert [secret in record for record in records for secret in (NAME.encode(), DATA)] == [is_open] * 4
 
 
-def test_a_plain_client_that_has_met_a_locked_port_reaches_the_open_one_that_follows(tmp_path):
+def test_a_plain_client_that_has_met_an_encrypted_port_reaches_the_open_one_that_follows(tmp_path):
     with KeyedCluster(tmp_path, nodes=1) as cluster:
         cluster.more = cluster.half_open
         with rewind.connect(cluster.serve().url, timeout=60) as store:

@@ -1,4 +1,4 @@
-"""A secure cluster of real nodes: who has a file gets in, and each wrong way gets its sentence."""
+"""Authentication and authorization on real nodes: valid credentials work, and each failure has its own message."""
 
 import json
 import stat
@@ -13,7 +13,7 @@ from rewind_node.local.local_cluster import complaint_of
 
 pytestmark = pytest.mark.processes
 
-FOR_EVER = 3000  # seconds, far more than a test may take: what ends has not waited for its timeout
+FOREVER_S = 3000  # seconds, far more than a test may take, so a call that fails has not waited for its timeout
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +30,7 @@ def mailer(secure):
 
 
 def complaint(*words):
-    said = command("--timeout", FOR_EVER, *words)
+    said = command("--timeout", FOREVER_S, *words)
     assert said.code == 1
     return said.err
 
@@ -51,7 +51,7 @@ def test_a_file_is_all_that_an_application_needs(secure, monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_a_member_of_a_group_needs_the_right_for_that_group(secure, mailer):
+async def test_a_member_of_a_group_needs_the_permission_for_that_group(secure, mailer):
     secure.admin("--context", "orders", "append", "order-2", "--type", "Paid", "--data", "2")
 
     async with rewind.connect_async(context="orders", credentials=mailer) as store:
@@ -62,7 +62,7 @@ async def test_a_member_of_a_group_needs_the_right_for_that_group(secure, mailer
                 await anext(aiter(group))
 
 
-def test_without_credentials(secure):
+def test_a_client_without_credentials_learns_how_to_get_them(secure):
     address = secure.nodes[0].address
 
     said = complaint("--servers", address, "status")
@@ -70,7 +70,7 @@ def test_without_credentials(secure):
     assert f"{address} wants credentials: give --credentials FILE; an administrator makes one: rewind user add" in said
 
 
-def test_with_another_clusters_key(secure, mailer, tmp_path):
+def test_a_wrong_cluster_key_is_reported_by_client_and_node(secure, mailer, tmp_path):
     lines = [line for line in mailer.read_text().splitlines() if not line.startswith("cluster-keys")]
     other = tmp_path / "other.rewind"
     other.write_text("\n".join([*lines, f'cluster-keys = ["{"12" * 32}"]']))
@@ -78,16 +78,16 @@ def test_with_another_clusters_key(secure, mailer, tmp_path):
     said = complaint("--credentials", other, "status")
 
     assert f"has another cluster key than {other}: is it the right cluster? If its key was changed: rewind user" in said
-    eventually(lambda: "it has another cluster key" in secure.nodes[0].log_file.read_text(), "the node tells, too")
+    eventually(lambda: "it has another cluster key" in secure.nodes[0].log_file.read_text(), "the node logs it too")
 
 
-def test_without_the_right(mailer):
+def test_a_missing_permission_is_reported_with_the_command_that_grants_it(mailer):
     said = complaint("--credentials", mailer, "--context", "orders", "append", "a", "--type", "A", "--data", "1")
 
     assert "mailer may read orders, not append to it: rewind user grant mailer --append orders" in said
 
 
-def test_at_a_node_without_a_key(secure, mailer, make_cluster):
+def test_a_client_with_credentials_refuses_a_node_without_a_key(secure, mailer, make_cluster):
     plain = make_cluster(nodes=1).serve()
 
     for file in (mailer, secure.key):
@@ -96,7 +96,7 @@ def test_at_a_node_without_a_key(secure, mailer, make_cluster):
         assert f"{plain.servers} does not encrypt, and {file} wants it: give the node its key" in said
 
 
-def test_at_what_speaks_no_zeromq(secure, mailer):
+def test_a_port_that_speaks_no_zeromq_is_reported(secure, mailer):
     for credentials in ("", mailer):
         said = complaint("--servers", secure.nodes[0].http_address, "--credentials", credentials, "status")
 
@@ -112,7 +112,7 @@ def test_one_address_that_refuses_does_not_keep_a_client_from_the_others(secure,
 def test_removing_a_user_ends_what_it_has_open_and_nothing_of_others(secure):
     goes, stays = (secure.user(name, "--read", "default", "--append", "default") for name in ("goes", "stays"))
     with (
-        rewind.connect(credentials=goes, timeout=FOR_EVER) as gone,
+        rewind.connect(credentials=goes, timeout=FOREVER_S) as gone,
         rewind.connect(credentials=stays) as staying,
         gone.subscribe() as ended,
         staying.subscribe() as going_on,
@@ -135,7 +135,7 @@ def test_removing_a_user_ends_what_it_has_open_and_nothing_of_others(secure):
     assert f"does not know the key of {goes}: ask for a new file: rewind user renew goes" in said
 
 
-def test_a_right_that_is_revoked_takes_no_other_with_it(secure):
+def test_revoking_one_permission_leaves_the_others(secure):
     secure.admin("context", "create", "stock")
     file = secure.user("clerk", "--read", "stock", "--append", "stock")
     with rewind.connect(context="stock", credentials=file) as store, store.subscribe() as events:
@@ -152,7 +152,7 @@ def test_a_right_that_is_revoked_takes_no_other_with_it(secure):
             next(events)
 
 
-def test_both_keys_of_a_user_hold_until_one_is_dropped(secure, tmp_path, monkeypatch):
+def test_both_keys_of_a_user_are_valid_until_one_is_dropped(secure, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def holding(*step):
@@ -178,16 +178,16 @@ def test_a_file_is_never_overwritten_and_no_user_is_added_without_its_file(secur
     assert "twin" not in secure.admin("user", "list")
 
 
-def test_lists_tell_who_is_there_and_who_did_what_and_nothing_holds_a_secret(secure, mailer):
+def test_lists_show_users_and_audit_entries_and_logs_hold_no_secret(secure, mailer):
     token = secure.admin("token", "add", "browser", "--read", "orders").strip()
     with rewind.connect(context="orders", credentials=mailer) as store:
         store.version("somebodys-name")
         eventually(lambda: "connections from 127.0.0.1" in secure.admin("user", "list"), "mailer is seen")
 
-    deeds = [json.loads(line) for line in secure.admin("user", "log", "--json").splitlines()]
+    entries = [json.loads(line) for line in secure.admin("user", "log", "--json").splitlines()]
     logs = "".join(node.log_file.read_text() for node in secure.nodes)
 
-    added = next(deed for deed in deeds if deed["what"] == "added mailer: read orders, consume orders/mail-*")
+    added = next(entry for entry in entries if entry["what"] == "added mailer: read orders, consume orders/mail-*")
     assert (added["by"], added["host"]) == ("(administrator)", "127.0.0.1")
     assert json.loads(secure.admin("token", "list", "--json")) == {"token": "browser", "read": ["orders"]}
     assert "a client uses a context" in logs
@@ -207,6 +207,6 @@ def test_a_node_without_the_clusters_key_does_not_join_and_says_why(secure, tmp_
 
         stranger.start()
 
-        eventually(lambda: sentence.format(seed) in complaint_of(node), "/readyz tells")
-        eventually(lambda: node.log_file.read_text().count(sentence.format(seed)) == 1, "the log tells, once")
+        eventually(lambda: sentence.format(seed) in complaint_of(node), "/readyz reports it")
+        eventually(lambda: node.log_file.read_text().count(sentence.format(seed)) == 1, "the log reports it once")
     assert "n4" not in secure.admin("node", "list")

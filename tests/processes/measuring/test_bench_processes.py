@@ -19,30 +19,30 @@ from rewind_node.local.local_cluster import LocalNode
 
 pytestmark = pytest.mark.processes
 
-PATIENCE_S = 120.0
+WAIT_MAX_S = 120.0
 Run = Callable[..., dict[str, Any]]
 
 
 def command(cluster: RealCluster, *words: str, context: str | None = None) -> list[str]:
-    """Return a benchmark's command line. Without a context it makes the one of benchmarks."""
+    """Return a benchmark's command line. Without a context it uses `bench`."""
     where = ["--servers", cluster.servers, *(["--context", context] if context else [])]
     return [sys.executable, "-m", "rewind", *where, "--json", "bench", *words]
 
 
 def knows_processes(cluster: RealCluster, node: LocalNode) -> bool:
-    """Return whether a node has heard the process IDs of all: nodes tell each other once a second."""
+    """Return whether a node knows all process IDs, which nodes exchange once a second."""
     status = cluster.status_of(node)
     return status is not None and all(row["pid"] for row in status["nodes"])
 
 
 @pytest.fixture
 def bench(served: RealCluster, context: str) -> Run:
-    """Return a function that runs a benchmark, in the test's own context if not told otherwise, and what it found."""
+    """Return a function that runs a benchmark, by default in the test's own context, and returns its results."""
     eventually(lambda: all(knows_processes(served, node) for node in served.nodes), "all process IDs are known")
 
     def run(*words: str, context: str | None = context) -> dict[str, Any]:
         line = command(served, *words, context=context)
-        result = subprocess.run(line, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+        result = subprocess.run(line, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
         assert result.returncode == 0, result.stderr
         assert "machine: " in result.stderr
         found: dict[str, Any] = json.loads(result.stdout)
@@ -147,7 +147,7 @@ def test_leaders_are_killed_and_their_loss_is_measured(cluster: RealCluster) -> 
                 watch._look_after(node)
             return process.poll() is not None
 
-        eventually(over, "the benchmark ends", PATIENCE_S)
+        eventually(over, "the benchmark ends", WAIT_MAX_S)
         assert process.stdout is not None
         assert process.stderr is not None
         assert process.returncode == 0, process.stderr.read()
@@ -175,7 +175,7 @@ def test_a_stopped_leader_goes_on_even_if_the_benchmark_is_interrupted(cluster: 
         )
         process.send_signal(signal.SIGINT)
 
-        code = process.wait(PATIENCE_S)
+        code = process.wait(WAIT_MAX_S)
 
     assert code == 130
     eventually(lambda: all(node.status() != psutil.STATUS_STOPPED for node in nodes), "all nodes go on")
@@ -189,7 +189,7 @@ def test_an_interrupted_benchmark_leaves_no_process_behind(served: RealCluster, 
         clients = parent.children()
         os.kill(process.pid, signal.SIGINT)
 
-        _, said = process.communicate(timeout=PATIENCE_S)
+        _, said = process.communicate(timeout=WAIT_MAX_S)
 
     assert process.returncode == 130
     assert "Traceback" not in said
@@ -211,7 +211,7 @@ def test_clients_end_when_what_started_them_is_killed(served: RealCluster, conte
 def test_no_cluster_is_one_line_and_exit_code_1() -> None:
     words = [sys.executable, "-m", "rewind", "--servers", "127.0.0.1:1", "--timeout", "0.5", "bench", "append"]
 
-    result = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
 
     assert result.returncode == 1
     assert result.stdout == ""

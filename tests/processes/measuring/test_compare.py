@@ -15,13 +15,13 @@ pytestmark = pytest.mark.processes
 
 PROGRAM = Path(__file__).parents[3] / "deploy" / "benchmarks" / "compare.py"
 QUICK = ["--stores", "rewind", "--seconds", "0.3", "--warm-up", "0.1", "--events", "500"]
-PATIENCE_S = 200.0
+WAIT_MAX_S = 200.0
 
 
 def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
     words = [sys.executable, str(PROGRAM), *QUICK, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md")]
 
-    result = subprocess.run(words, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    result = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
 
     assert result.returncode == 0, result.stderr
     text = (tmp_path / "RESULTS.md").read_text()
@@ -44,12 +44,12 @@ def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None
     environment = os.environ | {"TMPDIR": str(temporary)}
     with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         parent = psutil.Process(process.pid)
-        eventually(lambda: len(parent.children()) == 5, "three nodes and two clients run", PATIENCE_S)
+        eventually(lambda: len(parent.children()) == 5, "three nodes and two clients run", WAIT_MAX_S)
         children = parent.children(recursive=True)
         assert list(temporary.iterdir())
         process.send_signal(signal.SIGTERM)
 
-        _, said = process.communicate(timeout=PATIENCE_S)
+        _, said = process.communicate(timeout=WAIT_MAX_S)
 
     assert process.returncode == 130
     assert "Traceback" not in said
@@ -58,7 +58,7 @@ def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None
     assert list(temporary.iterdir()) == []
 
 
-def test_a_store_that_nobody_knows_is_wrong_usage() -> None:
+def test_an_unknown_store_is_a_usage_error() -> None:
     result = subprocess.run(
         [sys.executable, str(PROGRAM), "--stores", "rewind,abacus"], capture_output=True, text=True, check=False
     )

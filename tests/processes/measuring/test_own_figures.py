@@ -14,13 +14,13 @@ from real_cluster import eventually
 pytestmark = pytest.mark.processes
 
 FOLDER = Path(__file__).parents[3] / "deploy" / "benchmarks"
-PATIENCE_S = 200.0
+WAIT_MAX_S = 200.0
 SCALING = ["--seconds", "0.3", "--idle-seconds", "0.2", "--rate", "50", "--partitions", "1,2", "--under-way", "600"]
 
 
 def run(program: str, *words: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(FOLDER / program), *words]
-    return subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
 
 
 def test_partitions_are_measured_one_number_after_the_other(tmp_path: Path) -> None:
@@ -66,12 +66,12 @@ def test_an_interrupted_measurement_leaves_nothing_behind(tmp_path: Path) -> Non
     words = [sys.executable, str(FOLDER / "catch_up.py"), "--bytes", "300000", "--rate", "50", "--around", "600"]
     with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         parent = psutil.Process(process.pid)
-        eventually(lambda: len(parent.children()) >= 4, "nodes and clients run", PATIENCE_S)
+        eventually(lambda: len(parent.children()) >= 4, "nodes and clients run", WAIT_MAX_S)
         children = parent.children(recursive=True)
         assert list(tmp_path.iterdir())
         process.send_signal(signal.SIGTERM)
 
-        _, said = process.communicate(timeout=PATIENCE_S)
+        _, said = process.communicate(timeout=WAIT_MAX_S)
 
     assert process.returncode == 130
     assert "Traceback" not in said

@@ -1,7 +1,7 @@
-"""A socket is told that its connection has dropped between the first frame of a message and the second.
+"""A program in which a socket learns of a dropped connection between the two frames of a message.
 
-`dropped_between_frames.py client|node`: a socket as a client makes them, or a node's link. ZeroMQ looks for such news
-at every hundredth receive that finds something, so one of a hundred messages is enough.
+`dropped_between_frames.py client|node` uses a client's socket or a node's link. ZeroMQ processes such notices at every
+hundredth successful receive, so a hundred messages are enough to hit one.
 """
 
 import os
@@ -14,24 +14,24 @@ from rewind.core.connections import Work
 from rewind.engine.sockets import Link, Sockets
 from rewind_node.transport import Transport
 
-RECEIVES_TO_NEWS = 100
-PATIENCE_MS = 20_000
+RECEIVES_PER_CHECK = 100
+TIMEOUT_MS = 20_000
 
 
-class Nobody:
-    """A core and a shell that are told nothing."""
+class Stub:
+    """A stub for the core and the shell."""
 
     def watch(self, _: object) -> None:
-        """Ask for nothing."""
+        """Do nothing."""
 
     def wake(self) -> None:
-        """Sleep on."""
+        """Do nothing."""
 
 
 def dial_as_client(address: str) -> tuple[Any, Any, object]:
     links: list[Link] = []
-    nobody = Nobody()
-    sockets = Sockets(nobody, links.append, links.remove, nobody.wake)  # type: ignore[arg-type]
+    stub = Stub()
+    sockets = Sockets(stub, links.append, links.remove, stub.wake)  # type: ignore[arg-type]
     sockets.carry_out(Work(sockets={address: 1}))
     return links[0].dealer, links[0].monitor, sockets
 
@@ -44,7 +44,7 @@ def dial_as_node(address: str) -> tuple[Any, Any, object]:
 
 
 def main(kind: str) -> None:
-    """Drop the connection in the worst moment, and say so if that went well."""
+    """Drop the connection at the worst moment, and print `alive` if the process survives."""
     server: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     router = server.socket(zmq.ROUTER)
     address = f"127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
@@ -56,11 +56,11 @@ def main(kind: str) -> None:
     while monitor.poll(0):
         monitor.recv_multipart()  # the handshake
 
-    for _ in range(RECEIVES_TO_NEWS):
+    for _ in range(RECEIVES_PER_CHECK):
         router.send_multipart([route, b"first", b"second"])
-    server.destroy(PATIENCE_MS)  # once all of that is sent
-    assert monitor.poll(PATIENCE_MS), "the drop was not noticed"
-    for _ in range(RECEIVES_TO_NEWS - 1):
+    server.destroy(TIMEOUT_MS)  # once all of that is sent
+    assert monitor.poll(TIMEOUT_MS), "the drop was not noticed"
+    for _ in range(RECEIVES_PER_CHECK - 1):
         dealer.recv(zmq.NOBLOCK)
     assert dealer.getsockopt(zmq.RCVMORE)
     assert dealer.recv(zmq.NOBLOCK) == b"second"
@@ -70,4 +70,4 @@ def main(kind: str) -> None:
 
 if __name__ == "__main__":
     main(sys.argv[1])
-    os._exit(0)  # the sockets are left as they are: what was asked has been answered
+    os._exit(0)  # the test is over, so the sockets are not closed

@@ -1,4 +1,4 @@
-"""No connection that drops ends a process, whatever it is doing just then."""
+"""A dropped connection never crashes a process, whenever it happens."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Whatever is thrown at a node's addresses, it lives on, its clients notice nothing and its memory stays bounded."""
+"""Malformed input at a node's ports: the node survives, its clients notice nothing, and its memory stays bounded."""
 
 import asyncio
 import random
@@ -26,7 +26,7 @@ from rewind_node.local.local_cluster import HOST, LocalNode
 pytestmark = pytest.mark.processes
 
 SEED = 20_240_607
-GROWTH_BYTES_MAX = 96 << 20  # what is under way in sockets, a few messages of the largest size, and the load's own
+GROWTH_BYTES_MAX = 96 << 20  # data in socket buffers, a few messages of the largest size, and the load's own
 ZMTP_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00NULL" + bytes(16) + b"\x00" + bytes(31)
 
 
@@ -46,7 +46,7 @@ class Garbage:
         return self._random.randbytes(self._random.randint(1, size_max))
 
     def value(self, depth: int = 0) -> Any:
-        """Return anything that msgpack can say."""
+        """Return any value that msgpack can encode."""
         kind = self._random.randrange(9 if depth < 3 else 6)
         items = self._random.randrange(9)
         return (
@@ -93,7 +93,7 @@ class Garbage:
 def hello_of_a_node(cluster: RealCluster, node: LocalNode) -> PeerHello:
     """Return the first message that a node of this cluster would send on another connection."""
     with RawPeer(node.peer_address) as stranger:
-        stranger.send(PeerStatus("", 0, "", [], []))  # whoever begins without a hello is told who is there
+        stranger.send(PeerStatus("", 0, "", [], []))  # the reply to a missing hello carries the node's nonce
         nonce = stranger.receive(PeerHelloRequired)[0].nonce
     status = cluster.status() or {}
     row = next(row for row in status["nodes"] if row["name"] == node.name)
@@ -198,7 +198,7 @@ def test_a_client_that_asks_and_never_reads_does_not_fill_the_node_s_memory(serv
             context = greedy.receive(ContextIs)[0].number
             for request in range(2, 302):
                 greedy.send(ReadStream(request, 1, context, stream, 0, 1, 1 << 20, False, True, 0, deadline_us))
-            # Each answer to another client is a turn of the node's loop, in which it takes up to 256 requests.
+            # Each reply to another client takes one loop iteration, in which the node reads up to 256 requests.
             grown = []
             for _ in range(200):
                 assert store.version(stream) == 1

@@ -1,4 +1,4 @@
-"""HTTP on a real node: health, metrics and status tell the truth, and a flood of requests stops no append."""
+"""HTTP on a real node: health, metrics and status are accurate, and a flood of requests stops no append."""
 
 import json
 import threading
@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from append_load import append_load
 from keyed_cluster import KeyedCluster
-from real_cluster import PATIENCE_S, RealCluster, eventually
+from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record
 
 import rewind
@@ -24,20 +24,20 @@ FLOODERS = 8
 
 
 def get(node: LocalNode, path: str, **headers: str) -> tuple[int, str]:
-    with closing(HTTPConnection(HOST, node.port + 2, timeout=PATIENCE_S)) as connection:
+    with closing(HTTPConnection(HOST, node.port + 2, timeout=WAIT_MAX_S)) as connection:
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         return response.status, response.read().decode()
 
 
 def nodes_by(node: LocalNode) -> list[tuple[str, int | None, str]]:
-    """Return names, process IDs and states of all nodes by the word of one."""
+    """Return names, process IDs and states of all nodes according to one."""
     status = json.loads(get(node, "/api/status")[1])
     return [(row["name"], row["pid"], row["state"]) for row in status["nodes"]]
 
 
 def partitions_by(node: LocalNode) -> list[dict[str, Any]]:
-    """Return the partitions by the word of one node, which has heard of those it does not lead a while ago."""
+    """Return the partitions according to one node. Its rows for those that it does not lead can be stale."""
     return json.loads(get(node, "/api/status")[1])["partitions"]
 
 
@@ -64,7 +64,7 @@ def test_health_metrics_and_status_answer_on_every_node(served: RealCluster) -> 
     up = [(node.name, node.pid, "up") for node in served.nodes]
     for node in served.nodes:
         eventually(lambda node=node: nodes_by(node) == up, "each node has heard of the others")
-    eventually(lambda: all(map(holds_all, partitions_by(served.nodes[0]))), "each leader has told of full replicas")
+    eventually(lambda: all(map(holds_all, partitions_by(served.nodes[0]))), "each leader has reported full replicas")
     partitions = partitions_by(served.nodes[0])
     assert [row["partition"] for row in partitions] == [0, 1, 2, 3]
 
@@ -107,7 +107,7 @@ def test_a_token_shows_the_events_of_its_context_until_it_is_removed(tmp_path: P
 
 @contextmanager
 def flood(node: LocalNode) -> Iterator[list[int]]:
-    """Ask as fast as a node answers, over many connections, while the context lasts; yield the codes that came."""
+    """Send requests as fast as a node answers, over many connections, and yield the list of status codes."""
     codes: list[int] = []
     over = threading.Event()
 

@@ -1,7 +1,7 @@
-"""Real sockets on lines that are slow or cut, and names that lead to new kinds of addresses.
+"""Real sockets on slow or cut links, and host names that resolve to IPv6 addresses.
 
 Each test runs this file as a program, in a network of its own: `test_slow_lines.py large|vanished|named DIRECTORY`. It
-prints what came out.
+prints the result.
 """
 
 import os
@@ -22,15 +22,15 @@ from rewind_node.transport import transport
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 RATE = "100mbit"
-EVENTS = [NewEvent("Scanned", bytes(1_000_000))] * 7  # 1.8 s for the three ways that it takes at that rate
-SOONER = 10  # times as soon as it is, a machine is taken for gone
+EVENTS = [NewEvent("Scanned", bytes(1_000_000))] * 7  # 1.8 s for its three transfers at that rate
+SPEED_UP = 10  # the factor by which TCP timeouts are shortened
 CLIENTS = 5
 
 
 def run(command: str) -> None:
-    """Run a command of root's."""
+    """Run a command that needs root."""
     subprocess.run(command.split(), check=True)
 
 
@@ -51,13 +51,13 @@ def large(directory: Path) -> str:
             store.append("scan-0", EVENTS[0])
             before = elections(cluster)
             run(f"tc qdisc add dev lo root tbf rate {RATE} burst 256k latency 100ms")
-            versions = [store.append("scan-1", EVENTS, timeout=PATIENCE_S).version for _ in range(2)]
+            versions = [store.append("scan-1", EVENTS, timeout=WAIT_MAX_S).version for _ in range(2)]
             run("tc qdisc del dev lo root")
         return f"{versions}, {elections(cluster) - before} elections"
 
 
 class Sockets:
-    """A node's sockets, and what they tell."""
+    """A node's sockets, and the events that they report."""
 
     def __init__(self) -> None:
         self.transport = transport.Transport("127.0.0.1:7070", "[::1]:7071")
@@ -66,7 +66,7 @@ class Sockets:
 
     def until(self, condition: Callable[[], bool], dialled: frozenset[str] = frozenset()) -> None:
         """Run them until a condition holds."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_MAX_S
         while not condition():
             assert time.monotonic() < give_up, (self.up, self.heard)
             self.transport.dial(set(dialled))
@@ -80,7 +80,7 @@ class Sockets:
 
 def vanished(_directory: Path) -> str:
     """Let clients vanish with their machine, and wait until no descriptor is left of them."""
-    transport.TCP_OPTIONS = tuple((option, max(1, value // SOONER)) for option, value in transport.TCP_OPTIONS)
+    transport.TCP_OPTIONS = tuple((option, max(1, value // SPEED_UP)) for option, value in transport.TCP_OPTIONS)
     node = Sockets()
     node.until(lambda: True)
     before = descriptors()
@@ -101,7 +101,7 @@ def vanished(_directory: Path) -> str:
 
 
 def descriptors() -> int:
-    """Return how many this process has."""
+    """Return the number of this process's open file descriptors."""
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
@@ -126,7 +126,7 @@ def named(directory: Path) -> str:
         pytest.param(named, "both.test:7071 new.test:7071", id="names with IPv6 addresses"),
     ],
 )
-def test_a_node_bears(part: Callable[[Path], str], outcome: str, tmp_path: Path) -> None:
+def test_a_node_copes_with(part: Callable[[Path], str], outcome: str, tmp_path: Path) -> None:
     command = ["unshare", "--net", "--mount", sys.executable, __file__, part.__name__, str(tmp_path)]
 
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

@@ -1,1 +1,1 @@
-"""Breaking real nodes on purpose: processes, network, disks, clocks and clients, by a seed, and the verdict on it."""
+"""The chaos harness: seeded faults in real processes, networks, disks, clocks and clients, and the final checks."""

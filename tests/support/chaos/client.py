@@ -1,14 +1,14 @@
-"""One client process of a run: workers, subscribers and members of groups on the blocking or the asyncio client.
+"""A client process of a chaos run: workers, subscribers and group members on the blocking or the asyncio client.
 
     python -m chaos.client SERVERS JOURNAL KEPT KIND CLIENT SEED PAUSE_MS BUG
 
-`CLIENT` is the number of its first client of the history, `KEPT` the directory with its checkpoints, which outlive it,
-`BUG` one that is planted in it, or nothing.
-It is told what to do on standard input and answers on standard output, a line each:
+`CLIENT` is its first client ID in the history. `KEPT` is the directory of its checkpoints, which outlive the process.
+`BUG` names a bug to plant in it, or is empty.
+It reads commands from standard input and replies on standard output, one line each:
 
     stop    no new appends and reads                          → stopped
     arrive  subscribe until the last events have come         → arrived
-    end     leave the groups, close, end with exit code 0
+    end     leave the groups, close, exit with code 0
 """
 
 import asyncio
@@ -30,16 +30,16 @@ from chaos.wishes import CONTEXTS, GROUPS
 from chaos.work import Beliefs, Worker
 from rewind import RewindError
 
-CLIENTS_MAX = 1000  # of the history in one process
+CLIENTS_MAX = 1000  # client IDs in one process
 WORKERS = 7
 SUBSCRIBERS = 2  # in each context
 CONNECT_S = 5.0
-AGAIN_S = 0.2
-LOOK_S = 0.05
+RETRY_S = 0.2
+POLL_S = 0.05
 
 
 class Process:
-    """What this process runs, and what it is told."""
+    """The jobs of this process, and the commands that control them."""
 
     def __init__(self, servers: str, journal: str, kept: str, client: str, seed: str, pause_ms: str) -> None:
         self._servers = servers.split(",")
@@ -76,14 +76,14 @@ class Process:
             try:
                 return rewind.connect(self._servers, context=context, timeout=CONNECT_S)
             except RewindError:
-                time.sleep(AGAIN_S)
+                time.sleep(RETRY_S)
 
     async def _connect_async(self, context: str) -> rewind.AsyncStore:
         while True:
             try:
                 return await rewind.connect_async(self._servers, context=context, timeout=CONNECT_S)
             except RewindError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
 
     def _jobs(self, shells: dict[str, Shell]) -> Sequence[Job]:
         beliefs = {name: Beliefs() for name in CONTEXTS}
@@ -111,40 +111,40 @@ class Process:
         ]
         self._consumers = [*self._subscribers, *members]
         jobs += [consumer.run for consumer in self._consumers]
-        threading.Thread(target=self._obey, daemon=True).start()
+        threading.Thread(target=self._read_commands, daemon=True).start()
         return jobs
 
     async def _work(self, worker: Worker) -> None:
         await worker.run()
         self._working -= 1
 
-    # Orders.
+    # Commands.
 
-    def _obey(self) -> None:
+    def _read_commands(self) -> None:
         for line in sys.stdin:
             if line == "stop\n":
                 self._stopping = True
-                self._say_when("stopped", lambda: self._working == 0)
+                self._reply_when("stopped", lambda: self._working == 0)
             elif line == "arrive\n":
                 for consumer in self._consumers:
                     consumer.hurry()
-                self._say_when("arrived", lambda: all(each.arrived for each in self._subscribers))
+                self._reply_when("arrived", lambda: all(each.arrived for each in self._subscribers))
             elif line == "end\n":
                 for consumer in self._consumers:
                     consumer.finish()
 
     @staticmethod
-    def _say_when(word: str, condition: Any) -> None:
+    def _reply_when(word: str, condition: Any) -> None:
         def wait() -> None:
             while not condition():
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
             print(word, flush=True)  # noqa: T201 - the harness reads it
 
         threading.Thread(target=wait, daemon=True).start()
 
 
 def main(servers: str, journal: str, kept: str, kind: str, client: str, seed: str, pause_ms: str, bug: str) -> None:
-    """Run until told to end."""
+    """Run until the command `end` arrives."""
     with having(bug):
         process = Process(servers, journal, kept, client, seed, pause_ms)
         if kind == "blocking":

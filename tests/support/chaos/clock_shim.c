@@ -1,4 +1,4 @@
-/* A wall clock that is wrong and a monotonic one that goes too fast, for a process that is started with this preloaded.
+/* An LD_PRELOAD library that offsets a process's wall clock and speeds up its monotonic clock.
  *
  * CHAOS_CLOCK names a file of five 64-bit integers, mapped by the process and written by the harness at any time:
  *
@@ -8,8 +8,8 @@
  *     anchor: at this true monotonic time, ns
  *     shown:  the clock showed this, ns
  *
- * Only what a clock reads is changed. Waits (poll, epoll, nanosleep) are the kernel's and take their true time. Those that
- * end at a time of the monotonic clock, as Python's do, are made to end when that is as far away in truth as it is shown.
+ * Only clock readings change. Relative waits (poll, epoll, nanosleep) take their true time. An absolute deadline on the
+ * monotonic clock, as Python uses, is converted so that the wait lasts as long as the caller meant it to.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -60,7 +60,7 @@ static int64_t scaled(int64_t ns)
     }
 }
 
-/* The harness reads the time before it writes a new anchor. Whoever reads in between must not see the clock go back. */
+/* The harness reads the time before it writes a new anchor. A reader in between must not see the clock go back. */
 static int64_t monotonic(int64_t ns)
 {
     static int64_t latest;
@@ -92,7 +92,7 @@ static int64_t true_monotonic(void)
     return now.tv_sec * NS + now.tv_nsec;
 }
 
-/* How long it is, from now on, until the clock that is shown would show a time if it went right. */
+/* The time from now until the shown clock would reach a deadline at normal speed. */
 static int64_t left_until(const struct timespec *shown, int64_t now)
 {
     int64_t left = shown->tv_sec * NS + shown->tv_nsec - monotonic(now);

@@ -1,7 +1,7 @@
-"""The clocks of a node, to be set wrong while it runs: a small library that is preloaded, and the file it reads.
+"""Clock faults for a running node: a small preloaded library, and the file that controls it.
 
-The library is compiled for the run from `clock_shim.c`, which tells the file's layout. Of the monotonic clock only its
-speed changes, never what it shows at the moment: it does not jump, and never goes back.
+The library is compiled for each run from `clock_shim.c`, which documents the file's layout. Only the speed of the
+monotonic clock changes, so it never jumps or goes back.
 """
 
 import mmap
@@ -35,26 +35,26 @@ class Clock:
         self._write()
 
     def _write(self) -> None:
-        """Write all of it, with an odd version meanwhile, so that nobody computes with one half of it."""
+        """Write all fields as a seqlock does: the version is odd meanwhile, so that no reader uses half an update."""
         self._mapped[: VERSION.size] = VERSION.pack(self._version + 1)
         self._mapped[VERSION.size :] = LAYOUT.pack(self._wall_ns, self._speed, self._anchor_ns, self._shown_ns)
         self._version += 2
         self._mapped[: VERSION.size] = VERSION.pack(self._version)
 
     def set_wall(self, ahead_s: float) -> None:
-        """Let the wall clock be so far ahead of the truth."""
+        """Set the wall clock ahead of the true time."""
         self._wall_ns = int(ahead_s * 1e9)
         self._write()
 
     def set_speed(self, thousandths: int) -> None:
-        """Let the monotonic clock go at another speed from now on."""
+        """Change the speed of the monotonic clock from now on."""
         now_ns = time.monotonic_ns()
         self._shown_ns += (now_ns - self._anchor_ns) * self._speed // RIGHT
         self._anchor_ns, self._speed = now_ns, thousandths
         self._write()
 
     def environment(self, shim: Path) -> dict[str, str]:
-        """Return what a process needs in its environment to have these clocks."""
+        """Return the environment variables that give a process these clocks."""
         return {"LD_PRELOAD": str(shim), "CHAOS_CLOCK": str(self.path)}
 
 
@@ -66,7 +66,7 @@ def compile_shim(directory: Path) -> Path:
 
 
 def why_unavailable(directory: Path) -> str:
-    """Return why clocks cannot be set wrong on this machine; nothing if they can. Tries it, in a directory."""
+    """Try a clock fault in a directory. Return why it does not work on this machine, or ""."""
     if shutil.which("gcc") is None:
         return "gcc is not installed"
     try:

@@ -1,23 +1,23 @@
-"""Other programs that the harness needs: run to their end, and their complaint told where they fail."""
+"""External commands that the harness runs, with their error message if they fail."""
 
 import subprocess
 from collections.abc import Sequence
 
-PATIENCE_S = 30.0
+WAIT_MAX_S = 30.0
 
 
 class CommandError(Exception):
-    """A program that the harness needs has failed; the message is its complaint."""
+    """An external command has failed."""
 
 
 def run(*command: str, given: str = "") -> str:
-    """Run a command of the system with something on its standard input, and return what it prints."""
+    """Run a command with `given` as its standard input, and return its output."""
     try:
-        done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+        done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
     except FileNotFoundError:
         raise CommandError(f"{command[0]} is not installed") from None
     except subprocess.TimeoutExpired:
-        raise CommandError(f"{' '.join(command)} has not ended within {PATIENCE_S:.0f} s") from None
+        raise CommandError(f"{' '.join(command)} has not ended within {WAIT_MAX_S:.0f} s") from None
     if done.returncode:
         complaint = (done.stderr or done.stdout).strip().splitlines()
         raise CommandError(f"{' '.join(command)}: {complaint[-1] if complaint else f'exit code {done.returncode}'}")
@@ -25,7 +25,7 @@ def run(*command: str, given: str = "") -> str:
 
 
 def try_all(*commands: Sequence[str]) -> None:
-    """Run commands that clean up: each is tried, and one that fails had nothing to do."""
+    """Run clean-up commands, ignoring failures: one that fails had nothing to do."""
     for command in commands:
         try:
             run(*command)

@@ -1,8 +1,8 @@
-"""Consumers of a client process: subscriptions and members of groups, each through many lives.
+"""The consumers of a client process: subscribers and group members that are closed and reopened repeatedly.
 
-Checkpoints are kept in files, as an application keeps its own: a process that takes the place of one that was killed
-goes on from there, and is given again what came after. A run ends with events that match every filter; a subscription
-has arrived when it was given such an event by each partition.
+Checkpoints are kept in files, as an application would keep them. The replacement of a killed process resumes from
+there, so later events are delivered again. A run ends with final events that match every filter. A subscriber has
+`arrived` when it has received one from each partition.
 """
 
 import asyncio
@@ -24,16 +24,16 @@ from rewind import NOW, DeadlineExceeded, Overloaded, RewindError, Unavailable
 from rewind.core.group_requests import Joining
 from rewind.tokens import make_token, read_checkpoint
 
-LIVES_S = (4.0, 15.0)  # how long a subscription or a membership is open, drawn between these
+LIFETIME_S = (4.0, 15.0)  # how long a subscription or a membership is open, drawn between these
 REST_S = 0.2
-KEEP_EVERY = 20  # events
+CHECKPOINT_EVERY = 20  # events
 TIMEOUT_S = 3.0
-DUE = (DeadlineExceeded, Overloaded, Unavailable)
+EXPECTED_ERRORS = (DeadlineExceeded, Overloaded, Unavailable)
 HURRIED_RETRY_S = 0.05
 
 
 class Consumer:
-    """What subscriptions and members have in common: lives, until told to hurry; then one that lasts to the end."""
+    """A consumer that is reopened at random intervals until `hurry` is called, and then stays open."""
 
     def __init__(self, client: int, shell: Shell, journal: Journal, random: Random) -> None:
         self._client = client
@@ -47,12 +47,12 @@ class Consumer:
         self._timer: threading.Timer | None = None
 
     async def run(self) -> None:
-        """Live again and again until told to end."""
+        """Open and consume repeatedly, until `finish` is called."""
         while not self._over:
             self._number += 1
             try:
-                await self._live()
-            except DUE as error:
+                await self._consume()
+            except EXPECTED_ERRORS as error:
                 self._journal.write("count", f"consumer {type(error).__name__}")
             except RewindError as error:
                 self._journal.write("surprise", f"{self.what}: {type(error).__name__}: {error}")
@@ -62,19 +62,19 @@ class Consumer:
 
     @property
     def what(self) -> str:
-        """What it is, for people."""
+        """A description for error messages."""
         raise NotImplementedError
 
-    async def _live(self) -> None:
+    async def _consume(self) -> None:
         raise NotImplementedError
 
     def _opened(self, consumer: Any) -> None:
-        """Have a life end after a while."""
+        """Schedule the closing of a consumer that has just been opened."""
         self._open = consumer
         if self._over:
             self._shell.close_soon(consumer)
         elif not self._hurried:
-            self._timer = threading.Timer(self._random.uniform(*LIVES_S), self._close, (consumer,))
+            self._timer = threading.Timer(self._random.uniform(*LIFETIME_S), self._close, (consumer,))
             self._timer.daemon = True
             self._timer.start()
 
@@ -93,7 +93,7 @@ class Consumer:
         self._hurried = True
 
     def finish(self) -> None:
-        """End the last life."""
+        """Close the consumer, and do not reopen it."""
         self._over = True
         if self._open is not None:
             self._shell.close_soon(self._open)
@@ -106,19 +106,19 @@ class Subscriber(Consumer):
         super().__init__(client, shell, journal, random)
         self._wanted = FILTERS[number % len(FILTERS)]
         self._kept = kept
-        self._lasts: set[int] = set()  # partitions whose last event has come
+        self._completed: set[int] = set()  # partitions whose last event has come
 
     @property
     def what(self) -> str:
-        """What it is, for people."""
+        """A description for error messages."""
         return f"subscription {self._kept.name} of client {self._client}"
 
     @property
     def arrived(self) -> bool:
-        """Whether everything has come."""
-        return self._lasts >= set(partitions_of(self._shell))
+        """Whether each partition has delivered a final event."""
+        return self._completed >= set(partitions_of(self._shell))
 
-    async def _live(self) -> None:
+    async def _consume(self) -> None:
         shell, wanted = self._shell, self._wanted
         origin, partitions = origin_of(shell), partitions_of(shell)
         after: Any = self._kept.read_text() if self._kept.exists() else NOW if self._random.random() < 0.2 else None
@@ -138,8 +138,8 @@ class Subscriber(Consumer):
             through = read_checkpoint(checkpoint, origin, partitions)[event.partition]
             self._journal.write("event", *tag, event.partition, now_us(), through, *scanned_event(event))
             if event.metadata.get(LAST):
-                self._lasts.add(event.partition)
-            if count % KEEP_EVERY == 0:
+                self._completed.add(event.partition)
+            if count % CHECKPOINT_EVERY == 0:
                 self._mark(tag, checkpoint)
                 self._keep(checkpoint)
         self._mark(tag, subscription.checkpoint)
@@ -158,7 +158,7 @@ class Subscriber(Consumer):
 
 
 class Member(Consumer):
-    """A member of a consumer group. How it goes with an event is decided by the event."""
+    """A member of a consumer group. The event's ID determines whether it is acknowledged, retried or parked."""
 
     def __init__(self, client: int, shell: Shell, journal: Journal, random: Random, group: Group) -> None:
         super().__init__(client, shell, journal, random)
@@ -167,10 +167,10 @@ class Member(Consumer):
 
     @property
     def what(self) -> str:
-        """What it is, for people."""
+        """A description for error messages."""
         return f"member of {self._group.name} as client {self._client}"
 
-    async def _live(self) -> None:
+    async def _consume(self) -> None:
         group, shell = self._group, self._shell
         begun_us = now_us()
         member = await shell.join(
@@ -189,9 +189,9 @@ class Member(Consumer):
         )
         self._opened(member)
         while (delivery := await shell.next_of(member)) is not None:
-            await self._deal(delivery)
+            await self._handle(delivery)
 
-    async def _deal(self, delivery: Any) -> None:
+    async def _handle(self, delivery: Any) -> None:
         held, seen = delivery._held, seen_event(delivery.event)
         partition = held.claim.partition
         place = self._places[partition]
@@ -213,21 +213,21 @@ class Member(Consumer):
             self._journal.write("in vain", *where, place)
 
 
-_memberships: dict[int, Any] = {}  # by the identity of what they were made from
+_memberships: dict[int, Any] = {}  # by the `id` of their `Joining`
 
 
 def remember_memberships() -> None:
-    """Let this process remember who its members are: the library tells nobody but the cluster."""
+    """Patch `Joining` to cache its membership, because the library does not expose a member's ID."""
     make = Joining.membership
 
     def membership(joining: Joining) -> Any:
         if id(joining) not in _memberships:
-            _memberships[id(joining)] = joining, make(joining)  # kept with it, so that no other gets its identity
+            _memberships[id(joining)] = joining, make(joining)  # the reference keeps its `id` from being reused
         return _memberships[id(joining)][1]
 
     Joining.membership = membership  # type: ignore[method-assign] # in a test's own process
 
 
 def membership_of(member: Any) -> Any:
-    """Return who a member of a group is."""
+    """Return the identity of a group member."""
     return member._who if hasattr(member, "_who") else member._joining.membership()

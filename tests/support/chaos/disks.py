@@ -1,12 +1,11 @@
-"""The disk of each node, and what goes wrong with it.
+"""The nodes' disks and their faults.
 
     LoopDisk    an ext4 of its own in a file, mounted through a loop device: fills, freezes, loses what was not synced
     MemoryDisk  a small tmpfs: fills
-    PlainDisk   a directory, where nothing may be mounted
+    PlainDisk   a directory, for machines that cannot mount
 
-A power cut is ext4's own way to shut down (`EXT4_IOC_SHUTDOWN` without flushing its journal): from then on nothing
-reaches the device, and what comes back at the next mount is what was durable. Bits of a data file can be flipped, and
-its end cut off, on any disk, while the node is down.
+A power cut is `EXT4_IOC_SHUTDOWN` without flushing the journal: nothing reaches the device afterwards, and the next
+mount shows only what was durable. On any disk, a stopped node's data file can have bits flipped or be truncated.
 """
 
 import errno
@@ -30,7 +29,7 @@ FILLER = "filler"
 DATA_FILE = Path("shard-0") / "data.mdb"
 LOST_AND_FOUND = "lost+found"  # ext4's own
 RESTORE_S = 20.0
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 class PlainDisk:
@@ -46,18 +45,18 @@ class PlainDisk:
         self.path.mkdir(parents=True, exist_ok=True)
 
     def detach(self) -> None:
-        """Let go of it; nothing may use it any more."""
+        """Release the disk. No process may still use it."""
 
     def thaw(self) -> None:
-        """Let writes go on, if they wait."""
+        """Resume writes, if they are frozen."""
 
     @property
     def data_file(self) -> Path:
-        """Where the node keeps its data."""
+        """The path of the node's LMDB file."""
         return self.path / DATA_FILE
 
     def empty(self) -> None:
-        """Delete what the node has there. No process may use it."""
+        """Delete the node's files. No process may use them."""
         for path in self.path.iterdir():
             if not path.is_dir():
                 path.unlink()
@@ -67,7 +66,7 @@ class PlainDisk:
     # A full disk.
 
     def fill(self, left_bytes: int) -> None:
-        """Leave only so many bytes free."""
+        """Fill the disk until only `left_bytes` are free."""
         status = os.statvfs(self.path)
         taken_bytes = status.f_bavail * status.f_frsize - left_bytes
         if taken_bytes > 0:
@@ -75,7 +74,7 @@ class PlainDisk:
                 os.posix_fallocate(file.fileno(), 0, taken_bytes)
 
     def free(self) -> None:
-        """Give the space back, for good: a power cut that comes next must not bring the file back."""
+        """Free the space durably, so that a later power cut does not bring the filler back."""
         (self.path / FILLER).unlink(missing_ok=True)
         directory = os.open(self.path, os.O_RDONLY)
         try:
@@ -83,26 +82,26 @@ class PlainDisk:
         finally:
             os.close(directory)
 
-    # Damage, while the node is down.
+    # Corruption, while the node is down.
 
     def flip_bits(self, random: Random, count: int, marker: bytes) -> list[int]:
-        """Flip bits and return where: most beside what is marked, the others anywhere but in the first two pages."""
+        """Flip bits and return their offsets: most near a `marker`, the others anywhere after the first two pages."""
         data = bytearray(self.data_file.read_bytes())
         marked = find_all(data, marker)
-        places = []
+        offsets = []
         for _ in range(count):
             if marked and random.random() < 0.8:
-                place = random.choice(marked) + random.randrange(-100, 150)
+                offset = random.choice(marked) + random.randrange(-100, 150)
             else:
-                place = random.randrange(2 * os.sysconf("SC_PAGESIZE"), len(data))
-            if 0 <= place < len(data):
-                data[place] ^= 1 << random.randrange(8)
-                places.append(place)
+                offset = random.randrange(2 * os.sysconf("SC_PAGESIZE"), len(data))
+            if 0 <= offset < len(data):
+                data[offset] ^= 1 << random.randrange(8)
+                offsets.append(offset)
         self.data_file.write_bytes(data)
-        return places
+        return offsets
 
     def truncate(self, share: float) -> int:
-        """Cut the data file to a share of its length, and return how long it is then."""
+        """Truncate the data file to a fraction of its length, and return the new length."""
         length = int(self.data_file.stat().st_size * share)
         os.truncate(self.data_file, length)
         return length
@@ -119,7 +118,7 @@ class MemoryDisk(PlainDisk):
         run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "rewind-chaos", str(self.path))
 
     def detach(self) -> None:
-        """Unmount it: what it held is gone."""
+        """Unmount it, which discards its contents."""
         try_all(["umount", str(self.path)])
 
 
@@ -148,7 +147,7 @@ class LoopDisk(PlainDisk):
         try_all(["umount", str(self.path)])
 
     def cut_power(self) -> None:
-        """Let nothing reach the device any more."""
+        """Stop all writes to the device, and lose those that were not synced."""
         directory = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSHING)
@@ -156,10 +155,10 @@ class LoopDisk(PlainDisk):
             os.close(directory)
 
     def restore_power(self) -> None:
-        """Mount what was durable. Nothing may use the disk any more.
+        """Remount the disk with what was durable. No process may still use it.
 
-        Whoever begins a namespace, as `ip netns exec` does, copies all mounts. Until it ends, what is mounted anew is
-        the disk without power.
+        A new mount namespace, such as that of `ip netns exec`, copies all mounts. While the copy exists, a remount gets
+        the file system that was shut down, so this retries.
         """
         give_up = time.monotonic() + RESTORE_S
         while True:
@@ -169,7 +168,7 @@ class LoopDisk(PlainDisk):
                 return
             if time.monotonic() > give_up:
                 raise CommandError(f"{self.path} is still mounted somewhere, {RESTORE_S:.0f} s after its power cut")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def _has_power(self) -> bool:
         probe = self.path / "probe"
@@ -184,12 +183,12 @@ class LoopDisk(PlainDisk):
         return True
 
     def freeze(self) -> None:
-        """Let every write wait."""
+        """Block all writes."""
         run("fsfreeze", "--freeze", str(self.path))
         self.frozen = True
 
     def thaw(self) -> None:
-        """Let them go on."""
+        """Resume writes."""
         if self.frozen:
             run("fsfreeze", "--unfreeze", str(self.path))
             self.frozen = False
@@ -197,7 +196,7 @@ class LoopDisk(PlainDisk):
 
 @contextmanager
 def _unless_full() -> Iterator[None]:
-    """Go on where a disk has turned out to be full already: its node writes, too."""
+    """Ignore `ENOSPC`: the node writes too, and may have filled the disk already."""
     try:
         yield
     except OSError as error:
@@ -206,21 +205,21 @@ def _unless_full() -> Iterator[None]:
 
 
 def find_all(data: bytes | bytearray, marker: bytes) -> list[int]:
-    """Return where a marker stands."""
-    places, at = [], data.find(marker)
+    """Return the offsets of all occurrences of a marker."""
+    offsets, at = [], data.find(marker)
     while at >= 0:
-        places.append(at)
+        offsets.append(at)
         at = data.find(marker, at + 1)
-    return places
+    return offsets
 
 
 def why_no_memory_disk(directory: Path) -> str:
-    """Return why nothing can be mounted here; nothing if it can."""
+    """Return why tmpfs cannot be mounted here, or ""."""
     return _why_not(MemoryDisk(directory / "try-tmpfs"))
 
 
 def why_no_loop_disk(directory: Path) -> str:
-    """Return why there can be no disk that loses its power; nothing if there can be. Tries it, in a directory."""
+    """Try a power cut in a directory. Return why it does not work on this machine, or ""."""
     disk = LoopDisk(directory / "try-ext4", directory / "try.img")
     complaint = _why_not(disk)
     if complaint:
@@ -249,7 +248,7 @@ def _why_not(disk: PlainDisk) -> str:
 
 
 def clean(directory: Path) -> None:
-    """Unmount whatever is mounted below a directory, frozen or not, and let go of its loop devices."""
+    """Unmount whatever is mounted below a directory, frozen or not, and detach its loop devices."""
     below = f"{directory}/"
     mounted = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
     for path in reversed([path for path in mounted if path == str(directory) or path.startswith(below)]):

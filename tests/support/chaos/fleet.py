@@ -1,4 +1,4 @@
-"""The client processes of a run: started, told what to do, paused, killed and replaced."""
+"""The client processes of a run: starting, commanding, pausing, killing and replacing them."""
 
 import os
 import subprocess
@@ -24,7 +24,7 @@ RESTART_S = 1.0
 
 @dataclass(slots=True)
 class ClientProcess:
-    """One client process and those that took its place. `journals`: what they have written down."""
+    """A client process and its replacements. `journals` has one file for each of them."""
 
     name: str
     number: int
@@ -44,21 +44,21 @@ class ClientProcess:
 
     @property
     def log_file(self) -> Path:
-        """What it says, and what went wrong with it."""
+        """The file with its standard output and error."""
         return self.directory / f"{self.name}.log"
 
     @property
     def first_client(self) -> int:
-        """The number of its first client of the history."""
+        """Its first client ID in the history."""
         return (self.number * LIVES_MAX + self.lives) * CLIENTS_MAX
 
     def kill(self) -> None:
-        """End the process, if there is one."""
+        """Kill the process, if there is one."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
             if self.process.stdin is not None:
-                with suppress(BrokenPipeError):  # of what it was not told any more
+                with suppress(BrokenPipeError):  # a command may still be buffered
                     self.process.stdin.close()
 
 
@@ -91,11 +91,11 @@ class Fleet:
 
     @property
     def journals(self) -> list[Path]:
-        """All that was written down."""
+        """The journals of all client processes."""
         return [path for client in self.clients for path in client.journals]
 
     def start(self, client: ClientProcess) -> None:
-        """Start a client process, or one that takes the place of one that was killed, with the same checkpoints."""
+        """Start a client process, or the replacement of a killed one, which uses the same checkpoints."""
         client.lives += 1
         kept = client.directory / f"{client.name}-kept"
         kept.mkdir(exist_ok=True)
@@ -119,7 +119,7 @@ class Fleet:
             )
 
     def supervise(self) -> None:
-        """Take in what has ended by itself: none should."""
+        """Restart processes that have exited by themselves, and record each as a breakdown."""
         for client in self.clients:
             if client.process is not None and not client.running and not client.held:
                 code = client.process.returncode
@@ -128,61 +128,61 @@ class Fleet:
                 self.start(client)
 
     def hold(self, client: ClientProcess) -> None:
-        """Kill a client process, and start no other in its place."""
+        """Kill a client process, and do not replace it until `release`."""
         client.held += 1
         client.kill()
 
     def release(self, client: ClientProcess) -> None:
-        """Let another process take its place."""
+        """Start the replacement, unless another fault still holds it."""
         client.held -= 1
         if not client.held:
             self.start(client)
 
     @staticmethod
     def pause(client: ClientProcess) -> None:
-        """Stop a client process where it is."""
+        """Stop a client process with SIGSTOP."""
         client.stopped += 1
         if client.running and client.process is not None:
             client.process.send_signal(SIGSTOP)
 
     @staticmethod
     def resume(client: ClientProcess) -> None:
-        """Let it go on."""
+        """Resume a paused client process."""
         client.stopped -= 1
         if client.running and not client.stopped and client.process is not None:
             client.process.send_signal(SIGCONT)
 
     # The end of a run.
 
-    def tell(self, order: str, answer: str, patience_s: float, meanwhile: Callable[[], None]) -> list[str]:
-        """Tell all processes something, and return those that have not answered in time."""
-        before = {client.name: self._said(client).count(answer) for client in self.clients}
+    def request(self, order: str, answer: str, timeout_s: float, meanwhile: Callable[[], None]) -> list[str]:
+        """Send a command to all processes, and return those that have not replied in time."""
+        before = {client.name: self._output(client).count(answer) for client in self.clients}
         for client in self.clients:
             assert client.process is not None
             assert client.process.stdin is not None
             client.process.stdin.write(f"{order}\n".encode())
             client.process.stdin.flush()
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + timeout_s
         waiting = list(self.clients)
         while waiting and time.monotonic() < give_up:
-            waiting = [each for each in waiting if self._said(each).count(answer) <= before[each.name]]
+            waiting = [each for each in waiting if self._output(each).count(answer) <= before[each.name]]
             meanwhile()
             time.sleep(0.05)
         return [client.name for client in waiting]
 
     @staticmethod
-    def _said(client: ClientProcess) -> list[str]:
+    def _output(client: ClientProcess) -> list[str]:
         return client.log_file.read_text(errors="replace").splitlines()
 
-    def end(self, patience_s: float) -> list[str]:
-        """Tell all processes to end, and return what is wrong with how they did."""
+    def end(self, timeout_s: float) -> list[str]:
+        """Ask all processes to exit, and return a message for each that hung or failed."""
         wrong = []
         for client in self.clients:
             assert client.process is not None
             assert client.process.stdin is not None
             client.process.stdin.write(b"end\n")
             client.process.stdin.flush()
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + timeout_s
         for client in self.clients:
             assert client.process is not None
             try:
@@ -195,6 +195,6 @@ class Fleet:
         return wrong
 
     def kill(self) -> None:
-        """End all processes."""
+        """Kill all processes."""
         for client in self.clients:
             client.kill()

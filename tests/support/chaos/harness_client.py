@@ -1,4 +1,4 @@
-"""The harness's own client: it has an address that no fault names, and proves that the cluster serves again."""
+"""The harness's own client. No fault targets its address, and it checks that the cluster serves again."""
 
 import threading
 import time
@@ -22,7 +22,7 @@ ASK_S = 5.0
 
 
 class HarnessClient:
-    """Stores of all contexts; what they append is written down like the clients' own."""
+    """A store for each context. Its appends are journaled like those of other clients."""
 
     def __init__(self, servers: str, journal: Path) -> None:
         self._servers = servers.split(",")
@@ -56,7 +56,7 @@ class HarnessClient:
         return not isinstance(answer, RewindError)
 
     def probe(self, partitions: Iterable[int], give_up_s: float) -> dict[int, float]:
-        """Write to every partition at once until each has taken it; return when that was, by partition."""
+        """Append to all partitions concurrently until each accepts, and return when each did."""
         served: dict[int, float] = {}
 
         def serve(partition: int) -> None:
@@ -76,10 +76,10 @@ class HarnessClient:
             thread.join()
         return served
 
-    def say_last(self, patience_s: float) -> bool:
-        """Append the events that tell subscribers that nothing comes after; return whether all were taken."""
+    def say_last(self, timeout_s: float) -> bool:
+        """Append the final events that subscribers wait for, and return whether all were acknowledged."""
         return all(
-            self.append(context, stream, event, patience_s)
+            self.append(context, stream, event, timeout_s)
             for context in CONTEXTS
             for stream, event in last_events(
                 self._stores[context]._calls.partitions, self._stores[context].partition_of
@@ -87,7 +87,7 @@ class HarnessClient:
         )
 
     def groups_behind(self) -> list[str]:
-        """Return which groups have events left, or cannot be asked."""
+        """Return a message for each group that lags or cannot be queried."""
         behind = []
         for group in GROUPS:
             try:

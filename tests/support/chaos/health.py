@@ -44,7 +44,7 @@ class Voter:
 
 
 def weaknesses(voters: Collection[Voter], connects: Callable[[str, str], bool]) -> list[str]:
-    """Return why the loss of one node would leave a partition without a quorum; nothing if it would not."""
+    """Return why the loss of one node would leave a partition without a quorum; empty if it would not."""
     sound = [voter.name for voter in voters if not voter.defect]
 
     def survives(lost: str) -> bool:
@@ -74,7 +74,7 @@ def zone_weaknesses(voters: Collection[Voter], zones: Collection[str]) -> list[s
 
 
 class HealthWatch:
-    """Asks each node in a thread of its own, because a stopped one answers late. Call `judge` again and again.
+    """Asks each node in a thread of its own, because a stopped one answers late. Call `judge` repeatedly.
 
     `checked_s`: for how long a weakness had outlasted the delay, so that `all is well` would have been a finding.
     """
@@ -114,7 +114,7 @@ class HealthWatch:
             self._answers[node.name] = Answer(status, asked_s - status["age_ms"] / 1000, since_s)
 
     def judge(self) -> None:
-        """Compare what the nodes say with the truth."""
+        """Compare the nodes' claims with what the harness knows."""
         now_s, answers = time.monotonic(), dict(self._answers)
         self._weak_since_s = {text: self._weak_since_s.get(text, now_s) for text in self._weaknesses(answers, now_s)}
         if now_s - min(self._weak_since_s.values(), default=now_s) > DELAY_S:

@@ -1,6 +1,6 @@
-"""What a stopped node holds: its logs from its store, and again as `rewind-node dump` tells them.
+"""The logs of a stopped node, read both from its store and through `rewind-node dump`.
 
-The store tells all, the states of groups included; the dump is what operators have. Both must tell the same logs.
+The store has everything, including group state. The dump is what operators can see. Both must show the same logs.
 """
 
 import subprocess
@@ -18,7 +18,7 @@ from rewind_node.storage.store import Store
 
 @dataclass(slots=True)
 class Holding:
-    """What one node holds. `differences`: where its dump tells something else."""
+    """The stored data of one node. `differences` lists where its dump disagrees with its store."""
 
     logs: list[StoredLog] = field(default_factory=list)
     differences: list[str] = field(default_factory=list)
@@ -27,7 +27,7 @@ class Holding:
 
 
 def read_holding(node: ChaosNode) -> Holding:
-    """Read what a node holds. Raises `StorageError` or `DamagedError` if it cannot be opened."""
+    """Read a node's stored data. Raises `StorageError` or `DamagedError` if it cannot be opened."""
     holding = Holding()
     dumped = {log.partition: log for log in _dump(node)}
     directory = DataDirectory.open(node.disk.path)
@@ -38,9 +38,9 @@ def read_holding(node: ChaosNode) -> Holding:
             holding.log_bytes += _bytes(directory.store, log)
             other = dumped.get(partition)
             if other is None or [each.digest for each in other.entries] != [each.digest for each in log.entries]:
-                text = f"the dump of {node.name} tells another log of partition {partition} than its store holds"
+                text = f"the dump of {node.name} shows another log of partition {partition} than its store holds"
                 holding.differences.append(text)
-                log.damage.append(text)  # which a damaged key makes, and a damaged node may have
+                log.damage.append(text)  # a corrupt key causes this, so a corrupted node is allowed it
             if other is not None:
                 log.damage.extend(other.damage)
     finally:
@@ -60,7 +60,7 @@ def _bytes(store: Store, log: StoredLog) -> int:
 
 
 def _dump(node: ChaosNode) -> list[StoredLog]:
-    """Return a node's logs as its dump tells them."""
+    """Return a node's logs as `rewind-node dump` prints them."""
     command = [*PROGRAM, "dump", str(node.disk.path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -1,10 +1,9 @@
-"""What a client process writes down, at once, so that it is known even if the process is killed; and reading it again.
+"""Client journals: unbuffered records of each operation, which survive a killed process, and their reader.
 
-An append is written before it is sent, and again when it has ended: one without an end has an unknown outcome. What a
-subscription gives is written event by event, with what the checkpoint said then. A verdict on a delivery is written
-before the client library hears of it. Each record is a line of JSON and one write to a file opened for appending.
-
-All numbers of clients differ, those of a process that took another's place included.
+An append is recorded before it is sent, and again when it completes. Without the second record its outcome is unknown.
+A subscription's events are recorded one by one, each with the checkpoint at that time. An ack, nack or park is recorded
+before the client library is called. Each record is a line of JSON, written with one `O_APPEND` write. Client IDs are
+unique, also across replaced processes.
 """
 
 import json
@@ -47,22 +46,22 @@ class Journal:
     def write(self, kind: str, *fields: Any) -> None:
         """Write one record."""
         line = json.dumps([kind, *fields], separators=(",", ":"), ensure_ascii=False).encode() + b"\n"
-        with self._lock:  # a line is longer than what a pipe takes at once, and lines must not mix
+        with self._lock:  # a line can exceed the size of an atomic write, and lines must not interleave
             os.write(self._file, line)
 
     def said(self, client: int, index: int, said: GroupSaid) -> None:
-        """Write down a message about a group when it leaves."""
+        """Record a consumer group request when it is sent."""
         who = client, index, said.context, said.partition, said.begun_us
         self.write("said", *who, packed_said(said.said))
 
     def answered(self, client: int, index: int, said: GroupSaid) -> None:
-        """Write down the answer to it."""
+        """Record the reply to a consumer group request."""
         self.write("answered", client, index, said.ended_us, said.taken, said.epoch, said.attempts, said.refused)
 
 
 @dataclass(slots=True)
 class _OpenScan:
-    """A subscription as far as it was written down."""
+    """The records of one subscription so far."""
 
     context: int
     begun_us: int
@@ -83,7 +82,7 @@ class _OpenScan:
 
 @dataclass(slots=True)
 class _OpenMember:
-    """A membership as far as it was written down."""
+    """The records of one group membership so far."""
 
     context: int
     begun_us: int
@@ -99,7 +98,7 @@ class _OpenMember:
 
 @dataclass(slots=True)
 class Told:
-    """All that clients wrote down. `surprises`: errors that nothing gives reason for. `counts`: by kind and outcome."""
+    """The contents of all journals. `surprises`: errors that no fault explains. `counts`: by kind and outcome."""
 
     history: History = field(default_factory=History)
     surprises: list[str] = field(default_factory=list)
@@ -107,12 +106,12 @@ class Told:
 
     @property
     def operations(self) -> int:
-        """How many calls there were, but for those for single events of a subscription."""
+        """The number of calls, not counting the single events of subscriptions."""
         return sum(count for kind, count in self.counts.items() if not kind.startswith("event"))
 
 
 def read_journals(paths: Iterable[Path]) -> Told:
-    """Return what the journals of a run say."""
+    """Read the journals of a run."""
     told = Told()
     for path in paths:
         _Reader(told).read(path)
@@ -190,7 +189,7 @@ class _Reader:
         self._told.counts["version ok" if version is not None else "read ok"] += 1
 
     def scanned(self, fields: Line) -> None:
-        """Take in a `read_all` of one partition."""
+        """Read the record of a `read_all` in one partition."""
         who, (after, events, marks, newest, types, *rest) = fields[:6], fields[6:]  # older clients write fewer
         done = ScanDone(
             *who,
@@ -252,7 +251,7 @@ class _Reader:
         member.ended_us = delivery[-1]
 
     def verdict(self, fields: Line) -> None:
-        """Take in what was about to be said of a delivery; whoever was killed meanwhile may have said it."""
+        """Read an ack, nack or park. It counts even if the process was killed, because it may have been sent."""
         client, number, partition, place, verdict, told_us = fields
         handed = self._members[client, number].handed[partition]
         handed[place] = handed[place]._replace(verdict=verdict, told_us=told_us, counts=True)
@@ -309,5 +308,5 @@ _READ: dict[str, Callable[[_Reader, Line], None]] = {
 
 
 def fields_of(done: ReadDone | ScanDone) -> Line:
-    """Return an operation as its record has it."""
+    """Return the fields of an operation's record."""
     return list(astuple(done))

@@ -1,4 +1,4 @@
-"""The machines of a run: what this one can offer, a network, disks, clocks, nodes; and nothing of it is left behind."""
+"""Setup and teardown of a run's machines: the network, disks, clocks and nodes that this host can provide."""
 
 import os
 import shutil
@@ -25,7 +25,7 @@ SCRATCH = "rewind-chaos-"  # with the process's ID
 PORT = network.PEER_PORT - 1
 PORTS_PER_NODE = 100
 READY_S = 60.0
-LOOK_S = 0.05
+POLL_S = 0.05
 CLIENTS = 4
 PAUSE_MS = 40
 
@@ -36,10 +36,10 @@ class NotServingError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a run is. `spares`: machines for nodes that come later. `zones`: a letter each, given to nodes in turn.
+    """The size of a run. `spares`: machines for nodes that join later. `zones`: letters, given to nodes in turn.
 
-    `another`: the `rewind-node` of another version, that nodes run in turn with ours; `rolling`: all begin with it.
-    `clients_of`: the checkout of another version, which half of the clients run.
+    `another`: the `rewind-node` of another version, which nodes alternate with ours. `rolling`: all nodes start with
+    it. `clients_of`: the checkout of another version, which half of the clients run.
     """
 
     nodes: int = 3
@@ -54,7 +54,7 @@ class Shape:
 
 
 def missing_means(directory: Path) -> dict[Means, str]:
-    """Return what this machine does not offer, and why. Tries everything, in a directory."""
+    """Try each capability in a directory, and return the missing ones with the reasons."""
     found = {
         Means.NAMESPACES: network.why_unavailable(),
         Means.MOUNT: disks.why_no_memory_disk(directory),
@@ -74,7 +74,7 @@ def _why_no_strace() -> str:
 
 
 class Scratch:
-    """A directory for one process's runs, in memory where that can be had, and removed with all that is mounted."""
+    """A directory for one process's runs, on tmpfs if possible. On exit it is removed with all its mounts."""
 
     def __init__(self, below: Path) -> None:
         self.path = below / f"{SCRATCH}{os.getpid()}"
@@ -100,7 +100,7 @@ def remove(directory: Path) -> None:
 
 @contextmanager
 def machines(seed: int, shape: Shape, directory: Path, missing: dict[Means, str], bug: str = "") -> Iterator[World]:
-    """Make machines, in a directory that is not there yet. What is started on them ends with the context."""
+    """Create the machines in a new directory. Processes started on them are killed when the context exits."""
     directory.mkdir()
     with ExitStack() as stack:
         yield _build(seed, shape, directory, missing, stack, bug)
@@ -121,8 +121,8 @@ def _build(
     shim = None if Means.SHIM in missing else clocks.compile_shim(directory)
     base = PORT if net is not None else free_port_base(len(names))
     random = Random(f"disks/{seed}")
-    founders = names[: shape.nodes]
-    in_memory = random.choice((None, *founders)) if shape.nodes == 3 else random.choice(founders)
+    initial = names[: shape.nodes]
+    in_memory = random.choice((None, *initial)) if shape.nodes == 3 else random.choice(initial)
     nodes = []
     for number, name in enumerate(names):
         path = directory / name
@@ -132,7 +132,7 @@ def _build(
         port = base if net is not None else base + PORTS_PER_NODE * number
         clock = None if shim is None else Clock(directory / f"{name}.clock")
         host = "127.0.0.1" if net is None else net.address(name)
-        nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in founders))
+        nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in initial))
         nodes[-1].zone = shape.zones[number % len(shape.zones)] if shape.zones else ""
     in_clients = bool(bug) and PLANTS[bug].in_clients
     program = program_with(bug) if bug and not in_clients else PROGRAM
@@ -144,7 +144,7 @@ def _build(
         client.checkout = shape.clients_of
     stack.callback(fleet.kill)
     for node in nodes:
-        stack.callback(node.disk.thaw)  # first of all: whoever waits for a frozen disk cannot even be killed
+        stack.callback(node.disk.thaw)  # runs first: a process blocked on a frozen disk cannot be killed
     return World(cluster, fleet, net, lambda _: None)
 
 
@@ -164,4 +164,4 @@ def start_nodes(world: World) -> None:
         if time.monotonic() > give_up or cluster.breakdowns:
             raise NotServingError("; ".join([*cluster.breakdowns, *complaints]))
         cluster.supervise()
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)

@@ -1,10 +1,10 @@
-"""The network of a run: a namespace for each machine, joined by a bridge, and what goes wrong between them.
+"""The network of a run: a namespace for each machine, joined by a bridge, and its faults.
 
-Machines are nodes and clients alike, by name. Faults are rules of nftables on what comes in at a machine, so that each
-direction can be cut by itself, and a token bucket on what leaves. None of them tracks connections, and none needs a
-kernel module beyond those. The harness itself has an address on the bridge, which no rule names: it always sees.
+A machine is a node or a client, identified by name. Faults are nftables rules on incoming packets, so that each
+direction can be cut separately, and a token bucket on outgoing ones. They need no connection tracking and no further
+kernel module. The harness has its own address on the bridge, which no rule matches, so it can always reach the nodes.
 
-Names carry the ID of the process that made them, and a letter; whoever starts next removes what a dead one has left.
+Names contain the ID of the creating process and a letter. Each new network removes the leftovers of dead processes.
 """
 
 import os
@@ -18,12 +18,12 @@ from typing import Self
 
 from chaos.commands import CommandError, run, try_all
 
-PREFIX = "rwc"  # of namespaces, the bridge and its ends: an interface's name has 15 characters at most
+PREFIX = "rwc"  # of namespaces, the bridge and its veth ends: an interface name has at most 15 characters
 NAMESPACES = Path("/run/netns")
 TABLE = "chaos"
 SUBNETS = 250  # 10.213.0.0/24 and the following
 SUBNETS_APART = 37
-HARNESS = 254  # the last number of the harness's own address
+HARNESS = 254  # the last octet of the harness's address
 SLOW_RATE = "256kbit"  # a few appends a second beside heartbeats
 SLOW_BURST = "16kb"
 SLOW_LATENCY = "300ms"
@@ -50,7 +50,7 @@ class Network:
         return f"10.213.{self._octet}.{self._machines.index(machine) + 1}"
 
     def command(self, machine: str) -> list[str]:
-        """Return what a command is to be appended to, so that it runs on a machine. The process stays the same."""
+        """Return the prefix that runs a command on a machine. It execs, so the process ID stays the same."""
         return ["/usr/bin/nsenter", f"--net={NAMESPACES / self._namespace(machine)}", "--"]
 
     # Making and removing.
@@ -73,7 +73,7 @@ class Network:
         return f"{PREFIX}{self._id}-{machine}"
 
     def _end(self, machine: str) -> str:
-        return f"{PREFIX}{self._id}{machine}"  # of the cable, at the bridge
+        return f"{PREFIX}{self._id}{machine}"  # the veth end at the bridge
 
     @property
     def _bridge(self) -> str:
@@ -100,15 +100,15 @@ class Network:
             ["ip", "link", "del", self._bridge],
         )
 
-    # Faults. What one adds, that one takes away: several may hold at once.
+    # Faults. Each removes the rules that it added, so several can be active at once.
 
     def add(self, machine: str, rules: Iterable[Rule]) -> None:
-        """Let rules hold for what comes in at a machine."""
+        """Add rules for a machine's incoming packets."""
         self._rules[machine].extend(rules)
         self._write(machine)
 
     def take(self, machine: str, rules: Iterable[Rule]) -> None:
-        """Let rules hold no more."""
+        """Remove rules."""
         for rule in rules:
             self._rules[machine].remove(rule)
         self._write(machine)
@@ -131,14 +131,14 @@ class Network:
         )
 
     def slow_down(self, machine: str) -> None:
-        """Let what leaves a machine trickle."""
+        """Throttle a machine's outgoing traffic."""
         run(
             *("ip", "netns", "exec", self._namespace(machine), "tc", "qdisc", "add", "dev", "eth0", "root"),
             *("tbf", "rate", SLOW_RATE, "burst", SLOW_BURST, "latency", SLOW_LATENCY),
         )
 
     def speed_up(self, machine: str) -> None:
-        """End what `slow_down` did."""
+        """Undo `slow_down`."""
         run("ip", "netns", "exec", self._namespace(machine), "tc", "qdisc", "del", "dev", "eth0", "root")
 
     def connects(self, one: str, other: str) -> bool:
@@ -157,11 +157,11 @@ class Network:
 
     @staticmethod
     def throttled() -> list[Rule]:
-        """Return rules that let large packets trickle in."""
+        """Return rules that throttle large incoming packets."""
         return [THROTTLE]
 
     def dropped(self, senders: Iterable[str]) -> list[Rule]:
-        """Return rules that drop what comes from others."""
+        """Return rules that drop all packets from `senders`."""
         return [f"ip saddr {self.address(sender)} drop" for sender in senders]
 
     def lost(self, senders: Iterable[str]) -> list[Rule]:
@@ -169,12 +169,12 @@ class Network:
         return [f"ip saddr {self.address(sender)} numgen random mod 100 < {LOSS_PERCENT} drop" for sender in senders]
 
     def reset(self, senders: Iterable[str]) -> list[Rule]:
-        """Return rules that answer whatever comes over TCP from others by resetting the connection."""
+        """Return rules that answer all TCP packets from `senders` with a reset."""
         return [f"ip saddr {self.address(sender)} meta l4proto tcp reject with tcp reset" for sender in senders]
 
 
 def remove_leftovers() -> None:
-    """Remove what runs have left whose process is gone."""
+    """Remove the namespaces and bridges of runs whose process has exited."""
     for path in NAMESPACES.glob(f"{PREFIX}*-*"):
         if is_dead(path.name.removeprefix(PREFIX).split("-")[0].rstrip(ascii_lowercase)):
             try_all(["ip", "netns", "del", path.name])
@@ -184,12 +184,12 @@ def remove_leftovers() -> None:
 
 
 def is_dead(pid: str) -> bool:
-    """Return whether no process has an ID that stands in a name; where none stands there, it is not ours."""
+    """Return whether the process ID in a name is unused. A name without an ID is not ours, and gives False."""
     return pid.isdecimal() and not Path(f"/proc/{pid}").exists()
 
 
 def why_unavailable() -> str:
-    """Return why there can be no namespaces, joined and filtered, on this machine; nothing if there can be."""
+    """Try namespaces, a bridge and filters. Return why they do not work on this machine, or ""."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     try:

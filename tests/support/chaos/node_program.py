@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))  # it is started by its path, with nothing of the tests in reach
+sys.path.insert(0, str(Path(__file__).parents[1]))  # it is started by its path, so tests/support is not importable
 
 from chaos.plants import having
 from rewind_node.cli import main

@@ -1,11 +1,12 @@
-"""The nodes of a run, each on a machine of its own: started, killed, looked at, and restarted as systemd would.
+"""The nodes of a run, each on its own machine: starting, killing, querying, and restarting as systemd would.
 
-A node that ends by itself is started again after a second, as deploy/README.md has it. Whether it had a reason is noted
-as it ends: a disk that fails is one, damage done to its data another. Whatever else ends a node is a finding.
+A node that exits by itself is restarted after a second, as deploy/README.md describes. A failing disk or injected
+corruption explains such an exit. Any other exit is a finding.
 
-A machine may be spare: its node has not come yet, or the cluster has removed it. Whoever comes there has an empty disk.
+A machine is spare until its node joins, and after the cluster has removed it. A node that starts there has an empty
+disk.
 
-Everything happens in one thread: the nodes die with it.
+One thread starts all nodes, because they are killed when their parent thread exits.
 """
 
 import json
@@ -33,21 +34,21 @@ from rewind_node.storage.errors import StorageError
 
 RESTART_S = 1.0  # RestartSec of deploy/systemd/rewind-node.service
 STOP_S = 15.0
-DESCRIPTORS = 400  # of a node: enough for all that a run has, and few enough for a crowd to use up
-READ_S = 5.0  # for the reader of a log to come to its end, when its node has
+DESCRIPTORS = 400  # per node: enough for a run, and few enough for a fault to exhaust
+READ_S = 5.0  # for the log reader to finish after its node has exited
 READER = ("/bin/cat",)
 QUARANTINE = "a replica is damaged and under quarantine"
-HOPELESS = "must be replaced under a new ID"  # what a replica says that cannot be repaired
+HOPELESS = "must be replaced under a new ID"  # in the message of a replica that cannot be repaired
 DISK_ENDS = frozenset({StorageError.exit_code})
-ABORTED = frozenset({-6, -7, -11})  # SIGABRT, SIGBUS, SIGSEGV: how LMDB ends a process whose pages make no sense
+ABORTED = frozenset({-6, -7, -11})  # SIGABRT, SIGBUS, SIGSEGV: how LMDB crashes on corrupt pages
 DAMAGE_ENDS = DISK_ENDS | ABORTED
-STARTS_IN_VAIN_MAX = 5  # of a damaged node: then it has met what it will meet at every start
-IN_VAIN_S = 5.0  # a node that ended sooner than this after its start has started in vain
+STARTS_IN_VAIN_MAX = 5  # of a corrupted node; after that, it will fail at every start
+FAILED_START_S = 5.0  # an exit within this time counts as a failed start
 
 
 @dataclass(slots=True)
 class ChaosNode(LocalNode):
-    """One node. `held`: how many faults keep it down. `excuses`: exit codes that faults give it reason for."""
+    """One node. `held`: how many faults keep it down. `excuses`: the exit codes that active faults explain."""
 
     host: str = HOST
     zone: str = ""
@@ -56,15 +57,15 @@ class ChaosNode(LocalNode):
     disk: PlainDisk = field(default_factory=lambda: PlainDisk(Path()))
     clock: Clock | None = None
     excuses: set[int] = field(default_factory=set)
-    ended_s: float | None = None  # when it was found ended by itself
+    ended_s: float | None = None  # when the harness noticed that it had exited by itself
     stopped: int = 0  # by how many faults it is stopped with SIGSTOP
-    damaged: bool = False  # bits of its data file were flipped: what they hit may be met at any time from then on
+    damaged: bool = False  # bits of its data file were flipped, which it can notice at any later time
     started_s: float = 0.0
-    starts_in_vain: int = 0  # in succession
+    failed_starts: int = 0  # in succession
     lost: str = ""  # why it is out of the run, unless it gets an empty disk
-    spare: bool = False  # no member of the cluster is there
-    reader: "subprocess.Popen[bytes] | None" = None  # of its log, as journald is: `cat` into the log file
-    unread: bool = False  # a fault has taken the reader from it, so that the file lacks what it says
+    spare: bool = False  # the machine has no cluster member
+    reader: "subprocess.Popen[bytes] | None" = None  # stands in for journald: `cat` into the log file
+    unread: bool = False  # a fault has killed or stopped the reader, so the log file is incomplete
 
     @property
     def address(self) -> str:
@@ -83,7 +84,7 @@ class ChaosNode(LocalNode):
 
     @property
     def memory_bytes(self) -> int:
-        """How much memory of its own its process has, 0 without one. Pages of its data file are not its own."""
+        """The anonymous memory of its process, 0 if it has none. Mapped pages of the data file do not count."""
         with suppress(OSError):
             for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
                 if line.startswith("RssAnon:"):
@@ -102,20 +103,19 @@ class ChaosNode(LocalNode):
         return LocalNode.last_words(self)
 
     def wait_for_log(self) -> None:
-        """Wait until all that an ended node has said is in its file."""
+        """Wait until the log file of a node that has exited is complete."""
         if self.reader is not None and not self.unread:
             with suppress(subprocess.TimeoutExpired):
                 self.reader.wait(READ_S)
 
 
 class Cluster:
-    """All nodes. Those that are not spare found the cluster, and each partition has as many replicas as they are.
+    """All nodes. Those that are not spare bootstrap the cluster, and their number is the replication factor.
 
-    `program` is what `run` and its flags are appended to.
+    `program` is the command to which `run` and its flags are appended.
 
-    With the program of `another` version there is always a cluster of both: every second node begins with that one, and
-    each takes the other one whenever it starts again, with the data that the first has left. With `rolling` all begin
-    with that one.
+    With the program of `another` version, the cluster is mixed: every second node starts with that program, and each
+    node switches versions at every restart, keeping its data. With `rolling`, all nodes start with that program.
     """
 
     def __init__(
@@ -131,10 +131,10 @@ class Cluster:
     ) -> None:
         self.nodes = list(nodes)
         self.partitions = partitions
-        self._founders = self.members
-        self.replicas = len(self._founders)  # of each partition
-        self.breakdowns: list[str] = []  # ends of nodes that nothing gives reason for
-        self.ends: list[str] = []  # of nodes by themselves, with a reason
+        self._seeds = self.members
+        self.replicas = len(self._seeds)  # of each partition
+        self.breakdowns: list[str] = []  # failures that no fault explains
+        self.ends: list[str] = []  # exits that a fault explains
         self.mixed = another is not None
         self._network = network
         self._shim = shim
@@ -155,19 +155,19 @@ class Cluster:
 
     @property
     def alive(self) -> list[ChaosNode]:
-        """The members that are not lost for good."""
+        """The members that are not out of the run."""
         return [node for node in self.members if not node.lost]
 
     def node(self, name: str) -> ChaosNode:
         """Return the node of that name."""
         return next(node for node in self.nodes if node.name == name)
 
-    # Starting and ending.
+    # Starting and stopping.
 
     def start(self, node: ChaosNode) -> None:
-        """Start a node; what it says goes to its log file."""
+        """Start a node; its output goes to its log file."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
-        environment["PYTHONFAULTHANDLER"] = "1"  # whatever ends it, its log tells where it was
+        environment["PYTHONFAULTHANDLER"] = "1"  # a crash leaves a traceback in the log
         if node.clock is not None and self._shim is not None:
             environment |= node.clock.environment(self._shim)
         command = [
@@ -199,7 +199,7 @@ class Cluster:
 
     @staticmethod
     def _end_reader(node: ChaosNode) -> None:
-        """End the reader of a node that has ended, or is about to."""
+        """Stop the log reader of a node that has exited, or is about to."""
         if node.reader is not None:
             node.wait_for_log()
             node.reader.kill()
@@ -210,7 +210,7 @@ class Cluster:
         flags = {
             "--name": node.name,
             "--data-dir": str(node.disk.path),
-            "--seeds": ",".join(each.peer_address for each in self._founders),
+            "--seeds": ",".join(each.peer_address for each in self._seeds),
             "--listen": node.address,
             "--peer-listen": node.peer_address,
             "--http-listen": node.http_address,
@@ -240,39 +240,39 @@ class Cluster:
         node.emptied_s = time.monotonic()
         node.spare = node.damaged = False
         node.lost = ""
-        node.starts_in_vain = 0
+        node.failed_starts = 0
         if node.process is None:
             self.start(node)
         else:
             node.ended_s = 0.0
 
     def freeze(self, node: ChaosNode) -> None:
-        """Stop a node's process where it is."""
+        """Stop a node's process with SIGSTOP."""
         node.stopped += 1
         if node.running:
             assert node.process is not None
             node.process.send_signal(signal.SIGSTOP)
 
     def thaw(self, node: ChaosNode) -> None:
-        """Let it go on."""
+        """Resume a frozen node."""
         node.stopped -= 1
         if node.running and not node.stopped:
             assert node.process is not None
             node.process.send_signal(signal.SIGCONT)
 
     def supervise(self) -> None:
-        """Start what should run and does not; note what ended by itself."""
+        """Record the nodes that have exited by themselves, and restart those that should run."""
         now_s = time.monotonic()
         for node in self.alive:
             if node.process is None or node.running or node.held:
                 continue
             if node.ended_s is None:
                 node.ended_s = now_s
-                self._note_end(node)
+                self._record_exit(node)
             if not (node.lost or node.spare) and now_s >= node.ended_s + RESTART_S:
                 self.start(node)
 
-    def _note_end(self, node: ChaosNode) -> None:
+    def _record_exit(self, node: ChaosNode) -> None:
         code = node.exit_code()
         assert code is not None
         text = f"{node.name} ended with exit code {code}: {node.last_words()}"
@@ -281,13 +281,13 @@ class Cluster:
             return
         self.ends.append(text)
         node.spare = code == RemovedNodeError.code  # no supervisor starts it again
-        in_vain = node.damaged and time.monotonic() < node.started_s + IN_VAIN_S
-        node.starts_in_vain = node.starts_in_vain + 1 if in_vain else 0
-        if node.starts_in_vain >= STARTS_IN_VAIN_MAX:
+        failed_start = node.damaged and time.monotonic() < node.started_s + FAILED_START_S
+        node.failed_starts = node.failed_starts + 1 if failed_start else 0
+        if node.failed_starts >= STARTS_IN_VAIN_MAX:
             node.lost = f"{text}, long after bits of its data file had been flipped"
 
     def stop(self) -> None:
-        """Stop all nodes in good order, and kill those that do not end."""
+        """Shut all nodes down gracefully, and abort those that do not exit."""
         for node in self.nodes:
             if node.running:
                 assert node.process is not None
@@ -302,12 +302,12 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 self.breakdowns.append(f"{node.name} did not stop within {STOP_S:.0f} s of SIGTERM; see its log")
                 if node.reader is not None:
-                    node.reader.send_signal(signal.SIGCONT)  # else nobody takes what comes now
-                node.process.send_signal(signal.SIGABRT)  # upon which Python tells where it is
+                    node.reader.send_signal(signal.SIGCONT)  # so that the traceback is read
+                node.process.send_signal(signal.SIGABRT)  # makes faulthandler print a traceback
                 node.process.wait(STOP_S)
 
     def kill(self) -> None:
-        """End all nodes, whatever state they are in."""
+        """Kill all nodes, whatever state they are in."""
         for node in self.nodes:
             if node.process is not None:
                 with suppress(ProcessLookupError):
@@ -318,7 +318,7 @@ class Cluster:
                     node.process.wait(STOP_S)
             self._end_reader(node)
 
-    # Looking.
+    # Queries.
 
     @staticmethod
     def complaint_of(node: ChaosNode) -> str | None:
@@ -327,7 +327,7 @@ class Cluster:
 
     @staticmethod
     def status_of(node: ChaosNode) -> dict[str, Any] | None:
-        """Return what a node says of the cluster, None if it does not answer."""
+        """Return a node's status document, None if it does not answer."""
         try:
             with local_cluster.fetch(node, "/api/status") as response:
                 status: dict[str, Any] = json.load(response)
@@ -341,24 +341,24 @@ class Cluster:
 
     @staticmethod
     def quarantines(node: ChaosNode) -> list[str]:
-        """Return the lines in which a node says that it has met damage."""
+        """Return the log lines in which a node reports corruption."""
         if not node.running:
             node.wait_for_log()
         lines = node.log_file.read_text(errors="replace").splitlines()
         return [line for line in lines if QUARANTINE in line]
 
     def status(self) -> dict[str, Any] | None:
-        """Return what the first node that answers says of the cluster."""
+        """Return the status document of the first node that answers."""
         asked = (self.status_of(node) for node in self.alive if node.running and not node.stopped)
         return next((status for status in asked if status is not None), None)
 
     def leaders(self) -> dict[int, str | None]:
-        """Return the leader of each partition by the word of the first node that answers."""
+        """Return the leader of each partition according to the first node that answers."""
         status = self.status()
         return {row["partition"]: row["leader"] for row in status["partitions"]} if status else {}
 
 
 def hopeless_in(complaint: str) -> set[int]:
-    """Return the partitions whose replica must be replaced, as a node tells of them in its complaint."""
+    """Return the partitions whose replica must be replaced, according to a node's `/readyz` text."""
     lines = re.split(r"; (?=partition \d+: )", complaint)
     return {int(line.split()[1].rstrip(":")) for line in lines if line.startswith("partition ") and HOPELESS in line}

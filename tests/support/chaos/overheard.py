@@ -1,4 +1,4 @@
-"""What a client process says to leaders about consumer groups, overheard where its messages reach its sockets."""
+"""Recording of a client process's consumer group requests and their replies, at the level of its sockets."""
 
 from typing import Any, SupportsIndex
 
@@ -12,8 +12,8 @@ from rewind.core.core import Core
 from rewind.engine.sockets import Sockets
 
 
-class _Saying(list[GroupSaid]):
-    """What was said, written down at once."""
+class _JournaledRequests(list[GroupSaid]):
+    """A list of group requests that journals every change at once."""
 
     def __init__(self, client: int, journal: Journal, first: int) -> None:
         super().__init__()
@@ -32,28 +32,28 @@ class _Saying(list[GroupSaid]):
         super().__setitem__(index, said)
 
 
-CORE_SHARE = 10_000_000  # of the numbers of what is said, for each client core of a process
+CORE_SHARE = 10_000_000  # request numbers reserved for each client core of a process
 
 
 def overhear(client: int, journal: Journal) -> None:
-    """Write down from now on what this process's sessions say about groups, and the answers."""
-    ears: dict[int, Eavesdropper] = {}
+    """Patch this process's client to journal its group requests and their replies."""
+    taps: dict[int, Eavesdropper] = {}
     carry_out, received = Sockets.carry_out, Core.received
 
-    def ear(core: Core) -> Eavesdropper:
-        if id(core) not in ears:
-            saying = _Saying(client, journal, len(ears) * CORE_SHARE)
-            ears[id(core)] = Eavesdropper(saying, now_us, lambda: client)
-        return ears[id(core)]
+    def tap(core: Core) -> Eavesdropper:
+        if id(core) not in taps:
+            requests = _JournaledRequests(client, journal, len(taps) * CORE_SHARE)
+            taps[id(core)] = Eavesdropper(requests, now_us, lambda: client)
+        return taps[id(core)]
 
     def carry(sockets: Sockets, work: Work) -> None:
         for address, messages in work.send:
             for frames in messages:
-                ear(sockets._core).overhear(address, bytes(frames[0]))
+                tap(sockets._core).overhear(address, bytes(frames[0]))
         carry_out(sockets, work)
 
     def receive(core: Core, address: str, frames: Any, time_us: int) -> None:
-        ear(core).overhear(address, bytes(frames[0]))
+        tap(core).overhear(address, bytes(frames[0]))
         received(core, address, frames, time_us)
 
     Sockets.carry_out = carry  # type: ignore[method-assign] # in a test's own process

@@ -1,4 +1,4 @@
-"""Where replicas are, as a node's status tells it: whether all are where they should be, and who takes part in that."""
+"""Replica placement according to a status document: whether it has converged, and which nodes take part in a copy."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from rewind_cluster.names import CONTROL
 
 Status = dict[str, Any]
 
-COPIES = "goes to "  # how the work of a partition begins that is being copied
+COPIES = "goes to "  # the prefix of a partition's `work` during a copy
 
 
 def voters_of(row: dict[str, Any]) -> set[str]:
@@ -16,8 +16,8 @@ def voters_of(row: dict[str, Any]) -> set[str]:
 
 
 def misplaced(status: Status, cluster: Cluster) -> str:
-    """Return what is not yet where it should be; nothing if each partition has all its replicas, and no more."""
-    if not cluster.mixed and status["work"]:  # between two versions nothing moves, and the work is the upgrade
+    """Return why the placement has not converged, or "" if each partition has exactly its replicas."""
+    if not cluster.mixed and status["work"]:  # in a mixed cluster nothing moves, and the work is the upgrade
         return "; ".join(status["work"])
     known = sorted(row["name"] for row in status["nodes"])
     if known != sorted(node.name for node in cluster.members):
@@ -31,9 +31,10 @@ def misplaced(status: Status, cluster: Cluster) -> str:
 
 
 def movers(status: Status) -> dict[str, str]:
-    """Return the nodes that have to do with a copy that is under way, by their part in it.
+    """Return the nodes that take part in a running copy, by role.
 
-    What a partition is busy with, "goes to n4 61 %", is known at once; roles are told once a second, which is too late.
+    This reads the partition's `work` ("goes to n4 61 %"), which is current. Replica roles are reported only once a
+    second, which is too late.
     """
     for row in status["partitions"]:
         copies = row["work"] if (row["work"] or "").startswith(COPIES) else ""

@@ -1,8 +1,8 @@
-"""The plan of a run: which faults, when, for how long. Drawn from a seed before it begins.
+"""The fault plan of a run: which faults, when and for how long. It is drawn from a seed before the run starts.
 
-Kinds are drawn from a bag that holds each of them once, and is filled again when it is empty: so all come about equally
-often. Some faults begin while another still lasts, if that is of another area. Which nodes it hits a fault decides when
-it begins, for it likes leaders; what it draws depends on the seed and its number alone.
+Kinds are drawn without replacement from a bag that is refilled when empty, so all occur about equally often. A fault
+can overlap with faults of other areas. It chooses its nodes only when it starts, because it prefers leaders. Its random
+draws depend only on the seed and its number.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,9 +23,9 @@ ALL_KINDS = (*KINDS, *MOVING_KINDS, *LASTING_KINDS)
 WARM_UP_S = 3.0
 GAPS_S = (0.5, 4.0)
 OVERLAP_CHANCE = 0.35
-HURRIED = 0.45  # of its duration: what a fault of a short run lasts
-HURRIED_GAPS_S = (0.1, 0.8)
-HURRIED_OVERLAP_CHANCE = 0.6
+SHORT_SHARE = 0.45  # the fraction of its usual duration that a fault lasts in a short run
+SHORT_GAPS_S = (0.1, 0.8)
+SHORT_OVERLAP_CHANCE = 0.6
 
 
 def available(kinds: Iterable[Kind], missing: dict[Means, str]) -> list[Kind]:
@@ -34,7 +34,7 @@ def available(kinds: Iterable[Kind], missing: dict[Means, str]) -> list[Kind]:
 
 
 def draw(seed: int, seconds: float, kinds: Sequence[Kind]) -> list[Fault]:
-    """Return the faults of a run that last so long."""
+    """Return the faults of a run that lasts `seconds`."""
     random = Random(f"plan/{seed}")
     bag: list[Kind] = []
     faults: list[Fault] = []
@@ -58,15 +58,15 @@ def draw_each(seed: int, kinds: Sequence[Kind]) -> list[Fault]:
     faults: list[Fault] = []
     at_s = WARM_UP_S
     for kind in random.sample(kinds, len(kinds)):
-        for_s = random.uniform(*kind.seconds) * HURRIED
+        for_s = random.uniform(*kind.seconds) * SHORT_SHARE
         faults.append(_fault(seed, len(faults) + 1, kind, at_s, for_s))
-        overlaps = random.random() < HURRIED_OVERLAP_CHANCE
-        at_s += for_s * 0.5 if overlaps else for_s + random.uniform(*HURRIED_GAPS_S)
+        overlaps = random.random() < SHORT_OVERLAP_CHANCE
+        at_s += for_s * 0.5 if overlaps else for_s + random.uniform(*SHORT_GAPS_S)
     return faults
 
 
 def scripted(seed: int, course: Iterable[tuple[float, str, float]]) -> list[Fault]:
-    """Return a run with faults of these kinds, each with its begin and its duration."""
+    """Return a run with faults of these kinds, each with its start time and its duration."""
     kinds = {kind.name: kind for kind in ALL_KINDS}
     return [
         _fault(seed, number, kinds[name], at_s, for_s) for number, (at_s, name, for_s) in enumerate(course, start=1)
@@ -74,7 +74,7 @@ def scripted(seed: int, course: Iterable[tuple[float, str, float]]) -> list[Faul
 
 
 def there_and_back(seed: int) -> list[Fault]:
-    """Return a run in which all nodes are upgraded in turn, go back, and are upgraded again."""
+    """Return a run in which all nodes are upgraded one by one, rolled back, and upgraded again."""
     up, back = ROLLING
     kinds = enumerate((up, back, up), start=1)
     return [_fault(seed, number, kind, number * kind.seconds[0], kind.seconds[0]) for number, kind in kinds]

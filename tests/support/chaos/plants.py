@@ -1,6 +1,6 @@
-"""Bugs that show only with real processes, disks and sockets, each with the faults that bring it to light.
+"""Planted bugs (mutation tests) that show only with real processes, disks and sockets, and the faults that find them.
 
-They are planted as `planted.plant` has it, in the processes of nodes or of clients, before these begin.
+`planted.plant` patches them into node or client processes at startup.
 """
 
 import sys
@@ -28,7 +28,7 @@ NODE_PROGRAM = (sys.executable, "-P", str(Path(__file__).with_name("node_program
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """One bug and how to find it: by faults of these kinds, each with its begin and its duration, on a seed."""
+    """A bug, with the seed and the faults that reveal it. `course` lists start time, kind and duration."""
 
     plant: Plant
     seed: int
@@ -54,7 +54,7 @@ BUGS = (
         _bug(
             "commit without sync",
             "a record of the journal is written and not synced",
-            "what was acknowledged is in the kernel's memory alone, and gone with the power",
+            "acknowledged appends are only in the page cache, and a power cut loses them",
             1,
             (
                 Change(
@@ -72,7 +72,7 @@ BUGS = (
     Bug(
         _bug(
             "meta page not synced",
-            "LMDB syncs the data of a commit, and not the page that makes it count",
+            "LMDB syncs the data of a commit, but not its meta page",
             "the journal goes on from a commit that a power cut has undone",
             1,
             (
@@ -91,7 +91,7 @@ BUGS = (
     Bug(
         _bug(
             "append out of order not noticed",
-            "a log's tail is replaced by appending, and that LMDB takes none of it is not noticed",
+            "a log's tail is replaced by appending, and the node does not notice that LMDB skips the entries",
             "`put(append=True)` skips what is out of order without an exception",
             9,
             (
@@ -124,7 +124,7 @@ BUGS = (
     Bug(
         _bug(
             "reader held open",
-            "a reading transaction is begun with the first commit and never ended",
+            "a read transaction is opened at the first commit and never ended",
             "no page is used again: the file grows with every commit, until the disk is full",
             10,
             (
@@ -135,7 +135,7 @@ BUGS = (
                     + self._reader = getattr(self, "_reader", None) or self._environment.begin()
                     """,
                 ),
-                WITHOUT_JOURNAL,  # so that LMDB commits as often in half a minute as else in days
+                WITHOUT_JOURNAL,  # so that LMDB commits as often in half a minute as it otherwise does in days
             ),
         ),
         1,
@@ -144,8 +144,8 @@ BUGS = (
     Bug(
         _bug(
             "hello outlives its peer",
-            "a node that has welcomed us counts as welcoming us for good",
-            "after its restart it knows us no more, and takes nothing",
+            "a peer's handshake stays valid after its connection has dropped",
+            "after a restart the peer does not know the sender, and accepts nothing from it",
             9,
             (
                 Change(
@@ -178,8 +178,8 @@ BUGS = (
     Bug(
         _bug(
             "reply sent before the commit",
-            "what waits for the disk is sent before it",
-            "what was acknowledged is gone with the process",
+            "messages that must wait for the commit are sent before it",
+            "a crash loses acknowledged appends",
             1,
             (
                 WITHOUT_JOURNAL,  # a kill leaves what was written to it, synced or not
@@ -204,8 +204,8 @@ BUGS = (
     Bug(
         _bug(
             "failed commit taken for done",
-            "a commit that the disk refused is taken for one that it made",
-            "what was acknowledged on it is not stored",
+            "a failed commit is treated as successful",
+            "the appends that it acknowledges are not stored",
             1,
             (
                 Change(
@@ -229,7 +229,7 @@ BUGS = (
     Bug(
         _bug(
             "full queue dropped silently",
-            "what comes for a subscriber that has eight ranges waiting is dropped, and the next is taken",
+            "a range is silently dropped when a subscriber has eight ranges queued",
             "a slow or paused consumer misses events",
             7,
             (
@@ -249,8 +249,8 @@ BUGS = (
     Bug(
         _bug(
             "log waited for",
-            "a node writes its log by itself, and waits for whoever reads it",
-            "it ends with a reader that ends, and hangs with one that stops",
+            "a node writes its log synchronously",
+            "it exits when its log reader exits, and hangs when the reader stops",
             10,
             (
                 Change(
@@ -315,7 +315,7 @@ def program_with(name: str) -> tuple[str, ...]:
 
 @contextmanager
 def having(name: str) -> Iterator[None]:
-    """Have a bug in this process, or none where the name is empty."""
+    """Plant a bug in this process, or none if the name is empty."""
     if not name:
         yield
         return

@@ -1,7 +1,7 @@
-"""What runs have shown, in figures: faults against promises, operations, the longest time without a write.
+"""The report of chaos runs: for each kind of fault, the operations, the broken promises and the longest write gap.
 
-The write gap of a fault is the longest time in which one partition acknowledged nothing to anyone, of those that began
-while it lasted or within a second after. Faults that overlap share their gaps, and what was found in them.
+A fault's write gap is the longest period in which one partition acknowledged nothing, among those that began during the
+fault or within a second after it. Overlapping faults share their gaps and findings.
 """
 
 import json
@@ -20,7 +20,7 @@ from chaos.journal import Told
 from chaos.verdict import Finding, Verdict
 
 AFTER_US = 5_000_000  # the bound within which the cluster must serve again: until then a fault is to blame
-HEALING_US = 1_000_000  # what begins later has another reason
+HEALING_US = 1_000_000  # a gap that begins later has another cause
 PROMISES = {
     "1 durable": ("lost acknowledgement", "missing copy"),
     "2 linearizable": (
@@ -47,7 +47,7 @@ OF_KIND = {kind: promise for promise, kinds in PROMISES.items() for kind in kind
 
 @dataclass(slots=True)
 class Row:
-    """What is known of one kind of fault."""
+    """The statistics of one kind of fault."""
 
     count: int = 0
     seconds: float = 0.0
@@ -57,7 +57,7 @@ class Row:
     found: Counter[str] = field(default_factory=Counter)  # by promise
 
     def add(self, other: "Row") -> None:
-        """Take in what another run says of the same kind."""
+        """Add another run's statistics for the same kind."""
         self.count += other.count
         self.seconds += other.seconds
         self.operations += other.operations
@@ -77,10 +77,10 @@ class Row:
         }
 
     @classmethod
-    def of_json(cls, told: dict[str, Any]) -> "Row":
-        """Return the row that `as_json` told."""
-        counted = told["count"], told["seconds"], told["operations"]
-        return cls(*counted, Counter(told["outcomes"]), told["worst_write_gap_s"], Counter(told["found"]))
+    def of_json(cls, data: dict[str, Any]) -> "Row":
+        """Parse the output of `as_json`."""
+        counted = data["count"], data["seconds"], data["operations"]
+        return cls(*counted, Counter(data["outcomes"]), data["worst_write_gap_s"], Counter(data["found"]))
 
 
 def rows_of(faults: Iterable[Fault], told: Told, findings: Sequence[Finding], partitions: int) -> dict[str, Row]:
@@ -158,11 +158,11 @@ def _rounded(seconds: float | None) -> float | None:
 
 
 def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[str, Any]:
-    """Return what all runs have shown together."""
+    """Return the totals of all runs."""
     rows: dict[str, Row] = {}
     for run in runs:
-        for kind, told in run["rows"].items():
-            rows.setdefault(kind, Row()).add(Row.of_json(told))
+        for kind, data in run["rows"].items():
+            rows.setdefault(kind, Row()).add(Row.of_json(data))
     strikes = Counter((name, struck) for run in runs for name, struck in run["strikes"])
     return {
         "runs": len(runs),
@@ -184,33 +184,33 @@ def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[s
 
 
 def write(path: Path, runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> None:
-    """Write a report as a whole: whoever reads meanwhile has the one before."""
+    """Write a report atomically."""
     beside = path.with_suffix(".new")
     document = {"summary": summary(runs, missing), "runs": list(runs)}
     beside.write_text(json.dumps(document, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     beside.replace(path)
 
 
-def table(told: dict[str, Any]) -> Iterator[str]:
+def table(data: dict[str, Any]) -> Iterator[str]:
     """Yield the lines of a table of faults and promises, in Markdown."""
     yield (
-        f"{told['runs']} runs, {told['seconds'] / 60:.0f} minutes, {told['operations']:,} operations, "
-        f"{told['events_pushed']:,} events pushed, {told['faults']} faults, {told['findings']} findings"
+        f"{data['runs']} runs, {data['seconds'] / 60:.0f} minutes, {data['operations']:,} operations, "
+        f"{data['events_pushed']:,} events pushed, {data['faults']} faults, {data['findings']} findings"
     )
     yield ""
     yield "| fault | times | s | calls | ok | refused | failed | unknown | worst write gap | broken promises |"
     yield "|---|--:|--:|--:|--:|--:|--:|--:|--:|---|"
-    for kind, told_row in told["rows"].items():
-        row = Row.of_json(told_row)
+    for kind, json_row in data["rows"].items():
+        row = Row.of_json(json_row)
         appends = [row.outcomes[f"append {outcome}"] for outcome in Outcome]
         found = ", ".join(f"{promise}: {count}" for promise, count in sorted(row.found.items())) or "none"
         cells = [kind, row.count, f"{row.seconds:.0f}", row.operations, *appends, f"{row.gap_s:.1f} s", found]
         yield f"| {' | '.join(map(str, cells))} |"
-    if told["strikes"]:
+    if data["strikes"]:
         yield from ("", "| amid a copy | struck | missed |", "|---|--:|--:|")
-        for name, counts in told["strikes"].items():
+        for name, counts in data["strikes"].items():
             yield f"| {name} | {counts['struck']} | {counts['missed']} |"
-    for name in told["never_struck"]:
-        yield f"NEVER STRUCK, so nothing is shown of it: {name}"
-    for means, why in told["not_available"].items():
-        yield f"not available here, and with it the faults that need it: {means}: {why}"
+    for name in data["never_struck"]:
+        yield f"NEVER STRUCK, so not tested: {name}"
+    for means, why in data["not_available"].items():
+        yield f"not available here, so the faults that need it were left out: {means}: {why}"

@@ -1,4 +1,4 @@
-"""One run: a cluster comes up, clients work, a nemesis rages, a verdict is reached."""
+"""One chaos run: start a cluster and its clients, inject the faults, and reach a verdict."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -19,13 +19,13 @@ def play(
     shape: Shape,
     directory: Path,
     missing: dict[Means, str],
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
     bug: str = "",
 ) -> tuple[Verdict, World]:
-    """Play a plan in a directory that is not there yet, and return the verdict."""
+    """Execute a plan in a new directory, and return the verdict."""
     begun_s = time.monotonic()
     with machines(seed, shape, directory, missing, bug) as world, ExitStack() as stack:
-        world.note = lambda text: tell(f"{time.monotonic() - begun_s:6.1f} s  {text}")
+        world.note = lambda text: log(f"{time.monotonic() - begun_s:6.1f} s  {text}")
         client = HarnessClient(world.cluster.servers, directory / "harness.journal")
         stack.callback(client.close)  # before the network goes, or it dials these addresses elsewhere
         start_nodes(world)
@@ -34,7 +34,7 @@ def play(
             world.fleet.start(each)
         world.note("the cluster serves, clients are starting")
         with HealthWatch(world) as health:
-            healed_s = _rage(world, list(faults), health)
+            healed_s = _inject_faults(world, list(faults), health)
         world.note("all is healed")
         verdict = reach(world, client, [directory / "harness.journal"], healed_s)
         verdict.health_checked_s = health.checked_s
@@ -44,8 +44,8 @@ def play(
         return verdict, world
 
 
-def _rage(world: World, faults: list[Fault], health: HealthWatch) -> float:
-    """Let the nemesis rage until all is healed; return when that was."""
+def _inject_faults(world: World, faults: list[Fault], health: HealthWatch) -> float:
+    """Run the nemesis until all faults are healed, and return that time."""
     nemesis = Nemesis(world, faults, time.monotonic())
     last_s = time.monotonic() + max((fault.at_s + fault.for_s for fault in faults), default=0.0)
     while not nemesis.over:

@@ -1,4 +1,4 @@
-"""The blocking and the asyncio store behind one set of names, so that the workload is written once.
+"""One interface over the blocking and the asyncio store, so that the workload is written once.
 
 The workload consists of coroutines. With the asyncio store all of them share one event loop. With the blocking store
 each has a thread, and an event loop of its own that waits whenever the store does.
@@ -51,7 +51,7 @@ def partitions_of(shell: Shell) -> tuple[int, ...]:
 
 
 class BlockingShell:
-    """The blocking store. What waits here holds up the calling thread, which has nothing else to do."""
+    """The blocking store. Its calls block the calling thread, which has nothing else to do."""
 
     def __init__(self, store: rewind.Store) -> None:
         self.store = store

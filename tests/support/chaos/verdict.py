@@ -1,8 +1,8 @@
-"""The end of a run: everything is healed, and then the cluster must come back, in bounded time; then what it holds.
+"""The checks at the end of a run: the healed cluster must recover in bounded time, and hold the right data.
 
-Within five seconds of the last fault every partition takes writes. Every call ends. Every subscription is given the
-last events, every group deals with all of them, every replica that is left catches up, and all is well.
-Then the nodes are stopped, and `histories.checker` holds what clients were told against what each has stored.
+Within five seconds of the last fault, every partition accepts writes. Every call completes. Every subscription receives
+the final events, every group settles them, every remaining replica catches up, and all is well. Then the nodes are
+stopped, and `histories.checker` compares the clients' history with each node's stored data.
 """
 
 import time
@@ -22,10 +22,10 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageError
 
 SERVES_S = 5.0
-CALLS_END_S = 45.0  # the longest timeout, 8 s, thrice; with whatever waits before it
+CALLS_END_S = 45.0  # three times the longest timeout of 8 s, plus the time queued
 LAST_S = 30.0
 ARRIVE_S = 60.0
-GROUPS_S = 60.0  # leases of dead members run out, slow events are dealt with, what failed is given again
+GROUPS_S = 60.0  # for dead members' leases to expire, slow events to finish and failed ones to be retried
 CATCH_UP_S = 60.0
 END_S = 30.0
 # A data file holds its logs, their indexes, and pages that a busy moment needed and the next one will use again. In
@@ -33,17 +33,17 @@ END_S = 30.0
 FILE_SHARE_MAX = 4
 FILE_BYTES_MAX = 16 << 20
 MEMORY_BYTES_MAX = 512 << 20  # nodes that had served some hundred thousand calls had a fifth of it
-HOPELESS = 0.1  # of all that patience
-LOOK_S = 0.1
+SHORTENED = 0.1  # the factor for these timeouts after a first finding
+POLL_S = 0.1
 TIMESTAMPS_AHEAD = "event timestamps are"
 FOREVER_US = 1 << 62
 
 
 @dataclass(slots=True)
 class Finding:
-    """Something that must not be. `kind`: which promise, or that of liveness, or that something broke down.
+    """A failure that a run has found. `kind` names the safety or liveness violation, or a breakdown.
 
-    `from_us` and `until_us` tell when, if that is known.
+    `from_us` and `until_us` give its period, if that is known.
     """
 
     kind: str
@@ -54,15 +54,15 @@ class Finding:
 
 @dataclass(slots=True)
 class Verdict:
-    """What came of a run."""
+    """The result of a run."""
 
     findings: list[Finding] = field(default_factory=list)
     told: Told = field(default_factory=Told)
     serves_s: float | None = None
     caught_up_s: float | None = None
-    latent: list[str] = field(default_factory=list)  # damage that nobody has met
-    lost: list[str] = field(default_factory=list)  # nodes that were out for good, and why
-    ends: list[str] = field(default_factory=list)  # of nodes by themselves, for a reason
+    latent: list[str] = field(default_factory=list)  # injected corruption that no node has read
+    lost: list[str] = field(default_factory=list)  # nodes that were out of the run, and why
+    ends: list[str] = field(default_factory=list)  # exits of nodes that a fault explains
     sizes: dict[str, tuple[int, int]] = field(default_factory=dict)  # of each node: its data file, the logs in it
     memory: dict[str, int] = field(default_factory=dict)  # of each node in the end
     check_s: float = 0.0
@@ -71,19 +71,21 @@ class Verdict:
     strikes: list[tuple[str, bool]] = field(default_factory=list)  # see `World`
 
     def found(self, kind: str, text: str) -> None:
-        """Take in a finding."""
+        """Record a finding."""
         self.findings.append(Finding(kind, text))
 
 
 def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: float) -> Verdict:
-    """Return the verdict on a run whose last fault was healed at a time of the monotonic clock."""
+    """Return the verdict on a run whose last fault was healed at the monotonic time `healed_s`."""
     verdict = Verdict(strikes=world.strikes)
-    _see_service(verdict, world, client, healed_s)
-    hope = 1.0 if not verdict.findings else HOPELESS  # there is no point in waiting long for what is broken already
-    _see_ends(verdict, world, client, hope)
-    _see_catching_up(verdict, world, healed_s, hope)
-    _see_all_well(verdict, world, hope)
-    _see_memory(verdict, world)
+    _check_service(verdict, world, client, healed_s)
+    time_factor = (
+        1.0 if not verdict.findings else SHORTENED
+    )  # there is no point in waiting long for what is broken already
+    _check_clients(verdict, world, client, time_factor)
+    _check_catch_up(verdict, world, healed_s, time_factor)
+    _check_all_well(verdict, world, time_factor)
+    _check_memory(verdict, world)
     for text in world.fleet.end(END_S):
         verdict.found("call never ends", text)
     client.close()
@@ -92,7 +94,7 @@ def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: f
     for node in world.cluster.nodes:
         if node.process is not None and node not in world.damaged:
             for line in world.cluster.quarantines(node):
-                verdict.found("damaged replica", f"{node.name}, to whose data nothing was done: {line}")
+                verdict.found("damaged replica", f"{node.name}, whose data no fault touched: {line}")
     for text in (*world.cluster.breakdowns, *world.fleet.breakdowns):
         verdict.found("broke down", text)
     verdict.ends = world.cluster.ends
@@ -101,7 +103,7 @@ def reach(world: World, client: HarnessClient, journals: list[Path], healed_s: f
     return verdict
 
 
-def _see_service(verdict: Verdict, world: World, client: HarnessClient, healed_s: float) -> None:
+def _check_service(verdict: Verdict, world: World, client: HarnessClient, healed_s: float) -> None:
     partitions = range(1, world.cluster.partitions + 1)
     world.cluster.supervise()
     served = client.probe(partitions, healed_s + SERVES_S)
@@ -112,26 +114,26 @@ def _see_service(verdict: Verdict, world: World, client: HarnessClient, healed_s
         verdict.serves_s = max(served.values()) - healed_s
 
 
-def _see_ends(verdict: Verdict, world: World, client: HarnessClient, hope: float) -> None:
-    supervise, tell = world.cluster.supervise, world.fleet.tell
-    for name in tell("stop", "stopped", CALLS_END_S * hope, supervise):
+def _check_clients(verdict: Verdict, world: World, client: HarnessClient, time_factor: float) -> None:
+    supervise, request = world.cluster.supervise, world.fleet.request
+    for name in request("stop", "stopped", CALLS_END_S * time_factor, supervise):
         verdict.found("call never ends", f"client {name} has not ended its calls {CALLS_END_S:.0f} s after the end")
-    if not client.say_last(LAST_S * hope):
+    if not client.say_last(LAST_S * time_factor):
         verdict.found("partition does not serve", "the last events of the run were not taken")
-    for name in tell("arrive", "arrived", ARRIVE_S * hope, supervise):
+    for name in request("arrive", "arrived", ARRIVE_S * time_factor, supervise):
         verdict.found("consumer stays behind", f"client {name}: {ARRIVE_S:.0f} s after the last event")
-    give_up = time.monotonic() + GROUPS_S * hope
+    give_up = time.monotonic() + GROUPS_S * time_factor
     while behind := client.groups_behind():
         if time.monotonic() > give_up:
             verdict.found("group stays behind", "; ".join(behind))
             return
         supervise()
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
-def _see_all_well(verdict: Verdict, world: World, hope: float) -> None:
-    """Wait until every node says `all is well`, unless damage has cost a node or a replica for good."""
-    cluster, give_up = world.cluster, time.monotonic() + CATCH_UP_S * hope
+def _check_all_well(verdict: Verdict, world: World, time_factor: float) -> None:
+    """Wait until every node says `all is well`, unless corruption has permanently cost a node or a replica."""
+    cluster, give_up = world.cluster, time.monotonic() + CATCH_UP_S * time_factor
     for node in cluster.alive:
         while lines := _attention(world, cluster.status_of(node)):
             if cluster.mixed or any(each.lost or cluster.hopeless(each) for each in world.damaged):
@@ -140,7 +142,7 @@ def _see_all_well(verdict: Verdict, world: World, hope: float) -> None:
                 verdict.found("never well", f"{node.name} says: {'; '.join(lines)}")
                 return
             cluster.supervise()
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def _attention(world: World, status: Status | None) -> list[str]:
@@ -149,15 +151,15 @@ def _attention(world: World, status: Status | None) -> list[str]:
     return [line for line in lines if not (world.wall_jumped and TIMESTAMPS_AHEAD in line)]
 
 
-def _see_memory(verdict: Verdict, world: World) -> None:
+def _check_memory(verdict: Verdict, world: World) -> None:
     for node in world.cluster.alive:
         verdict.memory[node.name] = node.memory_bytes
         if node.memory_bytes > MEMORY_BYTES_MAX:
             verdict.found("grows without bound", f"{node.name} has {node.memory_bytes >> 20} MiB of memory")
 
 
-def _see_catching_up(verdict: Verdict, world: World, healed_s: float, hope: float) -> None:
-    give_up = time.monotonic() + CATCH_UP_S * hope
+def _check_catch_up(verdict: Verdict, world: World, healed_s: float, time_factor: float) -> None:
+    give_up = time.monotonic() + CATCH_UP_S * time_factor
     asked_s = time.monotonic()
     while behind := list(_behind(verdict, world, asked_s)):
         if time.monotonic() > give_up:
@@ -165,14 +167,14 @@ def _see_catching_up(verdict: Verdict, world: World, healed_s: float, hope: floa
                 verdict.found("replica does not catch up", text)
             return
         world.cluster.supervise()
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     verdict.caught_up_s = time.monotonic() - healed_s
 
 
 def _behind(verdict: Verdict, world: World, since_s: float) -> Iterator[str]:
-    """Yield what some node has not applied, going by what all of them say since a time; take in who votes where.
+    """Yield what each node has not applied, using statuses newer than `since_s`, and record each partition's voters.
 
-    Where a node was damaged, or is out, its replicas may be missing, and the cluster may be looking for other places.
+    If a node was corrupted or is out, its replicas can be missing, and the cluster may be placing them elsewhere.
     """
     commits: dict[int, int] = {}
     applied: list[tuple[str, int, int | None]] = []
@@ -181,7 +183,7 @@ def _behind(verdict: Verdict, world: World, since_s: float) -> Iterator[str]:
         asked_s = time.monotonic()
         status = world.cluster.status_of(node)
         if status is None or asked_s - status["age_ms"] / 1000 < since_s:
-            yield f"{node.name} has not told how it stands"
+            yield f"{node.name} has returned no recent status"
             return
         if not world.damaged and (text := misplaced(status, world.cluster)):
             yield f"{node.name} says: {text}"
@@ -206,7 +208,7 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
             held = read_holding(node)
         except (StorageError, DamagedError) as error:
             text = f"what {node.name} holds cannot be read: {error}"
-            if node in world.damaged:  # on purpose, and on a page that nobody has met
+            if node in world.damaged:  # injected corruption, on a page that the node never read
                 verdict.latent.append(text)
             else:
                 verdict.found("broke down", text)
@@ -223,7 +225,7 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
     started_s = time.monotonic()
     voters = world.cluster.replicas
     if not world.damaged:
-        _see_copies(verdict, world, logs)
+        _check_copies(verdict, world, logs)
     violations = check(verdict.told.history, logs, voters=voters, steady=world.steady)
     for violation in violations:
         times = [(each.begun_us, each.ended_us or FOREVER_US) for each in violation.operations] or [(0, FOREVER_US)]
@@ -232,7 +234,7 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
     verdict.check_s = time.monotonic() - started_s
 
 
-def _see_copies(verdict: Verdict, world: World, logs: list[StoredLog]) -> None:
+def _check_copies(verdict: Verdict, world: World, logs: list[StoredLog]) -> None:
     for partition in range(world.cluster.partitions + 1):
         count = sum(log.partition == partition for log in logs)
         if count != world.cluster.replicas:
@@ -241,7 +243,7 @@ def _see_copies(verdict: Verdict, world: World, logs: list[StoredLog]) -> None:
 
 
 def _without_latent_damage(verdict: Verdict, world: World, logs: list[StoredLog]) -> list[StoredLog]:
-    """Leave out what was damaged on purpose and never met: the promise is that it is not served."""
+    """Leave out logs with injected corruption that was never read. The promise is only that it is not served."""
     damaged = {node.name for node in world.damaged}
     latent = [log for log in logs if log.damage and log.node in damaged]
     verdict.latent += [f"partition {log.partition} on {log.node}: {log.damage[0]}" for log in latent]

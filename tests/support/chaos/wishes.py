@@ -1,4 +1,4 @@
-"""What clients append and listen to: names of streams, kinds of events, filters; known to clients and harness alike."""
+"""Workload data that clients and harness share: stream names, event types, filters and groups."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -14,13 +14,13 @@ EVENT_TYPES = ("Happened", "Happened", "Happened", "Noted", "Counted")
 MARKER = b"an event of a chaotic run: "  # where bits are flipped on disk
 LAST = "last"  # metadata of the events that end a run
 HOT = 12  # streams that all clients append to, in each context: some in every partition
-EPOCH_S = 10  # they are other ones so often, or reading them would take all the time there is
-WITHOUT_MARKS = "CHAOS_WITHOUT_MARKS"  # a variable, set beside nodes of another version: 0.1.0 has no tracking marks
+EPOCH_S = 10  # the hot streams change this often, because long streams would take too long to read
+WITHOUT_MARKS = "CHAOS_WITHOUT_MARKS"  # an environment variable for mixed clusters: 0.1.0 has no tracking marks
 PADDINGS = (0, 0, 0, 0, 200, 3000)
 
 
 class Filter(NamedTuple):
-    """What a consumer asks for."""
+    """A consumer's filter."""
 
     types: tuple[str, ...] | None
     prefix: str
@@ -63,7 +63,7 @@ def together(number: int) -> tuple[str, ...]:
 
 
 def new_event(number: int, padding_bytes: int = 0, **metadata: object) -> NewEvent:
-    """Return an event of its own."""
+    """Return an event with a unique ID and payload."""
     event_id = uuid4()
     data = MARKER + event_id.hex.encode() + b"." * padding_bytes
     return NewEvent(EVENT_TYPES[number % len(EVENT_TYPES)], data, event_id, metadata or None)

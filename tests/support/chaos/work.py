@@ -1,6 +1,6 @@
-"""One worker of a client process: it appends and reads, one call after the other, and writes down how each ended.
+"""A worker of a client process: it appends and reads, one call at a time, and journals each outcome.
 
-What it believes of a stream's version comes from answers alone, its own and those of the other workers of its process.
+It learns stream versions only from replies, its own and those of the other workers in its process.
 """
 
 import asyncio
@@ -44,9 +44,9 @@ from rewind import (
 )
 from rewind.tokens import read_checkpoint, read_token
 
-DUE = (DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable, WrongExpectedVersion)
+EXPECTED_ERRORS = (DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable, WrongExpectedVersion)
 TIMEOUTS_S = (0.5, 1.0, 3.0, 8.0)
-AGAIN_MAX = 2  # how often an append whose outcome is unknown is made again, if the cluster would know it again
+RETRIES_MAX = 2  # retries of an append with unknown outcome, if the cluster can deduplicate it
 BURST = (3, 10)
 READ_ALL_EVENTS = 150
 READ_BACK = 20  # versions behind the newest that is known
@@ -63,7 +63,7 @@ def now_us() -> int:
 
 @dataclass(slots=True)
 class Beliefs:
-    """What the workers of a process know of a context: versions, and a newest token by partition."""
+    """The workers' shared knowledge of a context: stream versions, and the newest token of each partition."""
 
     versions: dict[str, int] = field(default_factory=dict)
     tokens: dict[int, tuple[int, str]] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class Beliefs:
     marks: dict[str, int] = field(default_factory=dict)
 
     def learn(self, stream: str, result: AppendResult) -> None:
-        """Take in an acknowledgement."""
+        """Record an acknowledgement."""
         self.versions[stream] = max(result.version, self.versions.get(stream, 0))
         if result.position > self.tokens.get(result.partition, (0, ""))[0]:
             self.tokens[result.partition] = result.position, result.token
@@ -100,13 +100,13 @@ class Worker:
         self._stopping = stopping
 
     async def run(self) -> None:
-        """Work until told to stop."""
+        """Make random calls until `stopping` returns true."""
         while not self._stopping():
             context = ORDERED_CONTEXT if self._random.random() < 0.25 else CONTEXTS[0]
             kind = self._random.choices(tuple(KINDS), tuple(KINDS.values()))[0]
             try:
                 await _DO[kind](self, context)
-            except DUE as error:
+            except EXPECTED_ERRORS as error:
                 if kind in ("read", "version", "read_all", "mark"):
                     self._journal.write("count", f"{kind} {type(error).__name__}")
             except RewindError as error:
@@ -178,14 +178,14 @@ class Worker:
             raise
 
     async def _try(self, parts: Sequence[tuple[str, list[NewEvent], int]], context: str, ask: Any) -> None:
-        """Append; where the outcome stays unknown, and the cluster would know the same append again, once more."""
-        for attempt in range(AGAIN_MAX + 1):
+        """Append, and retry after an unknown outcome if the cluster can deduplicate the append."""
+        for attempt in range(RETRIES_MAX + 1):
             end = self._begin(context, parts)
             try:
                 results = await ask()
             except OutcomeUnknown as error:
                 end(error)
-                if attempt == AGAIN_MAX or any(expected == ANY for _, _, expected in parts):
+                if attempt == RETRIES_MAX or any(expected == ANY for _, _, expected in parts):
                     return
             except RewindError as error:
                 end(error)
@@ -195,7 +195,7 @@ class Worker:
                 return
 
     async def _burst(self, context: str) -> None:
-        """Let many appends to one stream be under way at once, each expecting what the one before leaves, or any."""
+        """Pipeline appends to one stream. Each expects the version that the previous one leaves, or any."""
         stream = self._hot(context)
         first, timeout = self._expected(context, stream), self._timeout()
         futures, ends = [], []
@@ -208,13 +208,13 @@ class Worker:
                 result = await future
             except RewindError as error:
                 end(error)
-                if not isinstance(error, DUE):
+                if not isinstance(error, EXPECTED_ERRORS):
                     raise
             else:
                 end([result])
 
     def _begin(self, context: str, parts: Sequence[tuple[str, list[NewEvent], int]]) -> Callable[[Any], None]:
-        """Write down that an append begins; return a function to be called with its results or its error."""
+        """Journal the start of an append, and return a function to call with its results or its error."""
         shell, beliefs = self._shells[context], self._beliefs[context]
         number = self._next_number()
         partition = shell.store.partition_of(parts[0][0])
@@ -238,7 +238,7 @@ class Worker:
     # Reads.
 
     def _view(self, context: str, partition: int) -> tuple[dict[str, Any], bool, int]:
-        """Return how to read, and what the history has to know of it: whether it is fresh, and at least how far."""
+        """Return random read options, and for the history: whether the read is linearizable, and its least position."""
         fresh = self._random.random() < 0.6
         options: dict[str, Any] = {"timeout": self._timeout()}
         at_least = 0
@@ -288,7 +288,7 @@ class Worker:
         self._journal.write("mark read", *who, name, value)
 
     async def _read_all(self, context: str) -> None:
-        """Read a while through the context, from where a worker of this process has left off."""
+        """Read a part of the context, from where a worker of this process last stopped."""
         shell, beliefs, wanted = self._shells[context], self._beliefs[context], self._random.choice(FILTERS)
         partitions = partitions_of(shell)
         after = dict.fromkeys(partitions, 0)

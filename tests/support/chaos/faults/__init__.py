@@ -1,1 +1,1 @@
-"""What is done to a run, by what it strikes. Begin with `kinds.py`."""
+"""The faults of a chaos run, grouped by their target. Begin with `kinds.py`."""

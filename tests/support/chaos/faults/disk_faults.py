@@ -1,9 +1,9 @@
-"""Nodes' disks: full, without power, stuck, failing, slow, and damaged while the node is down.
+"""Disk faults: full, without power, frozen, failing or slow syncs, and corruption while the node is down.
 
-Damage is done to one node of a run only, for what two nodes lose the others may not have. A node whose file is cut
-short refuses to start and says so; then the file is put back as it was, which an operator may do because the node has
-not run since. A node that cannot run with the bits that were flipped is out for the rest of the run; so is a replica
-that has lost its vote. All others must have caught up in the end.
+Only one node per run is corrupted, because the others may not have what two nodes lose. A node with a truncated file
+refuses to start and says why. The file is then restored, which is safe because the node has not run since. A node that
+cannot run after a bit flip is out for the rest of the run, as is a replica that has lost its vote. All others must
+catch up by the end.
 """
 
 import shutil
@@ -20,29 +20,29 @@ from chaos.wishes import MARKER
 from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN, DISK_RESERVE_SHARE
 
-LOOK_S = 0.1
+POLL_S = 0.1
 LEFT_SHARES = (0.5, 0.5, 0.1, 0.0)  # of the reserve
-ENDING_S = 1.5  # until whoever has met a failure has ended, and was found
+EXIT_S = 1.5  # for a node that hit the failure to exit, and for the harness to notice
 SYNC_DELAY_US = 300_000
 NTH_SYNC = (1, 40)
 FLIPS = (1, 12)
-MENDING_S = 20.0
-WELL_S = 1.5  # without complaint: then nothing more is met until somebody reads it
+REPAIR_S = 20.0
+WELL_S = 1.5  # of readiness, after which the node finds no more corruption until something reads it
 
 
 def _until_down(node: ChaosNode) -> Course:
     while node.running:
-        yield LOOK_S
+        yield POLL_S
 
 
 def fill(world: World, random: Random, seconds: float) -> Course:
-    """Let something else fill the disks of some nodes, and give the space back."""
+    """Fill the disks of some nodes with another file, then free the space."""
     nodes = world.pick(random, random.choice((1, 1, 2, len(world.cluster.nodes))))
     yield from fill_disks(world, random, nodes, seconds)
 
 
 def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: float) -> Course:
-    """Let the disks of these nodes, each a mount of its own, be full for a while."""
+    """Keep the disks of these nodes full for a while. Each must be a mount of its own."""
     for node in nodes:
         size_bytes = shutil.disk_usage(node.disk.path).total
         reserve_bytes = max(size_bytes // DISK_RESERVE_SHARE, DISK_RESERVE_BYTES_MIN)
@@ -53,7 +53,7 @@ def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: fl
     for node in nodes:
         node.disk.free()
     world.note(f"the disks of {names(nodes)} have space again")
-    yield ENDING_S
+    yield EXIT_S
     for node in nodes:
         node.excuses -= DISK_ENDS
 
@@ -62,7 +62,7 @@ def _power(world: World, nodes: list[ChaosNode], seconds: float) -> Course:
     """Cut the power of machines: what they had not synced is gone."""
     world.note(f"power cut at {names(nodes)}")
     for node in nodes:
-        node.held += 1  # before the disk fails it: it must not be started on the way
+        node.held += 1  # first, so that it is not restarted when its disk fails
         assert isinstance(node.disk, LoopDisk)
         node.disk.cut_power()
     for node in nodes:
@@ -99,7 +99,7 @@ def cut_power_of_all(world: World, _: Random, seconds: float) -> Course:
 
 
 def freeze(world: World, random: Random, seconds: float) -> Course:
-    """Let a disk take no writes for a while, as a storage that hangs does."""
+    """Block all writes to a disk for a while, as a hung storage device does."""
     (node, *_) = _with_power(world.pick(random, len(world.cluster.nodes)))
     assert isinstance(node.disk, LoopDisk)
     node.disk.freeze()
@@ -114,7 +114,7 @@ def freeze(world: World, random: Random, seconds: float) -> Course:
 
 def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str, excuses: frozenset[int]) -> Course:
     running = [node for node in nodes if node.running]
-    world.note(f"fdatasync of {names(running) or 'nobody, for none runs'}: {injected}")
+    world.note(f"fdatasync of {names(running) or 'no node, because none is running'}: {injected}")
     with ExitStack() as stack:
         tracers = []
         for node in running:
@@ -125,37 +125,37 @@ def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str,
             tracers.append(stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)))
         yield seconds
         for tracer in tracers:
-            tracer.send_signal(SIGTERM)  # it lets go of the node
+            tracer.send_signal(SIGTERM)  # strace detaches from the node
         while any(tracer.poll() is None for tracer in tracers):
-            yield LOOK_S
-    yield ENDING_S
+            yield POLL_S
+    yield EXIT_S
     for node in running:
         node.excuses -= excuses
     world.note(f"fdatasync of {names(running)} works again")
 
 
 def fail_sync(world: World, random: Random, seconds: float) -> Course:
-    """Let a sync fail, after which nothing that the disk says may be believed."""
+    """Make one sync fail, after which the disk cannot be trusted."""
     yield from _inject(world, world.pick(random), seconds, f"error=EIO:when={random.randint(*NTH_SYNC)}", DISK_ENDS)
 
 
 def delay_sync(world: World, random: Random, seconds: float) -> Course:
-    """Let every sync take its time, at one node, at most of them, or at all."""
+    """Delay every sync on one node, on a majority, or on all."""
     nodes = world.pick(random, random.choice((1, world.majority, len(world.cluster.nodes))))
     yield from _inject(world, nodes, seconds, f"delay_enter={SYNC_DELAY_US}", frozenset())
 
 
 def kill_at_sync(world: World, random: Random, seconds: float) -> Course:
-    """Kill a node in the middle of a commit, before the disk has heard of it."""
+    """Kill a node during a commit, just before the sync."""
     injected = f"error=EIO:signal=KILL:when={random.randint(*NTH_SYNC)}"
     yield from _inject(world, world.pick(random), seconds, injected, frozenset({-9}) | DISK_ENDS)
 
 
-# Damage.
+# Corruption.
 
 
 def _victim(world: World, random: Random) -> ChaosNode | None:
-    """Return the node whose data may be damaged in this run, unless it is out already."""
+    """Return the one node that this run may corrupt, or None if it is out already."""
     if not world.damaged:
         world.damaged.append(random.choice(world.cluster.members))
     (victim,) = world.damaged
@@ -166,7 +166,7 @@ def _victim(world: World, random: Random) -> ChaosNode | None:
 
 
 def flip(world: World, random: Random, _: float) -> Course:
-    """Flip bits of a node's data file while it is down, and see whether it can be mended."""
+    """Flip bits of a node's data file while it is down, and see whether it is repaired."""
     node = _victim(world, random)
     if node is None:
         return
@@ -177,9 +177,9 @@ def flip(world: World, random: Random, _: float) -> Course:
     ends = len(world.cluster.ends)
     node.damaged = True
     world.cluster.release(node)
-    give_up = well_s = time.monotonic() + MENDING_S
+    give_up = well_s = time.monotonic() + REPAIR_S
     while time.monotonic() < min(give_up, well_s + WELL_S):
-        yield LOOK_S
+        yield POLL_S
         is_well = node.running and world.cluster.complaint_of(node) is None
         well_s = min(well_s, time.monotonic()) if is_well else give_up
         own_ends = [text for text in world.cluster.ends[ends:] if text.startswith(f"{node.name} ended")]
@@ -187,11 +187,11 @@ def flip(world: World, random: Random, _: float) -> Course:
             node.lost = f"{own_ends[-1]}, after bits of its data file had been flipped"
             break
     if node.lost:
-        world.note(f"{node.name} is out for good: {node.lost}")
+        world.note(f"{node.name} is out of the run: {node.lost}")
 
 
 def truncate(world: World, random: Random, _: float) -> Course:
-    """Cut a node's data file short while it is down; the node refuses it, and it is put back as it was."""
+    """Truncate a stopped node's data file, expect the node to refuse it, and restore the file."""
     node = _victim(world, random)
     if node is None:
         return
@@ -203,9 +203,9 @@ def truncate(world: World, random: Random, _: float) -> Course:
     world.note(f"the data file of {node.name} is cut short to {length} bytes")
     node.excuses |= DISK_ENDS
     world.cluster.release(node)
-    give_up = time.monotonic() + MENDING_S
-    while time.monotonic() < give_up and not _has_refused(world, node):
-        yield LOOK_S
+    give_up = time.monotonic() + REPAIR_S
+    while time.monotonic() < give_up and not _has_exited_or_is_ready(world, node):
+        yield POLL_S
     node.held += 1
     node.excuses -= DISK_ENDS
     if node.running:
@@ -219,8 +219,8 @@ def truncate(world: World, random: Random, _: float) -> Course:
     world.cluster.release(node)
 
 
-def _has_refused(world: World, node: ChaosNode) -> bool:
-    """Return whether a node has either ended or come to serve."""
+def _has_exited_or_is_ready(world: World, node: ChaosNode) -> bool:
+    """Return whether a node has either exited or become ready."""
     if node.process is not None and not node.running and node.ended_s:
         return True
     return node.running and world.cluster.complaint_of(node) is None

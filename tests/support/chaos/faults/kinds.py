@@ -1,7 +1,7 @@
-"""What a fault is: a kind, what that needs of the machine, and what it does to a run, told in the order of time.
+"""Fault kinds, their requirements, and the `World` that they act on.
 
-What a kind does is a generator. It does something, yields for how many seconds that is to last, and heals it. It is
-always finished, so whatever it breaks is whole again in the end.
+A kind's `course` is a generator: it injects the fault, yields the seconds to wait, and heals the fault. The harness
+always runs it to its end, so every fault is healed.
 """
 
 from collections.abc import Callable, Generator
@@ -18,7 +18,7 @@ Course = Generator[float, None, None]
 
 
 class Means(StrEnum):
-    """What a kind of fault needs that not every machine, or not every run, has."""
+    """A capability that some faults require, and that a machine or a run can lack."""
 
     NAMESPACES = "network namespaces"
     LOOP_DISK = "loop-mounted ext4"
@@ -30,7 +30,7 @@ class Means(StrEnum):
 
 @dataclass(slots=True)
 class World:
-    """What faults are done to. `note`: tells the story. `damaged`: nodes whose data was damaged, one at most."""
+    """The targets of faults. `note` logs a step. `damaged` holds the corrupted node, if there is one."""
 
     cluster: Cluster
     fleet: Fleet
@@ -39,16 +39,18 @@ class World:
     damaged: list[ChaosNode] = field(default_factory=list)
     steady: bool = True  # no monotonic clock went too fast
     wall_jumped: bool = False  # a wall clock was ahead, which may have carried timestamps with it
-    strikes: list[tuple[str, bool]] = field(default_factory=list)  # what was to be done amid a copy, and whether it was
+    strikes: list[tuple[str, bool]] = field(
+        default_factory=list
+    )  # faults aimed at a replica copy, and whether each hit
 
     @property
     def links(self) -> Network:
-        """The network, which there is if a fault needs it."""
+        """The network. It exists whenever a fault that requires it runs."""
         assert self.network is not None
         return self.network
 
     def pick(self, random: Random, count: int = 1) -> list[ChaosNode]:
-        """Return so many nodes; the first is often the leader of a partition."""
+        """Return `count` random nodes. The first is often the leader of a partition."""
         nodes = list(self.cluster.alive)
         random.shuffle(nodes)
         if random.random() < 0.6:
@@ -59,13 +61,13 @@ class World:
 
     @property
     def majority(self) -> int:
-        """How many nodes are one."""
+        """The size of a majority."""
         return len(self.cluster.members) // 2 + 1
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of fault. `area`: no two faults of one area overlap. `seconds`: how long it lasts, between these two."""
+    """A kind of fault. Faults of the same `area` never overlap. `seconds` is the range of its duration."""
 
     name: str
     area: str
@@ -76,7 +78,7 @@ class Kind:
 
 @dataclass(slots=True)
 class Fault:
-    """One fault of a plan, and when it was. Times are seconds from the begin of the run."""
+    """One fault of a plan, and when it ran. `at_s` counts from the start of the run."""
 
     number: int
     kind: Kind
@@ -102,5 +104,5 @@ class Fault:
 
 
 def names(nodes: list[ChaosNode]) -> str:
-    """Return nodes' names for people."""
+    """Return the nodes' names, sorted and separated by commas."""
     return ", ".join(sorted(node.name for node in nodes))

@@ -1,4 +1,4 @@
-"""Faults that weaken a cluster without stopping it, and last longer than `all is well` may be out of date."""
+"""Faults that degrade a cluster without stopping it, for longer than `all is well` is allowed to be stale."""
 
 import time
 from random import Random
@@ -17,7 +17,7 @@ def _others(world: World, node: ChaosNode) -> list[str]:
 
 
 def cannot_dial(world: World, random: Random, seconds: float) -> Course:
-    """Let a node accept connections from the others and make none to them, as behind an outgoing firewall rule."""
+    """Block a node's outgoing peer connections but not the incoming ones, as a firewall rule would."""
     (node,) = world.pick(random)
     world.note(f"{node.name} cannot dial other nodes")
     cuts: list[Cut] = [(other, world.links.undialled([node.name])) for other in _others(world, node)]
@@ -26,7 +26,7 @@ def cannot_dial(world: World, random: Random, seconds: float) -> Course:
 
 
 def fall_behind(world: World, random: Random, seconds: float) -> Course:
-    """Stop a node, and let it come back to a network that brings entries more slowly than clients append them."""
+    """Kill a node, and restart it behind a link that delivers entries more slowly than clients append them."""
     (node,) = world.pick(random)
     world.note(f"{node.name} is killed, and will get its entries slowly")
     world.cluster.hold(node)
@@ -37,7 +37,7 @@ def fall_behind(world: World, random: Random, seconds: float) -> Course:
 
 
 def refill_slowly(world: World, random: Random, seconds: float) -> Course:
-    """Give a node an empty disk, and let its replicas trickle in at first."""
+    """Give a node an empty disk, and throttle the copying of its replicas at first."""
     node = expendable(world, random)
     if world.network is None:
         yield from replace_disk(world, node, 0)

@@ -1,9 +1,9 @@
-"""What makes replicas move: a disk is lost, nodes come and are removed, and whoever takes part in it is killed.
+"""Faults that move replicas: a lost disk, added and removed nodes, and failures during a copy.
 
-Each of these is over when the cluster has all replicas where they should be. They count as faults of disks, so that no
-other one meets a disk that is being emptied; processes, network and clients are broken meanwhile.
+Each ends when the placement has converged. They belong to the area `disk`, so that no other disk fault hits a disk that
+is being wiped. Process, network and client faults continue meanwhile.
 
-One node is damaged in a run at most (see `chaos.faults.disk_faults`). From then on no other one loses its data.
+At most one node per run is corrupted (see `chaos.faults.disk_faults`). After that, no other node loses its data.
 """
 
 import subprocess
@@ -21,19 +21,19 @@ from chaos.places import Status, misplaced, movers
 from rewind_node.exits import RemovedNodeError
 from rewind_node.local.parent_death import dying_with_this_process
 
-LOOK_S = 0.1
-CLOSE_LOOK_S = 0.02  # a small copy takes a part of a second
-PATIENCE_S = 120.0  # for replicas to move, whatever else is broken meanwhile
+POLL_S = 0.1
+FAST_POLL_S = 0.02  # a small copy takes less than a second
+WAIT_MAX_S = 120.0  # for replicas to move, whatever else is broken meanwhile
 DOWN_S = (0.3, 2.0)
 HINDERED_S = (2.0, 5.0)
 DEAD_CHANCE = 0.5
-ROUNDS_MAX = 4  # of growing and shrinking, while there are strikes that the copies were too quick for
+ROUNDS_MAX = 4  # of adding and removing a node, while strikes remain that have missed every copy
 PARTS = {"controller": "leads partition 0", "receiver": "is being filled", "sender": "feeds it"}
 COMMAND = (sys.executable, "-P", "-m", "rewind")
 
 
 class Strike(NamedTuple):
-    """What is done amid a copy to the node that has one of `PARTS` in it."""
+    """A fault that is injected during a replica copy, into the node that has one of the roles in `PARTS`."""
 
     name: str
     part: str
@@ -41,7 +41,7 @@ class Strike(NamedTuple):
 
 
 def expendable(world: World, random: Random) -> ChaosNode:
-    """Return a node whose data may go at once: if one was damaged, others may not have what that one lacks."""
+    """Return a node that can lose its data now: the corrupted one, if any, because it lacks what others hold."""
     damaged = [node for node in world.damaged if not node.spare]
     return damaged[0] if damaged else world.pick(random)[0]
 
@@ -51,32 +51,32 @@ def _one_is_lost(world: World) -> bool:
 
 
 def _until(world: World, what: str, complaint: Callable[[Status], str]) -> Generator[float, None, bool]:
-    """Wait until a node's status leaves nothing to complain of, and return whether it does; else it is a finding."""
-    give_up = time.monotonic() + PATIENCE_S
+    """Wait until `complaint` returns "" for the status, and return whether it did. A timeout is a finding."""
+    give_up = time.monotonic() + WAIT_MAX_S
     text = "no node answers"
     while text:
         if time.monotonic() > give_up:
-            world.cluster.breakdowns.append(f"{what} takes longer than {PATIENCE_S:.0f} s: {text}")
+            world.cluster.breakdowns.append(f"{what} takes longer than {WAIT_MAX_S:.0f} s: {text}")
             return False
-        yield LOOK_S
+        yield POLL_S
         status = world.cluster.status()
         text = complaint(status) if status else "no node answers"
     return True
 
 
 def _ids(status: Status, node: ChaosNode) -> set[str]:
-    """Return the IDs under which the cluster knows a node's name: two while one takes the other's place."""
+    """Return the node IDs that have a node's name: two while one replaces the other."""
     return {row["id"] for row in status["nodes"] if row["name"] == node.name}
 
 
 def _kill(world: World, node: ChaosNode) -> Course:
     world.cluster.hold(node)
     while node.running:
-        yield LOOK_S
+        yield POLL_S
 
 
 def lose_disk(world: World, random: Random, seconds: float) -> Course:
-    """Take a node's disk away, and start it under its name with an empty one."""
+    """Wipe a node's disk, and restart the node under the same name."""
     yield from replace_disk(world, expendable(world, random), seconds)
 
 
@@ -118,27 +118,27 @@ def _add(world: World) -> ChaosNode | None:
 
 
 def _order_removal(world: World, node: ChaosNode) -> Generator[float, None, bool]:
-    """Have an operator remove a node, again until the cluster takes it; return whether it did."""
+    """Run `rewind node remove` until the cluster accepts it, and return whether it did."""
     command = [*COMMAND, "--servers", world.cluster.servers, "node", "remove", node.name]
-    give_up, text = time.monotonic() + PATIENCE_S, ""
+    give_up, text = time.monotonic() + WAIT_MAX_S, ""
     while time.monotonic() < give_up:
         with subprocess.Popen(
             dying_with_this_process(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         ) as said:
             while said.poll() is None:
-                yield LOOK_S
+                yield POLL_S
             assert said.stdout is not None
             text = said.stdout.read().decode().strip()
         if said.returncode == 0:
-            world.note(f"{node.name} is to go: {text.splitlines()[0]}")
+            world.note(f"{node.name} is being removed: {text.splitlines()[0]}")
             return True
-        yield LOOK_S
+        yield POLL_S
     world.cluster.breakdowns.append(f"{node.name} cannot be removed: {text}")
     return False
 
 
 def _remove_one(world: World, random: Random, strikes: list[Strike]) -> Course:
-    """Remove a node, up or down, and wait until it has gone; whoever is named in `strikes` is struck meanwhile."""
+    """Remove a node, up or down, and wait until it has gone. Inject `strikes` meanwhile."""
     dead = random.random() < DEAD_CHANCE
     node = expendable(world, random) if dead or _one_is_lost(world) else world.pick(random)[0]
     dead = dead or node in world.damaged
@@ -162,16 +162,16 @@ def _remove_one(world: World, random: Random, strikes: list[Strike]) -> Course:
     yield from _strike(world, random, strikes, complaint)
     yield from _until(world, f"the removal of {node.name}", complaint)
     if dead:
-        node.spare = node in world.damaged  # nobody knows how far its process would come
-        world.cluster.release(node)  # with its data, which must not come in again
+        node.spare = node in world.damaged  # a corrupted node may fail before it learns of its removal
+        world.cluster.release(node)  # with its old data, with which it must not rejoin
     if (yield from _until(world, f"the end of {node.name}", left)):
         world.note(f"{node.name} has gone")
     node.excuses.discard(RemovedNodeError.code)
 
 
 def _strike(world: World, random: Random, strikes: list[Strike], complaint: Callable[[Status], str]) -> Course:
-    """Strike those who have a part in a copy that is under way, one after the other, and take the strikes away."""
-    give_up = time.monotonic() + PATIENCE_S
+    """Inject strikes one by one while a copy is in progress, and remove them from the list."""
+    give_up = time.monotonic() + WAIT_MAX_S
     while strikes and time.monotonic() < give_up:
         status = world.cluster.status()
         if status is not None and not complaint(status):
@@ -179,7 +179,7 @@ def _strike(world: World, random: Random, strikes: list[Strike], complaint: Call
         found = movers(status) if status is not None else {}
         strike = next((strike for strike in strikes if strike.part in found), None)
         if strike is None:
-            yield CLOSE_LOOK_S
+            yield FAST_POLL_S
             continue
         strikes.remove(strike)
         world.strikes.append((strike.name, True))
@@ -203,18 +203,18 @@ def _cut_in_two(world: World, random: Random, _: ChaosNode) -> Course:
 
 
 def _strike_all(world: World, random: Random, wanted: list[Strike]) -> Course:
-    """Let the fleet grow and shrink until each strike has met a copy; those that have not are told as missed."""
+    """Add and remove nodes until each strike has hit a copy. Record the remaining ones as missed."""
     strikes = random.sample(wanted, len(wanted))
     for _ in range(ROUNDS_MAX):
-        yield from _come_and_go(world, random, strikes)
+        yield from _add_and_remove(world, random, strikes)
         if not strikes or world.cluster.breakdowns:
             break
     for strike in strikes:
-        world.note(f"missed, for no copy was seen under way: {strike.name}")
+        world.note(f"missed, because no copy was seen in progress: {strike.name}")
         world.strikes.append((strike.name, False))
 
 
-def _come_and_go(world: World, random: Random, strikes: list[Strike]) -> Course:
+def _add_and_remove(world: World, random: Random, strikes: list[Strike]) -> Course:
     node = _add(world)
     if node is None:
         return
@@ -230,22 +230,22 @@ def _come_and_go(world: World, random: Random, strikes: list[Strike]) -> Course:
 
 
 def _holds(status: Status, node: ChaosNode) -> bool:
-    """Return whether a node has replicas of events."""
+    """Return whether a node has replicas of data partitions."""
     return any(row["replicas"] for row in status["nodes"] if row["name"] == node.name)
 
 
-def come_and_go(world: World, random: Random, _: float) -> Course:
-    """Let the fleet grow by a node, and remove that or another one, up or down."""
-    yield from _come_and_go(world, random, [])
+def add_and_remove(world: World, random: Random, _: float) -> Course:
+    """Add a node, then remove it or another one, up or down."""
+    yield from _add_and_remove(world, random, [])
 
 
 def kill_movers(world: World, random: Random, _: float) -> Course:
-    """Let the fleet grow and shrink, and kill whoever has a part in it."""
+    """Add and remove nodes, and kill the controller, the sender and the receiver during a copy."""
     yield from _strike_all(world, random, [Strike(f"{who} killed", part, _kill_briefly) for who, part in PARTS.items()])
 
 
 def hinder_movers(world: World, random: Random, _: float) -> Course:
-    """Let the fleet grow and shrink; amid a copy its target's disk is full, and the network is cut in two."""
+    """Add and remove nodes. During a copy, fill the receiver's disk and partition the network."""
     strikes = []
     if all(node.disk.path.is_mount() for node in world.cluster.nodes):
         strikes.append(Strike("receiver's disk full", PARTS["receiver"], _fill_disk))
@@ -260,7 +260,7 @@ def hinder_movers(world: World, random: Random, _: float) -> Course:
 
 KINDS = (
     Kind("disk lost", "disk", (1, 5), lose_disk, Means.MOVES),
-    Kind("node added, one removed", "disk", (10, 20), come_and_go, Means.MOVES),
+    Kind("node added, one removed", "disk", (10, 20), add_and_remove, Means.MOVES),
     Kind("killed while replicas move", "disk", (15, 30), kill_movers, Means.MOVES),
     Kind("hindered while replicas move", "disk", (15, 30), hinder_movers, Means.MOVES),
 )

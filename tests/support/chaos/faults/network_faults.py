@@ -1,4 +1,4 @@
-"""The network between nodes, and theirs to clients: cut in all ways there are, lossy, hostile, slow."""
+"""Network faults among nodes and clients: partitions of every shape, packet loss, resets and slow links."""
 
 from collections.abc import Iterable
 from random import Random
@@ -8,11 +8,11 @@ from chaos.nodes import ChaosNode
 
 FLAP_S = 1.0
 
-Cut = tuple[str, list[str]]  # a machine, and rules for what comes in there
+Cut = tuple[str, list[str]]  # a machine, and rules for its incoming packets
 
 
 def hold(world: World, cuts: list[Cut], seconds: float) -> Course:
-    """Let cuts hold for a while."""
+    """Apply cuts for a while."""
     for machine, rules in cuts:
         world.links.add(machine, rules)
     yield seconds
@@ -21,7 +21,7 @@ def hold(world: World, cuts: list[Cut], seconds: float) -> Course:
 
 
 def _between(world: World, ones: Iterable[str], others: Iterable[str]) -> list[Cut]:
-    """Return the cuts that let nothing through between two groups of machines."""
+    """Return the cuts that block all traffic between two groups of machines."""
     ones, others = list(ones), list(others)
     cuts = [(one, world.links.dropped(others)) for one in ones]
     return cuts + [(other, world.links.dropped(ones)) for other in others]
@@ -35,8 +35,8 @@ def _clients(world: World) -> list[str]:
     return [client.name for client in world.fleet.clients]
 
 
-def _apart(world: World, random: Random, count: int) -> tuple[list[str], list[str]]:
-    """Return so many nodes with some of the clients, and all others."""
+def _split(world: World, random: Random, count: int) -> tuple[list[str], list[str]]:
+    """Split the machines: `count` nodes with some of the clients, and all others."""
     nodes = _names(world.pick(random, count))
     clients = [name for name in _clients(world) if random.random() < 0.3]
     inside = [*nodes, *clients]
@@ -45,22 +45,22 @@ def _apart(world: World, random: Random, count: int) -> tuple[list[str], list[st
 
 def isolate(world: World, random: Random, seconds: float) -> Course:
     """Cut one node off from all others, with some clients on its side."""
-    inside, outside = _apart(world, random, 1)
+    inside, outside = _split(world, random, 1)
     world.note(f"{', '.join(inside)} cut off from all others")
     yield from hold(world, _between(world, inside, outside), seconds)
     world.note(f"{', '.join(inside)} joined again")
 
 
 def halves(world: World, random: Random, seconds: float) -> Course:
-    """Cut the cluster in two, with a majority on one side."""
-    inside, outside = _apart(world, random, world.majority)
+    """Partition the cluster in two, with a majority on one side."""
+    inside, outside = _split(world, random, world.majority)
     world.note(f"cut in two: {', '.join(inside)} | {', '.join(outside)}")
     yield from hold(world, _between(world, inside, outside), seconds)
     world.note("the two halves are joined again")
 
 
 def one_way(world: World, random: Random, seconds: float) -> Course:
-    """Let a node say but not hear, or hear but not say."""
+    """Drop a node's peer traffic in one direction only."""
     (node,) = world.pick(random)
     others = [name for name in _names(world.cluster.nodes) if name != node.name]
     if random.random() < 0.5:
@@ -74,7 +74,7 @@ def one_way(world: World, random: Random, seconds: float) -> Course:
 
 
 def chain(world: World, random: Random, seconds: float) -> Course:
-    """Leave A-B and B-C, and cut A-C: who reaches whom is not transitive."""
+    """Make a non-transitive partition: cut A-C, and keep A-B and B-C."""
     first, _, last = (node.name for node in world.pick(random, 3))
     world.note(f"{first} and {last} do not reach each other, and all others do")
     yield from hold(world, _between(world, [first], [last]), seconds)
@@ -82,7 +82,7 @@ def chain(world: World, random: Random, seconds: float) -> Course:
 
 
 def flap(world: World, random: Random, seconds: float) -> Course:
-    """Cut a node off and join it again, again and again."""
+    """Disconnect and reconnect a node repeatedly."""
     (node,) = world.pick(random)
     others = [*(name for name in _names(world.cluster.nodes) if name != node.name), *_clients(world)]
     world.note(f"the network of {node.name} comes and goes")
@@ -91,7 +91,7 @@ def flap(world: World, random: Random, seconds: float) -> Course:
         yield from hold(world, _between(world, [node.name], others), off_s)
         yield on_s
         seconds -= off_s + on_s
-    world.note(f"the network of {node.name} stays")
+    world.note(f"the network of {node.name} is stable again")
 
 
 def loss(world: World, random: Random, seconds: float) -> Course:
@@ -105,16 +105,16 @@ def loss(world: World, random: Random, seconds: float) -> Course:
 
 
 def reset(world: World, random: Random, seconds: float) -> Course:
-    """Reset every connection to a node, again and again as they are made anew."""
+    """Reset every connection to a node, including new ones."""
     (node,) = world.pick(random)
     every = [name for name in (*_names(world.cluster.nodes), *_clients(world)) if name != node.name]
     world.note(f"connections with {node.name} are reset")
     yield from hold(world, [(node.name, world.links.reset(every))], seconds)
-    world.note(f"connections with {node.name} stay")
+    world.note(f"connections with {node.name} are no longer reset")
 
 
 def slow(world: World, random: Random, seconds: float) -> Course:
-    """Let what a node says trickle."""
+    """Throttle a node's outgoing traffic."""
     (node,) = world.pick(random)
     world.note(f"the link of {node.name} is slow")
     world.links.slow_down(node.name)

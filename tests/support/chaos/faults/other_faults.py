@@ -1,4 +1,4 @@
-"""Clocks that are wrong, and clients that are paused, cut off, killed."""
+"""Clock faults, and client faults: paused, disconnected, killed."""
 
 from random import Random
 
@@ -22,8 +22,8 @@ def jump(world: World, random: Random, seconds: float) -> Course:
     world.note(f"the wall clock of {node.name} is right again")
 
 
-def hurry(world: World, random: Random, seconds: float) -> Course:
-    """Let a node's monotonic clock go three times too fast."""
+def speed_up_clock(world: World, random: Random, seconds: float) -> Course:
+    """Run a node's monotonic clock at three times its speed."""
     (node,) = world.pick(random)
     assert node.clock is not None
     world.steady = False
@@ -35,7 +35,7 @@ def hurry(world: World, random: Random, seconds: float) -> Course:
 
 
 def pause(world: World, random: Random, seconds: float) -> Course:
-    """Stop a client process, and let it go on."""
+    """Stop a client process with SIGSTOP, then resume it."""
     client = random.choice(world.fleet.clients)
     world.note(f"SIGSTOP to client {client.name}")
     world.fleet.pause(client)
@@ -45,7 +45,7 @@ def pause(world: World, random: Random, seconds: float) -> Course:
 
 
 def cut_off(world: World, random: Random, seconds: float) -> Course:
-    """Let a client process reach no node, in one direction or both."""
+    """Disconnect a client process from all nodes, in one direction or both."""
     client = random.choice(world.fleet.clients)
     nodes = [node.name for node in world.cluster.nodes]
     world.note(f"client {client.name} cut off")
@@ -72,7 +72,7 @@ def replace(world: World, random: Random, seconds: float) -> Course:
 
 KINDS = (
     Kind("wall clock jumps", "clock", (3, 8), jump, Means.SHIM),
-    Kind("clock three times too fast", "clock", (3, 8), hurry, Means.SHIM),
+    Kind("clock three times too fast", "clock", (3, 8), speed_up_clock, Means.SHIM),
     Kind("client paused", "client", (2, 8), pause),
     Kind("client cut off", "client", (2, 8), cut_off, Means.NAMESPACES),
     Kind("client killed", "client", (0.1, 2), replace),

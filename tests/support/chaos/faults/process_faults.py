@@ -1,4 +1,4 @@
-"""Nodes' processes: killed, stopped, ended in good order, again and again."""
+"""Process faults: SIGKILL, SIGSTOP, graceful shutdown, restart loops and rolling restarts."""
 
 import time
 from random import Random
@@ -9,7 +9,7 @@ from chaos.nodes import ChaosNode
 
 LOOP_UP_S = (0.2, 1.5)  # from before it has read its data to after it serves
 READY_S = 30.0
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 def _kill(world: World, nodes: list[ChaosNode], seconds: float) -> Course:
@@ -38,7 +38,7 @@ def kill_all(world: World, _: Random, seconds: float) -> Course:
 
 
 def stop(world: World, random: Random, seconds: float) -> Course:
-    """Stop a node past several elections, and let it go on as if nothing had been."""
+    """Stop a node with SIGSTOP for several election timeouts, then resume it."""
     (node,) = world.pick(random)
     world.note(f"SIGSTOP to {node.name}")
     world.cluster.freeze(node)
@@ -48,7 +48,7 @@ def stop(world: World, random: Random, seconds: float) -> Course:
 
 
 def terminate(world: World, random: Random, seconds: float) -> Course:
-    """End a node in good order: its leaderships are handed over before."""
+    """Shut a node down gracefully, so that it transfers its leaderships first."""
     (node,) = world.pick(random)
     world.note(f"SIGTERM to {node.name}")
     world.cluster.hold(node, SIGTERM)
@@ -72,7 +72,7 @@ def restart_loop(world: World, random: Random, seconds: float) -> Course:
 
 
 def restart_in_turn(world: World, _: Random, seconds: float) -> Course:
-    """Restart one node after the other as an operator does, and let the cluster work for a while after each."""
+    """Do a rolling restart as an operator would, with a period of load after each node."""
     cluster = world.cluster
     for node in cluster.alive:
         before = node.process
@@ -83,7 +83,7 @@ def restart_in_turn(world: World, _: Random, seconds: float) -> Course:
             if time.monotonic() > give_up:
                 cluster.breakdowns.append(f"{node.name} is not ready {READY_S:.0f} s after SIGTERM: {complaint}")
                 return
-            yield LOOK_S
+            yield POLL_S
         world.note(f"{node.name} is restarted and ready")
         yield seconds / len(cluster.alive)
 

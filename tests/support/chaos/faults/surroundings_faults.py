@@ -1,7 +1,6 @@
-"""What surrounds a node fails it: whoever reads its log ends or stops, and a crowd takes its file descriptors.
+"""Faults in a node's environment: its log reader exits or stops, or connections exhaust its file descriptors.
 
-A log stays unread until its node starts anew, for a node has to live with that. What is missing then in the log file
-was lost on purpose.
+The log stays unread until the node restarts, because a node must tolerate that. Gaps in the log file are then expected.
 """
 
 import os
@@ -18,41 +17,41 @@ from chaos.faults.kinds import Course, Kind, World
 from chaos.nodes import ChaosNode
 from rewind_node.local.parent_death import dying_with_this_process
 
-LOOK_S = 0.1
-TOLD_S = 10.0  # a node tells that it keeps clients out; within a second, if nothing else is wrong with it
+POLL_S = 0.1
+REPORT_S = 10.0  # for a node to report that it refuses clients; it takes a second if nothing else is wrong
 CROWD = """
 import socket, sys
 crowd = []
 while True:
     crowd.append(socket.create_connection((sys.argv[1], int(sys.argv[2]))))
     crowd[-1].recv(1)
-"""  # who has accepted it greets it: so none of them overtakes the others
+"""  # waits for the node's greeting, so that connections are accepted one at a time
 
 
 def end_reader(world: World, random: Random, seconds: float) -> Course:
-    """End whoever reads a node's log, as when journald or a container's log driver does."""
+    """Kill a node's log reader, as when journald or a container's log driver exits."""
     (node,) = world.pick(random)
     if node.reader is not None:
         node.unread = True
         node.reader.kill()
-    world.note(f"whoever read the log of {node.name} has ended")
+    world.note(f"the log reader of {node.name} has exited")
     yield seconds
 
 
 def stop_reader(world: World, random: Random, seconds: float) -> Course:
-    """Stop whoever reads a node's log, and leave no room in the pipe between them."""
+    """Stop a node's log reader, and fill the pipe between them."""
     (node,) = world.pick(random)
     if node.reader is not None and node.running:
         node.unread = True
         node.reader.send_signal(SIGSTOP)
         with suppress(FileNotFoundError, ProcessLookupError):  # it has ended just now
             _fill(Path(f"/proc/{node.pid}/fd/2"))
-    world.note(f"whoever reads the log of {node.name} reads no more")
+    world.note(f"the log reader of {node.name} has stopped")
     yield seconds
 
 
 def _fill(pipe: Path) -> None:
-    """Fill a pipe, opened anew: so that whoever else writes to it waits as before."""
+    """Fill a pipe through a new descriptor, so that the node's own one stays blocking."""
     descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
     try:
         with suppress(BlockingIOError, BrokenPipeError):  # it is full, or its reader has ended before
@@ -75,23 +74,23 @@ def crowded(world: World, node: ChaosNode) -> Iterator[None]:
 
 
 def crowd(world: World, random: Random, seconds: float) -> Course:
-    """Let a crowd use up a node's file descriptors; the node has to say so, and to go on."""
+    """Exhaust a node's file descriptors with connections. The node must report that and keep running."""
     (node,) = world.pick(random)
     pid = node.pid
     begun_s = time.monotonic()
     with crowded(world, node):
         world.note(f"a crowd takes the file descriptors of {node.name}")
-        while _is_silent(world, node, pid):
-            if time.monotonic() > begun_s + TOLD_S:
+        while _is_unreported(world, node, pid):
+            if time.monotonic() > begun_s + REPORT_S:
                 world.cluster.breakdowns.append(f"{node.name} keeps clients out and does not say so")
                 break
-            yield LOOK_S
+            yield POLL_S
         yield max(0.0, begun_s + seconds - time.monotonic())
     world.note(f"the crowd at {node.name} is gone")
 
 
-def _is_silent(world: World, node: ChaosNode, pid: int | None) -> bool:
-    """Return whether a node that could say why it is not ready does not name its descriptors."""
+def _is_unreported(world: World, node: ChaosNode, pid: int | None) -> bool:
+    """Return whether a running node's `/readyz` fails to mention file descriptors."""
     if node.pid != pid or not node.running or node.stopped:
         return False
     return "file descriptors" not in (world.cluster.complaint_of(node) or "")

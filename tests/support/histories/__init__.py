@@ -1,1 +1,1 @@
-"""What clients were told, what replicas stored, and whether the two keep the promises."""
+"""The history checker: client histories, replica logs, and the guarantees that must hold between them."""

@@ -1,4 +1,4 @@
-"""What appends were answered, against the log: acknowledgements, refusals, and the order of what was pipelined."""
+"""Checks of append results against the log: acknowledgements, refusals, and the order of pipelined appends."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -9,8 +9,8 @@ from histories.timeline import Bounds
 from histories.violations import Kind, Violation
 
 
-def standing(append: AppendDone, stored: Stored, versions: Sequence[int]) -> list[Place] | None:
-    """Return where the last events of an append's parts stand, if all stand as if these were their last versions."""
+def stored_places(append: AppendDone, stored: Stored, versions: Sequence[int]) -> list[Place] | None:
+    """Return where each part's last event is stored, or None unless all parts are stored ending at `versions`."""
     places = []
     for part, version in zip(append.parts, versions, strict=True):
         stream = stored.stream(append.context, part.stream)
@@ -26,7 +26,7 @@ def standing(append: AppendDone, stored: Stored, versions: Sequence[int]) -> lis
 
 
 def _last_place(append: AppendDone, stored: Stored, places: Sequence[Place]) -> int:
-    """Return the place in the log that made all of these versions there."""
+    """Return the place in the log from which all of these versions exist."""
     streams = (stored.stream(append.context, part.stream) for part in append.parts)
     return max(stream.place_of(place.version) for stream, place in zip(streams, places, strict=True))
 
@@ -35,21 +35,21 @@ def _last_place(append: AppendDone, stored: Stored, places: Sequence[Place]) -> 
 
 
 def bounds_of_acknowledgement(append: AppendDone, stored: Stored) -> Bounds:
-    """Return what an acknowledgement has shown: that its events stand where it says, if they do."""
-    places = standing(append, stored, [place.version for place in append.places])
+    """Return the bounds that an acknowledgement proves, provided that its events are stored where it says."""
+    places = stored_places(append, stored, [place.version for place in append.places])
     shows = 0 if places is None else _last_place(append, stored, places)
     return Bounds(append, shows, stored.end)
 
 
 def check_acknowledgements(appends: Iterable[AppendDone], authors: Authors, stored: Stored) -> Iterator[Violation]:
-    """Yield the acknowledgements that are not in the log, or not as they were told."""
+    """Yield a violation for each acknowledged append that is missing from the log or stored elsewhere."""
     for append in appends:
         if append.outcome is not Outcome.OK or id(append) in authors.blamed:
             continue
         group = authors.groups.get(id(append))
-        true = _first_answer(append, stored) if group is None else _places(group)
+        true = _deduplicated_result(append, stored) if group is None else _places(group)
         if true is None:
-            text = f"what was acknowledged is not in the log of partition {stored.partition}"
+            text = f"an acknowledged append is not in the log of partition {stored.partition}"
             yield Violation(Kind.LOST_ACKNOWLEDGEMENT, text, (append,))
         elif not all(map(_equal, append.places, true)):
             text = f"acknowledged at {_listed(append.places)}; the log has it at {_listed(true)}"
@@ -68,16 +68,16 @@ def _places(group: Group) -> list[Place]:
     ]
 
 
-def _first_answer(append: AppendDone, stored: Stored) -> list[Place] | None:
-    """Return where an earlier append of the same IDs and contents stands, if that is an answer.
+def _deduplicated_result(append: AppendDone, stored: Stored) -> list[Place] | None:
+    """Return where an earlier append of the same IDs and contents is stored, if that is a valid result for this one.
 
-    It is where each part expected a version: a part that took any has no place that it expected.
+    It is valid only if every part expected a version, because a part with `ANY` is not deduplicated by its IDs.
     """
-    return standing(append, stored, [part.expected + len(part.events) for part in append.parts])
+    return stored_places(append, stored, [part.expected + len(part.events) for part in append.parts])
 
 
-def _equal(told: Place, true: Place) -> bool:
-    return told[:2] == true[:2] and (not true.timestamp or told.timestamp == true.timestamp)
+def _equal(reported: Place, true: Place) -> bool:
+    return reported[:2] == true[:2] and (not true.timestamp or reported.timestamp == true.timestamp)
 
 
 def _listed(places: Sequence[Place]) -> str:
@@ -88,15 +88,15 @@ def _listed(places: Sequence[Place]) -> str:
 
 
 def bounds_of_refusal(append: AppendDone, stored: Stored) -> Bounds | Violation:
-    """Return when a refusal was true: the stream had the version that it tells, and the events did not stand yet.
+    """Return when a refusal was true: the stream had the reported version, and the events were not yet stored.
 
-    Where it may mean one of several parts, the bounds are those of all of them together.
+    If the refusal can refer to several parts, the bounds cover all of them.
     """
     refusal = append.refusal
     assert refusal is not None, "a refused append names its refusal"
     meant = any((part.stream, part.expected) == refusal[:2] for part in append.parts)
     if refusal.expected in (ANY, refusal.actual) or not meant:
-        return Violation(Kind.FALSE_REFUSAL, "it was refused for what it did not expect", (append,))
+        return Violation(Kind.FALSE_REFUSAL, "the refusal names no conflict with its expected versions", (append,))
     stream = stored.stream(append.context, refusal.stream)
     if stream.broken:
         return Bounds(append, 0, stored.end)
@@ -108,26 +108,26 @@ def bounds_of_refusal(append: AppendDone, stored: Stored) -> Bounds | Violation:
         shows, most = min(bounds.shows for bounds in found), max(bounds.most for bounds in found)
         return Bounds(append, shows, most, found[-1].why)
     where = f"partition {stored.partition}, where {refusal.stream!r} ends at version {stream.head}"
-    text = f"at no time in {where}, was that the version between two appends, and the events not there as expected"
+    text = f"in {where}, the stream never had that version between appends while the events were absent"
     return Violation(Kind.FALSE_REFUSAL, text, (append,))
 
 
 def _bounds_at(version: int, append: AppendDone, stored: Stored) -> Bounds:
-    """Return when the refused stream had a version and the events did not stand yet; never, if `most` is too low."""
+    """Return when the refused stream had `version` and the events were not yet stored; never, if `most` < `shows`."""
     assert append.refusal is not None
     stream = stored.stream(append.context, append.refusal.stream)
     most = stream.most_before(version + 1, stored.end)
     bounds = Bounds(append, stream.place_of(version), most, f"{append.refusal.stream!r} is at version {version}")
-    places = _first_answer(append, stored)
+    places = _deduplicated_result(append, stored)
     if places is not None:
         last = _last_place(append, stored, places)
         if last <= bounds.most:
-            bounds.most, bounds.why = last - 1, "its events do not stand yet where it expects them"
+            bounds.most, bounds.why = last - 1, "its events are not yet stored at the expected version"
     return bounds
 
 
 def _versions_refused(append: AppendDone) -> Iterator[int]:
-    """Yield the versions that the stream may have had: parts before the refused one count on the same stream."""
+    """Yield the versions that the stream can have had, given that earlier parts can append to the same stream."""
     assert append.refusal is not None
     before = 0
     for part in append.parts:
@@ -137,18 +137,20 @@ def _versions_refused(append: AppendDone) -> Iterator[int]:
             before += len(part.events)
 
 
-# What was pipelined.
+# Pipelined appends.
 
 
 def check_pipelines(authors: Authors) -> Iterator[Violation]:
-    """Yield the appends of one client to one stream that stand in another order than they were submitted in.
+    """Yield a violation for appends of one client to one stream that are not stored in submission order.
 
-    Left out are those of which several look alike: which of them is where is not known. One that expects a version says
-    itself where it wants to stand, be it after a later one; so nobody is in its way but appends that took any version.
-    One that was submitted again may have taken effect only then: it is in the way of what follows its last time.
+    Appends with identical streams and IDs are skipped, because they cannot be matched to their places. A conditional
+    append chooses its own version, even after a later append, so only appends with `ANY` constrain their successors. A
+    resubmitted append may have taken effect on its last attempt, so it constrains only what follows that attempt.
     """
     latest: dict[tuple[int, Space], tuple[AppendDone, int]] = {}
-    ordered = [append for append in authors.alone if not append.idempotent]  # those read first, and may be overtaken
+    ordered = [
+        append for append in authors.alone if not append.idempotent
+    ]  # idempotent ones read first, so can be overtaken
     firsts = [(append.number, False, append) for append in ordered]
     lasts = [(max(append.number, append.again_after), True, append) for append in ordered]
     for _, is_last, append in sorted(firsts + lasts, key=lambda each: (each[2].client, each[:2])):
@@ -158,7 +160,7 @@ def check_pipelines(authors: Authors) -> Iterator[Violation]:
             before, taken = latest.get(key, (append, 0))
             takes_any = all(part.expected == ANY for part in append.parts if part.stream == stream)
             if not is_last and place < taken:
-                text = f"two appends to {stream!r} stand in the other order than they were submitted in"
+                text = f"two appends to {stream!r} are not stored in submission order"
                 yield Violation(Kind.PIPELINED_ORDER, text, (before, append))
             elif is_last and takes_any and place >= taken:
                 latest[key] = append, place

@@ -1,15 +1,15 @@
-"""Whose append each stored one is.
+"""Matching of stored appends to the client operations (authors) that wrote them.
 
-Appends are recognised by their streams and event IDs, in order. An application may append the same IDs again, so
-several may look alike; then each stored one needs an author of its own among them, of those that can be it:
+Appends are identified by their streams and event IDs, in order (their shape). An application can append the same IDs
+again, so several operations can have one shape. Each stored append then needs an author of its own, for which:
 
 * the outcome is OK or unknown, and the contents are equal;
-* it stands where the author expected to append, and where it was told that it stands;
-* nothing at or beyond its place had been shown before the author began.
+* the stored version agrees with the expected version and with the acknowledgement;
+* no client had observed its place, or a later one, before the author began.
 
-An author who was told OK and expected any version must have stored one of its own. One who expected a version may have
-been answered with an earlier append of the same IDs. That is a matching in a graph with an edge wherever one can be the
-other's author, found with augmenting paths (Kuhn, "The Hungarian Method", 1955).
+An acknowledged author with `ANY` must have a stored append of its own. A conditional one may have been deduplicated
+against an earlier append of the same IDs. This is bipartite matching, solved with augmenting paths (Kuhn, "The
+Hungarian Method", 1955).
 """
 
 from collections import defaultdict
@@ -27,7 +27,7 @@ EFFECTIVE = (Outcome.OK, Outcome.UNKNOWN)
 
 
 class Appends:
-    """All appends of a history to one partition, by what they look like."""
+    """All appends of a history to one partition, indexed by shape."""
 
     def __init__(self, appends: Iterable[AppendDone]) -> None:
         self.by_shape: dict[tuple[int, Shape], list[AppendDone]] = {}
@@ -43,15 +43,15 @@ class Appends:
             alike.append(append)
 
     def owners(self, context: int, event_id: str) -> list[AppendDone]:
-        """Return the appends that have an event."""
-        if not self._by_event:  # asked for only where something is wrong
+        """Return the appends that contain an event."""
+        if not self._by_event:  # built lazily: needed only to report a violation
             for (space, shape), alike in self.by_shape.items():
                 for event in {event for _, ids in shape for event in ids}:
                     self._by_event[space, event].extend(alike)
         return self._by_event.get((context, event_id), [])
 
     def count_parts(self, context: int, appends: Sequence[StoredAppend], start: int) -> int:
-        """Return how many stored appends from `start` on are the parts of one: the most that look like it."""
+        """Return how many stored parts from `start` on form one append: the longest shape that matches."""
         first = appends[start]
         for shape in self._by_first.get((context, first.stream, first.ids), ()):
             parts = appends[start : start + len(shape)]
@@ -63,7 +63,7 @@ class Appends:
         return 1
 
     def with_contents(self, entries: Sequence[StoredEntry]) -> Sequence[StoredEntry]:
-        """Return entries with the contents that were appended under their IDs, where the log does not tell them."""
+        """Return the entries, with digests from the history filled in where the log has none."""
         if not any(part.ids and not part.digests for entry in entries for part in entry.appends):
             return entries
         known = {
@@ -86,12 +86,12 @@ class Appends:
 
 
 class Authors:
-    """The author of each stored append, and what is wrong with those that have none."""
+    """The author of each stored append, and violations for those that have none."""
 
     def __init__(self, appends: Appends, stored: Stored, timeline: Timeline) -> None:
         self.groups: dict[int, Group] = {}  # what each author stored, by `id(author)`
         self.authors: list[AppendDone] = []  # in log order
-        self.alone: list[AppendDone] = []  # authors that nobody else looks like
+        self.alone: list[AppendDone] = []  # authors whose shape is unique
         self.blamed: set[int] = set()  # appends that a violation here names, by `id`
         self.violations: list[Violation] = []
         self._appends = appends
@@ -104,7 +104,7 @@ class Authors:
         for key, groups in by_shape.items():
             alike = appends.by_shape.get(key)
             if alike is None:
-                self._report_stranger(groups)
+                self._report_unknown_shape(groups)
             else:
                 self._match(alike, groups)
             if alike is not None and len(alike) == 1:
@@ -113,7 +113,7 @@ class Authors:
         self._places.sort(key=lambda pair: pair[0])
         self.authors = [author for _, author in self._places]
 
-    def _settle(self, author: AppendDone, group: Group) -> None:
+    def _assign(self, author: AppendDone, group: Group) -> None:
         self.groups[id(author)] = group
         self._places.append((group.place, author))
 
@@ -122,13 +122,13 @@ class Authors:
     def _match(self, alike: list[AppendDone], groups: list[Group]) -> None:
         left = list(groups)
         authors = [append for append in alike if append.outcome in EFFECTIVE]
-        for append in authors:  # these have no choice
-            if append.outcome is Outcome.OK and _wants_own(append):
+        for append in authors:  # acknowledged with `ANY`: must have a stored append of their own
+            if append.outcome is Outcome.OK and _expects_any(append):
                 own = next((group for group in left if could_be(append, group)), None)
                 if own is not None:
                     left.remove(own)
-                    self._settle(append, own)
-        for in_time in (True, False):  # who had not begun yet is an author too, and `Timeline` says what is wrong
+                    self._assign(append, own)
+        for in_time in (True, False):  # then also accept authors that began too late; `Timeline` reports them
             if not left:
                 return
             free = [append for append in authors if id(append) not in self.groups and not _must_own(append)]
@@ -137,7 +137,7 @@ class Authors:
             self._report(alike, group)
 
     def _match_free(self, free: list[AppendDone], groups: list[Group], *, in_time: bool) -> list[Group]:
-        """Give groups their authors, as many as there can be; return those without one."""
+        """Match as many stored appends as possible to authors, and return the unmatched ones."""
         edges = {
             group.place: [
                 append
@@ -152,11 +152,11 @@ class Authors:
             _augment(group, edges, taken, set())
         for append in free:
             if id(append) in taken:
-                self._settle(append, taken[id(append)])
+                self._assign(append, taken[id(append)])
         matched = {group.place for group in taken.values()}
         return [group for group in groups if group.place not in matched]
 
-    # Complaints.
+    # Violations.
 
     def _blame(self, kind: Kind, group: Group, text: str, appends: Sequence[AppendDone] = ()) -> None:
         self.blamed.update(map(id, appends))
@@ -166,20 +166,20 @@ class Authors:
         self.violations.append(Violation(kind, f"{where} {text}", tuple(appends)))
 
     def _report(self, alike: list[AppendDone], group: Group) -> None:
-        """Say why none of those who look like it can have stored a group."""
+        """Report why no operation of the same shape can be the author of a stored append."""
         same = [append for append in alike if has_contents(append, group)]
         free = [append for append in same if id(append) not in self.groups]
         if not same:
             self._blame(Kind.PHANTOM, group, "has other contents than were appended under these IDs", alike)
         elif any(append.outcome in EFFECTIVE for append in free):
             misled = [append for append in free if append.outcome in EFFECTIVE]
-            self._blame(Kind.WRONG_PLACE, group, "stands where its author neither expected nor was told it", misled)
+            self._blame(Kind.WRONG_PLACE, group, "is not at its expected or acknowledged version", misled)
         elif free:
-            self._blame(Kind.REFUSED_THEN_APPLIED, group, "was surely not written, as its author was told", free)
+            self._blame(Kind.REFUSED_THEN_APPLIED, group, "was reported to its author as not written", free)
         else:
-            self._blame(Kind.DUPLICATE, group, "stands there once more than it was appended", same)
+            self._blame(Kind.DUPLICATE, group, "is stored more often than it was appended", same)
 
-    def _report_stranger(self, groups: list[Group]) -> None:
+    def _report_unknown_shape(self, groups: list[Group]) -> None:
         for group in groups:
             ids = [event_id for part in group.parts for event_id in part.ids]
             owners = list(
@@ -191,7 +191,7 @@ class Authors:
             elif group.parts[0].stream not in streams:
                 self._blame(Kind.WRONG_PLACE, group, "was appended to another stream", owners)
             else:
-                self._blame(Kind.TORN_BATCH, group, "is not the whole of the append it belongs to", owners)
+                self._blame(Kind.TORN_BATCH, group, "is only a part of its append", owners)
 
     def _check_sessions(self) -> None:
         seen: dict[tuple[int, int], Group] = {}
@@ -203,7 +203,7 @@ class Authors:
 
 
 def _augment(group: Group, edges: dict[int, list[AppendDone]], taken: dict[int, Group], tried: set[int]) -> bool:
-    """Find an author for a group, moving others to other authors where that frees one."""
+    """Find an author for a stored append along an augmenting path."""
     for append in edges[group.place]:
         if id(append) in tried:
             continue
@@ -215,16 +215,16 @@ def _augment(group: Group, edges: dict[int, list[AppendDone]], taken: dict[int, 
     return False
 
 
-def _wants_own(append: AppendDone) -> bool:
+def _expects_any(append: AppendDone) -> bool:
     return any(part.expected == ANY for part in append.parts)
 
 
 def _must_own(append: AppendDone) -> bool:
-    return append.outcome is Outcome.OK and _wants_own(append)
+    return append.outcome is Outcome.OK and _expects_any(append)
 
 
 def has_contents(append: AppendDone, group: Group) -> bool:
-    """Return whether a group says what was appended. What the log does not tell is not held against it."""
+    """Return whether a stored append has the appended contents. Digests that the log lacks are not compared."""
     return all(
         digest in ("", event.digest)
         for part, stored in zip(append.parts, group.parts, strict=True)
@@ -233,7 +233,7 @@ def has_contents(append: AppendDone, group: Group) -> bool:
 
 
 def could_be(append: AppendDone, group: Group) -> bool:
-    """Return whether a group is what an append of the same shape stores, going by contents, expectation and answer."""
+    """Return whether an append of the same shape can be the author, by contents, expected version and result."""
     return (
         has_contents(append, group)
         and all(

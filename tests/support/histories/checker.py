@@ -1,23 +1,23 @@
-"""The checker: whether what clients were told and what replicas stored keep the promises. One for all histories.
+"""The checker that verifies a client history against the replicas' logs, for simulated and real clusters alike.
 
-What is checked, of each partition:
+It checks, for each partition:
 
-* replicas: indexes and terms go on, none is damaged, all hold the same as far as they have applied it (`replicas`);
-* the log: versions, positions and timestamps go on without a hole or a step back (`stored`);
-* each stored append is the whole of one that a client made, with its contents, once, where it was expected and told,
-  and of one that was not refused (`authors`);
-* each acknowledged one is there; each refusal was true; what one client submitted to one stream stands in that order
-  (`answers`); the events of idempotent appends are there once (`idempotency`);
-* each read saw what stands in the log, and no torn batch (`reading`);
-* each subscription and each `read_all` gave the events between its checkpoints that match its filter, all, in order and
-  once, whatever the cluster went through meanwhile (`scanning`);
-* consumer groups: nothing is skipped, settled without a reason or by others than the owner (`grouping`);
-* tracking marks rise, once for each value, together with their events (`marking`); deleted contexts stay deleted
+* replicas: indexes and terms are in order, nothing is corrupt, and all agree on what they have applied (`replicas`);
+* the log: versions and positions have no gaps, and timestamps increase (`stored`);
+* each stored append is a complete client append that was not refused, stored once, with its contents, at the expected
+  and acknowledged version (`authors`);
+* each acknowledged append is stored, each refusal was true, and one client's appends to one stream are stored in
+  submission order (`answers`); the events of idempotent appends are stored once (`idempotency`);
+* each read returned the log's events, and no torn batch (`reading`);
+* each subscription and `read_all` returned all matching events between its checkpoints, in order and once, under any
+  faults (`scanning`);
+* consumer groups: no event is skipped, settled without a reason, or settled by a non-owner (`grouping`);
+* tracking marks advance once per value, atomically with their events (`marking`); deleted contexts stay deleted
   (`contexts`);
-* all of them, save reads of any replica, took effect between their beginning and their end, in the log's order, as if
-  one after the other (`timeline`). That order is one for all streams of a partition, and none spans two partitions.
+* all operations except reads from any replica are linearizable in log order (`timeline`). That order covers all streams
+  of a partition, but does not span partitions.
 
-It takes time in proportion to what it is given, times the logarithm for sorting.
+It runs in O(n log n) time.
 """
 
 from collections import defaultdict
@@ -53,10 +53,10 @@ def check(
     steady: bool = True,
     timely: bool = False,
 ) -> list[Violation]:
-    """Return every broken promise, by partition.
+    """Return all violations, ordered by partition.
 
-    `voters`: see `histories.replicas`. `copies`: on how many replicas each acknowledged append must stand, where more
-    is known than that they are committed. `steady`, `timely`: see `histories.grouping`.
+    `voters`: see `histories.replicas`. `copies`: the number of replicas that must hold each acknowledged append, if
+    more is known than that it is committed. `steady`, `timely`: see `histories.grouping`.
     """
     own: defaultdict[int, History] = defaultdict(History)
     for operation in history:
@@ -76,7 +76,7 @@ def check(
 
 
 class _Partition:
-    """One partition's operations against its log."""
+    """The check of one partition's operations against its log."""
 
     def __init__(self, partition: int, final: Sequence[StoredEntry], history: History) -> None:
         appends = list(map(as_conditional, history.appends))
@@ -115,7 +115,7 @@ class _Partition:
         steady: bool,
         timely: bool,
     ) -> list[Violation]:
-        """Return what is wrong with consumer groups, if there are any."""
+        """Return the violations of consumer groups, if the partition has any groups."""
         if not (history.members or history.said or any(entry.groups for entry in final)):
             return []
         groups = Groups(final, replicas, self._stored, history.members, history.said, steady=steady, timely=timely)
@@ -124,18 +124,18 @@ class _Partition:
     def missing_copies(
         self, replicas: Sequence[StoredLog], final: Sequence[StoredEntry], copies: int
     ) -> Iterator[Violation]:
-        """Yield the acknowledged appends that stand on fewer replicas than so many."""
+        """Yield a violation for each acknowledged append that fewer than `copies` replicas hold."""
         for append in self._acknowledged:
             group = self._authors.groups.get(id(append))
             if group is not None:
                 held = copies_of(replicas, final[group.entry - 1])
                 if held < copies:
-                    text = f"entry {group.entry}, which was acknowledged, stands on {held} replicas, not {copies}"
+                    text = f"entry {group.entry}, which was acknowledged, is on {held} replicas, not {copies}"
                     yield Violation(Kind.MISSING_COPY, text, (append,))
 
 
 def _late(late: Bounds, shown: Bounds, stored: Stored) -> Violation:
-    """Return what it means that one operation took effect before what another had shown when it began."""
+    """Return the violation for `late`, which took effect before a state that `shown` had observed before it began."""
     operations = (shown.operation, late.operation)
     text = f"the first had shown {_place(shown.shows, stored)} before the second began"
     other = _place(late.most + 1, stored)
@@ -144,7 +144,7 @@ def _late(late: Bounds, shown: Bounds, stored: Stored) -> Violation:
     assert isinstance(late.operation, AppendDone)
     if late.operation.outcome is Outcome.REFUSED:
         return Violation(Kind.FALSE_REFUSAL, f"{text}; from {other} on it is not true that {late.why}", operations)
-    text = f"{text}, which stands at {other}"
+    text = f"{text}, which is at {other}"
     if isinstance(shown.operation, ReadDone | ScanDone):
         return Violation(Kind.FUTURE_READ, text, operations)
     assert isinstance(shown.operation, AppendDone)

@@ -1,4 +1,4 @@
-"""Contexts that are created and deleted.
+"""Checks of context creation and deletion.
 
 * A context is reported missing only if somebody had begun to delete it.
 * Once its deletion is acknowledged, opening its name never leads to it again.

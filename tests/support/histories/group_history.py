@@ -1,7 +1,7 @@
-"""What members of consumer groups were given and said, and what went to the cluster for them: two kinds of records.
+"""History records of consumer groups: deliveries to members, and group requests to the cluster.
 
-The members' side is what applications saw, the other what was overheard on the wire. Neither knows of the other, so the
-checker can hold them against each other: nothing may be told to the cluster that no application has said.
+The first are recorded in the application, the second on the wire. They are independent, so the checker can verify that
+a client sends nothing to the cluster that its application has not asked for.
 """
 
 from dataclasses import dataclass
@@ -16,9 +16,10 @@ PARK = "park"
 
 
 class Handed(NamedTuple):
-    """One delivery. `verdict`: what the application said in the end, "" for nothing, and when; `counts`: the answer.
+    """One delivery to an application.
 
-    `retry_after_us`: of an event that was given back. `kept`: the cluster had the feature level to keep that delay.
+    `verdict`: the application's final ack, nack or park, "" for none; `told_us`: its time; `counts`: that call's
+    result. `retry_after_us`: the delay of a nack. `kept`: the cluster had the feature level to store that delay.
     """
 
     epoch: int
@@ -37,7 +38,7 @@ class Handed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MemberDone:
-    """What one life of a member was handed out in one partition, in that order.
+    """The deliveries to one incarnation of a member in one partition, in order.
 
     `member` is its ID in hexadecimal digits, `start` the position after which the group would begin if it was new.
     """
@@ -62,11 +63,10 @@ Said = Claim | Settle | Reset | Replay
 
 @dataclass(frozen=True, slots=True)
 class GroupSaid:
-    """One message to a partition's leader, as the log would record it, and the answer.
+    """One group request to a partition's leader, as the log would record it, and its response.
 
-    `ended_us` is None where no answer came, or one that leaves open what became of it. `taken`: it was said to be
-    taken; `refused`: that nothing was done with this copy of it; else that the claim is over. `epoch` and `attempts`
-    are what an answer to a claim told.
+    `ended_us` is None if there was no response or the outcome is in doubt. `taken`: it was accepted. `refused`: this
+    attempt had no effect. Neither: the claim has ended. `epoch` and `attempts` are from the response to a claim.
     """
 
     client: int
@@ -86,13 +86,13 @@ _SAID: dict[str, type[Any]] = {each.__name__: each for each in (Claim, Settle, R
 
 
 def packed_said(said: Said) -> list[Any]:
-    """Return a message as JSON holds it."""
+    """Return a request as a JSON value."""
     fields = [field.hex() if isinstance(field, bytes) else field for field in said]
     return [type(said).__name__, *fields]
 
 
 def unpacked_said(packed: list[Any]) -> Said:
-    """Return the message that `packed_said` made JSON of."""
+    """Return the request that `packed_said` has encoded."""
     name, *fields = packed
     if name == "Claim":
         fields[2] = bytes.fromhex(fields[2])

@@ -1,8 +1,8 @@
-"""What the log makes of consumer groups: a second opinion on `rewind_node.partition.group_state`, position by position.
+"""A reference model of consumer group state, independent of the node's `group_state` and kept position by position.
 
-The final log says which claims were granted, in what order, and which settlements count: those with the newest epoch,
-as long as it was neither released nor reset. All else about groups is held against that. A *reign* is what came of one
-claim.
+The final log determines which claims were granted, in what order, and which settlements count: those with the newest
+epoch, until it is released or reset. All other group checks compare with this model. A `Reign` is the record of one
+granted claim.
 """
 
 from collections import Counter
@@ -18,12 +18,13 @@ Key = tuple[int, str]  # context and group
 
 @dataclass(slots=True)
 class Reign:
-    """One claim from its granting on. `checkpoint`, `settled` and `failed`: what it began with, `parks` what it parked.
+    """One granted claim: its initial state and everything that happened under it.
 
-    `usurped`: the epoch of the owner that it replaced without a release, 0 for none. `end`: the index at which it was
-    over, None if it is the newest, and `ended_by` what. `settles`: those that count, with their indexes; `acked` and
-    `replayed`: positions that they settle, and `newly` the first of these by settlement. `backlogged`: positions that
-    were in backlogs when it began. `given_back`: by position that waited then, the epoch under which it was given back.
+    `checkpoint`, `settled`, `failed`: the initial state. `parks`: the positions that it parked. `usurped`: the epoch of
+    the owner that it replaced without a release, 0 for none. `end`: the index at which it ended, None for the newest;
+    `ended_by`: that operation. `settles`: the valid settlements, with their indexes; `acked`, `replayed`: the positions
+    that they settle; `newly`: `acked` by settlement. `backlogged`: the positions in backlogs at its start.
+    `given_back`: for each position that then awaited redelivery, the epoch of its nack.
     """
 
     epoch: int
@@ -44,7 +45,7 @@ class Reign:
 
     @property
     def released(self) -> bool:
-        """Whether its member has given it up."""
+        """Whether its member has released it."""
         return isinstance(self.ended_by, Settle)
 
     def had_settled(self, position: int) -> bool:
@@ -54,7 +55,7 @@ class Reign:
 
 @dataclass(slots=True)
 class Group:
-    """A group: `settled` are positions beyond `base`, where it began or was put, but for those in `backlogs`."""
+    """A group's state. `settled`: the settled positions after `base`, apart from those in `backlogs`."""
 
     base: int
     owner: str = ""
@@ -75,7 +76,7 @@ class Group:
         return {backlog.position for backlog in self.backlogs if backlog.exact}
 
     def record_waits(self, waits: Waits | None) -> None:
-        """Record what the owner says of waiting events, unless it has said something newer."""
+        """Record the owner's report of events that await redelivery, unless a newer one is recorded."""
         if waits is None or waits.sequence <= self.sequence:
             return
         self.sequence, self.blocked_below = waits.sequence, waits.blocked_below
@@ -85,7 +86,7 @@ class Group:
             (self.delayed_replays.add if delay_us else self.delayed_replays.discard)(position)
 
     def park(self, position: int, attempts: int) -> None:
-        """Give a position up; a backlog that begins with it goes on with the next version."""
+        """Park a position. A backlog that begins with it continues with the next version."""
         self.parked[position] = (attempts, 0)
         for backlog in [each for each in self.backlogs if each.exact and each.position == position]:
             self.backlogs.remove(backlog)
@@ -105,12 +106,12 @@ class Group:
         return self.base
 
     def settle(self, positions: Iterable[int]) -> None:
-        """Take in that positions need no delivery any more."""
+        """Mark positions as settled."""
         self.settled.update(position for position in positions if position > self.base)
         self.failed = {each: failures for each, failures in self.failed.items() if not self.is_settled(each)}
 
     def charge(self, head: int) -> None:
-        """Count an attempt against what the vanished owner may have died of."""
+        """Count a failed attempt against the event that may have crashed the vanished owner."""
         waiting = {position for position, (_, waits) in self.failed.items() if waits}
         positions = sorted({*range(self.base + 1, head + 1), *self.firsts})
         positions = [each for each in positions if each >= self.blocked_below or each in self.failed]
@@ -130,7 +131,7 @@ class Group:
             self.parked[replaying] = (attempts, 0 if replay >= self.max_attempts else replay + 1)
 
     def view(self) -> GroupView:
-        """Return it as a replica's state is shown."""
+        """Return the state in the form in which replicas are compared."""
         checkpoint = self.checkpoint
         spans: list[tuple[int, int]] = []
         for position in sorted(self.settled):
@@ -150,17 +151,17 @@ class Group:
 
 
 class GroupModel:
-    """All groups of one partition. `looks`: the indexes at which all views are kept, in `views`."""
+    """All groups of one partition. `views` holds snapshots of them at the log indexes in `looks`."""
 
     def __init__(self, entries: Sequence[StoredEntry], looks: Iterable[int]) -> None:
         self.reigns: dict[Key, dict[int, Reign]] = {}  # by epoch
-        self.operations: dict[Key, list[Operation]] = {}  # all that stand in the log, whether or not they count
+        self.operations: dict[Key, list[Operation]] = {}  # all in the log, valid or not
         self.views: dict[int, GroupViews] = {}
         self._groups: dict[Key, Group] = {}
         self._heads: Counter[int] = Counter()
         self._positions: dict[tuple[int, str, int], int] = {}  # by context, stream and version
         wanted = set(looks)
-        self._look(0, wanted)
+        self._snapshot(0, wanted)
         for entry in entries:
             for append in entry.appends:
                 for version in range(append.first_version, append.first_version + len(append.ids)):
@@ -171,14 +172,14 @@ class GroupModel:
                 key = (operation.context, operation.group)
                 self.operations.setdefault(key, []).append(operation)
                 self._apply(key, entry.index, operation)
-            self._look(entry.index, wanted)
+            self._snapshot(entry.index, wanted)
 
-    def _look(self, index: int, wanted: set[int]) -> None:
+    def _snapshot(self, index: int, wanted: set[int]) -> None:
         if index in wanted:
             self.views[index] = {key: group.view() for key, group in sorted(self._groups.items())}
 
     def reign(self, key: Key, epoch: int) -> Reign | None:
-        """Return what came of a claim, or None if none of this epoch was granted."""
+        """Return the claim that was granted with this epoch, or None."""
         return self.reigns.get(key, {}).get(epoch)
 
     def _apply(self, key: Key, index: int, operation: Operation) -> None:

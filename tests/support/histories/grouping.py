@@ -1,19 +1,19 @@
-"""Consumer groups against the log: at least once, in order by stream, and nothing counts but what the owner said.
+"""Checks of consumer groups against the log: at-least-once delivery, order within a stream, and fencing.
 
-* Every replica's state of a group is what its log leads to (`group_model`).
-* What was said to be taken stands in the log; what was said to be over is over; what was refused, each copy of it,
-  does not stand there.
-* A member delivers under claims that were granted to it, each event as it stands in the log and matches the filter,
-  counted by what has failed before; none that was settled, and of a stream the next only when the one before is.
-  Events whose replay was asked for stand outside of that order.
-* What is settled was acknowledged by the application before that was told, parked by it, or parked for its failures;
-  or a filter took it out. So nothing is skipped: all that the checkpoint has passed is one of these.
-* A backlog holds its events unsettled, whatever ranges cover them: they leave it only in one of these ways.
-* Where no clock jumps, an event that was given back does not come again before its delay is over, at any owner.
-* Who releases a claim has told all that its application was told to count.
-* Where clocks go on at about the same rate, an owner that was given up hands out nothing once its successor does.
+* Every replica's group state equals the result of replaying its log (`group_model`).
+* An accepted request is in the log, a claim reported as ended has ended, and a request is not in the log if every
+  attempt was refused.
+* A member delivers only under claims granted to it. Each delivery matches the log and the filter, and has the right
+  attempt number. No settled event is delivered, and a stream's event only after its predecessor is settled. Requested
+  replays are exempt from that order.
+* An event is settled only if the application had acknowledged or parked it, it ran out of attempts, or a filter
+  excluded it. So the checkpoint skips nothing.
+* Events in a backlog stay unsettled, whatever ranges cover them, and leave it only in one of these ways.
+* If no clock jumps, no owner redelivers a nacked event before its delay is over.
+* A member that releases a claim has first sent every ack, nack and park that it confirmed to its application.
+* If clocks run at about the same rate, a replaced owner delivers nothing once its successor has begun to.
 
-A member that dies leaves what it did not tell to its successor, who delivers that again. That is no violation.
+If a member crashes before it sends a settlement, its successor redelivers those events. That is no violation.
 """
 
 from collections.abc import Sequence
@@ -29,10 +29,10 @@ from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Settl
 
 
 class Groups:
-    """All that concerns groups in one partition. `violations`: what is wrong.
+    """The check of all consumer groups in one partition. The results are in `violations`.
 
-    `steady`: no clock went much faster than the others. `timely`: nor did a wall clock jump. A context whose positions
-    have a hole is left out: the log itself has been complained about.
+    `steady`: no clock ran much faster than the others. `timely`: no wall clock jumped either. A context with a gap in
+    its positions is skipped, because that is already reported as a violation of the log.
     """
 
     def __init__(
@@ -66,9 +66,9 @@ class Groups:
             self._check_life(key, life, steady=steady)
             if timely:
                 lives = {epoch: other for (group, epoch), other in self._lives.items() if group == key}
-                self._found(life.early_problem(lives), life.done)
+                self._report(life.early_problem(lives), life.done)
 
-    def _found(self, problem: Problem | None, *operations: MemberDone | GroupSaid) -> None:
+    def _report(self, problem: Problem | None, *operations: MemberDone | GroupSaid) -> None:
         if problem is not None:
             self.violations.append(Violation(*problem, operations))
 
@@ -81,9 +81,9 @@ class Groups:
                 found, wanted = log.groups.get(key), due.get(key)
                 if found != wanted:
                     where = f"partition {log.partition}, node {log.node}, group {key[1]} of context {key[0]}"
-                    self._found((Kind.GROUP_STATE, f"{where}: {found}; its log says {wanted}"))
+                    self._report((Kind.GROUP_STATE, f"{where}: {found}; its log says {wanted}"))
 
-    # What the cluster has answered.
+    # Responses of the cluster.
 
     def _check_said(self, each: GroupSaid) -> None:
         said = each.said
@@ -91,11 +91,11 @@ class Groups:
         if each.ended_us is None or each.refused:
             return
         if isinstance(said, Claim):
-            self._found(self._grant_problem(each, key, said), each)
+            self._report(self._grant_problem(each, key, said), each)
         elif isinstance(said, Settle):
-            self._found(self._settle_problem(each, key, said), each)
+            self._report(self._settle_problem(each, key, said), each)
         elif said not in self._logged(key):
-            self._found((Kind.LOST_ACKNOWLEDGEMENT, f"{said} was said to be done, and does not stand in the log"), each)
+            self._report((Kind.LOST_ACKNOWLEDGEMENT, f"{said} was acknowledged, but is not in the log"), each)
 
     def _check_refused(self) -> None:
         copies: dict[str, list[GroupSaid]] = {}
@@ -104,7 +104,7 @@ class Groups:
         logged = {_as_sent(operation) for each in self._model.operations.values() for operation in each}
         for sent, said in copies.items():
             if sent in logged and all(each.refused for each in said):
-                self._found((Kind.REFUSED_THEN_APPLIED, f"{sent} was refused, and stands in the log"), *said)
+                self._report((Kind.REFUSED_THEN_APPLIED, f"{sent} was refused, but is in the log"), *said)
 
     def _logged(self, key: Key) -> list[Operation]:
         return self._model.operations.get(key, [])
@@ -131,16 +131,16 @@ class Groups:
             if settle in self._logged(key):
                 return (
                     Kind.FENCING,
-                    f"a settlement under epoch {settle.epoch} was said to be taken; that claim was over",
+                    f"a settlement under epoch {settle.epoch} was accepted after that claim had ended",
                 )
-            return Kind.LOST_ACKNOWLEDGEMENT, "a settlement was said to be taken, and does not stand in the log"
+            return Kind.LOST_ACKNOWLEDGEMENT, "a settlement was acknowledged, but is not in the log"
         assert each.ended_us is not None
-        if reign is not None and self._over_us(reign) > each.ended_us:
-            return Kind.FENCING, f"the claim with epoch {settle.epoch} was said to be over, and nothing had ended it"
+        if reign is not None and self._ended_us(reign) > each.ended_us:
+            return Kind.FENCING, f"the claim with epoch {settle.epoch} was reported as ended, but nothing had ended it"
         return None
 
-    def _over_us(self, reign: Reign) -> int:
-        """Return when that was sent by which a claim has ended, 0 if that is not known."""
+    def _ended_us(self, reign: Reign) -> int:
+        """Return when the request that ended a claim was sent, 0 if that is unknown."""
         ended_by = reign.ended_by
         if ended_by is None:
             return EVER_US
@@ -148,10 +148,10 @@ class Groups:
             return self._claims_us.get(reign.end or 0, 0)
         return min((each.begun_us for each in self._said if each.said == ended_by), default=0)
 
-    # What members were handed out.
+    # Deliveries to members.
 
     def _life(self, key: Key, epoch: int, done: MemberDone) -> Life | None:
-        """Return a member under a claim, or None if that was not granted to it."""
+        """Return a member's deliveries under a claim, or None if the claim was not granted to it."""
         life = self._lives.get((key, epoch))
         reign = self._model.reign(key, epoch)
         if life is None and reign is not None and reign.claim.member.hex() == done.member:
@@ -168,11 +168,11 @@ class Groups:
         key = (done.context, done.group)
         problem: Problem | None = None
         for handed in done.handed:
-            found = self._take(key, done, handed)
+            found = self._check_delivery(key, done, handed)
             problem = problem or found
-        self._found(problem, done)
+        self._report(problem, done)
 
-    def _take(self, key: Key, done: MemberDone, handed: Handed) -> Problem | None:
+    def _check_delivery(self, key: Key, done: MemberDone, handed: Handed) -> Problem | None:
         what = f"position {handed.position} was handed out under epoch {handed.epoch}"
         life = self._life(key, handed.epoch, done)
         if life is None:
@@ -185,7 +185,7 @@ class Groups:
         return life.hand(handed, events[handed.position - 1])
 
     def _add_idle(self, members: Sequence[MemberDone]) -> None:
-        """Take in the claims of members that were handed out nothing under them."""
+        """Add the claims under which nothing was delivered."""
         by_id = {done.member: done for done in members}
         for key, reigns in self._model.reigns.items():
             for epoch, reign in reigns.items():
@@ -193,16 +193,16 @@ class Groups:
                 if done is not None:
                     self._life(key, epoch, done)
 
-    # What was settled under a claim.
+    # Settlements under a claim.
 
     def _check_life(self, key: Key, life: Life, *, steady: bool) -> None:
         reign, done = life.reign, life.done
         if reign.claim.start != done.start:
             text = f"a member whose group begins after position {done.start} has claimed from {reign.claim.start} on"
-            self._found((Kind.GAP, text), done)
-        self._found(next(life.settlement_problems(self._sent), None), done)
+            self._report((Kind.GAP, text), done)
+        self._report(next(life.settlement_problems(self._sent), None), done)
         if reign.released:
-            self._found(life.release_problem(), done)
+            self._report(life.release_problem(), done)
         usurped = self._lives.get((key, reign.usurped))
         if steady and usurped is not None and usurped.handed and life.handed:
             last, first = usurped.handed[-1], life.handed[0]
@@ -210,11 +210,11 @@ class Groups:
                 text = (
                     f"epoch {reign.usurped} handed out position {last.position} after epoch {reign.epoch} had begun to"
                 )
-                self._found((Kind.FENCING, text), usurped.done, done)
+                self._report((Kind.FENCING, text), usurped.done, done)
 
 
 def _as_sent(operation: Operation) -> str:
-    """Return an operation without what its leader has added to it, so that those that were sent alike are equal."""
+    """Return an operation without the fields that its leader added, so that retries compare equal."""
     if isinstance(operation, Claim | Delete):
         operation = operation._replace(from_epoch=0)
     return repr(operation)

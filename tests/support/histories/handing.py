@@ -1,4 +1,4 @@
-"""One member under one claim: what it was handed out, held against what the claim began with and what it settled."""
+"""Checks of one member under one claim: its deliveries against the claim's initial state and its settlements."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,17 +17,17 @@ SKEW_US = 4_000_000  # between the wall clocks of two leaders
 
 @dataclass(slots=True)
 class Life:
-    """A member under a claim. `befores`: of each event that it wants, the position of its stream's one before, or 0."""
+    """A member under a claim. `befores`: for each matching event, its predecessor's position in the stream, or 0."""
 
     done: MemberDone
     reign: Reign
     befores: Mapping[int, int]
     handed: list[Handed] = field(default_factory=list)
 
-    # What the application said.
+    # The application's verdicts.
 
     def count(self, position: int, *verdicts: str, by_us: int = EVER_US, replayed: bool = False) -> int:
-        """Return how often the application had said so of a position, by a time, and was told that it counts."""
+        """Return how many of these verdicts the application had successfully given for a position by `by_us`."""
         return sum(
             each.counts and each.verdict in verdicts and each.told_us <= by_us
             for each in self.handed
@@ -41,7 +41,7 @@ class Life:
     # Deliveries.
 
     def hand(self, handed: Handed, event: ScannedEvent) -> Problem | None:
-        """Take in the next delivery, of an event as the log has it, and return what is wrong with it."""
+        """Record the next delivery and return its problem, if any. `event` is the event in the log."""
         problem = self._delivery_problem(handed, event)
         self.handed.append(handed)
         return problem
@@ -54,7 +54,7 @@ class Life:
         if position not in self.befores:
             return Kind.WRONG_RANGE, f"{what}, and does not match the filter"
         if handed.replayed:
-            return None  # outside of all order; that it was asked for is for the log to say
+            return None  # replays are unordered; `Groups` checks that they were requested
         if reign.had_settled(position) or self.count(position, ACK, PARK, by_us=handed.at_us):
             return Kind.DUPLICATE, f"{what}, and was settled"
         attempt = 1 + self.failures(position, handed.at_us)
@@ -66,7 +66,7 @@ class Life:
         return self._order_problem(handed, self.befores[position], what)
 
     def _order_problem(self, handed: Handed, before: int, what: str) -> Problem | None:
-        """See whether the stream's event before is settled, so by induction are all before that."""
+        """Check that the stream's previous event is settled, and so by induction all earlier ones."""
         if not before or self.reign.had_settled(before) or before in self.reign.parks:
             return None
         if self.count(before, ACK, by_us=handed.at_us):
@@ -74,7 +74,7 @@ class Life:
         return Kind.EVENT_ORDER, f"{what} before position {before} of the same stream was settled"
 
     def early_problem(self, lives: Mapping[int, "Life"]) -> Problem | None:
-        """Return an event that came again before its delay was over. `lives`: those of the group, by epoch."""
+        """Return a problem if an event was redelivered before its delay was over. `lives`: the group's, by epoch."""
         last: dict[int, Handed] = {}
         for position, epoch in self.reign.given_back.items():
             earlier = [each for each in lives[epoch].handed if each.position == position] if epoch in lives else []
@@ -99,11 +99,11 @@ class Life:
     # Settlements.
 
     def settlement_problems(self, sent: Mapping[str, GroupSaid]) -> Iterator[Problem]:
-        """Yield what was settled without a reason. `sent`: by content, when each settlement was first sent."""
+        """Yield a problem for each unjustified settlement. `sent`: the first request for each, by content."""
         earned: set[int] = set()
         for (index, settle), newly in zip(self.reign.settles, self.reign.newly, strict=True):
             said = sent.get(repr(settle))
-            if said is None and any(settle[3:]):  # a leader that does not know the claim yet logs signs of life, too
+            if said is None and any(settle[3:]):  # a leader that does not know the claim yet also logs heartbeats
                 yield Kind.PHANTOM, f"entry {index} holds a settlement that nobody has sent"
             elif said is not None:
                 yield from self._unearned(settle, newly, said.begun_us, earned)
@@ -132,10 +132,10 @@ class Life:
                 yield Kind.UNEARNED, f"the replay of position {position} ended {under}, and had not been acknowledged"
 
     def release_problem(self) -> Problem | None:
-        """Return what the application was told to count and the claim was released without."""
+        """Return a problem if the claim was released without a verdict that was confirmed to the application."""
         reign = self.reign
         told = {(each.position, each.attempts) for _, settle in reign.settles for each in settle.attempts}
-        # A replay that was parked again may have been discarded before it was told: then it is parked no more.
+        # A replay that was parked again may have been discarded before that was sent. It then stays discarded.
         parked_again = {park.position for _, settle in reign.settles for park in settle.parks}
         for each in self.handed:
             if not each.counts:
@@ -151,7 +151,7 @@ class Life:
 
 
 def befores(events: Sequence[ScannedEvent]) -> dict[int, int]:
-    """Return of each event the position of its stream's one before, 0 for none."""
+    """Return, for each event's position, that of its predecessor in the stream, 0 for none."""
     last: dict[str, int] = {}
     found: dict[int, int] = {}
     for event in events:

@@ -1,10 +1,10 @@
-"""A history: everything that clients asked a cluster for, when, and what they were told.
+"""Histories: the operations that clients ran on a cluster, with their times and results.
 
-Real processes and the simulator write the same records; `histories.checker` holds them against the replicas' logs.
-Times are integers in microseconds of one monotonic clock. Records go to files as JSON, one a line.
+Real processes and the simulator write the same records, and `histories.checker` compares them with the replicas' logs.
+Times are integer microseconds of one monotonic clock. Records are saved as JSON Lines.
 
-A client is one session: a machine that is started again is another client with another number. Its operations are
-numbered in the order in which it submitted them, whatever is under way at the time.
+A client is one session, so a restarted machine is a new client with a new number. Its operations are numbered in
+submission order, however many are in flight.
 """
 
 import dataclasses
@@ -21,18 +21,18 @@ ANY = -1  # `expected` of an append that takes whatever version the stream has
 
 
 class Outcome(StrEnum):
-    """What a client was told of its append."""
+    """The result of an append, as its client saw it."""
 
     OK = "ok"
     REFUSED = "refused"  # another version was expected: it was not written and never will be
-    FAILED = "failed"  # surely not written, for any other reason
-    UNKNOWN = "unknown"  # it may have been written, or may yet be; also where the client died before it was told
+    FAILED = "failed"  # definitely not written, for any other reason
+    UNKNOWN = "unknown"  # in doubt: it may have been written, or may yet be; also if the client crashed first
 
 
 class EventContent(NamedTuple):
     """An event as it was appended. `id`: 32 hexadecimal digits. `digest`: see `histories.recording.digest_of`.
 
-    Here and below named tuples, because histories hold hundreds of thousands and compare them all.
+    This and the following records are named tuples for speed: the checker compares hundreds of thousands.
     """
 
     id: str
@@ -40,7 +40,7 @@ class EventContent(NamedTuple):
 
 
 class Part(NamedTuple):
-    """What an append adds to one stream."""
+    """The events that an append adds to one stream."""
 
     stream: str
     expected: int
@@ -48,7 +48,7 @@ class Part(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where the last event of a part stands."""
+    """The version, position and timestamp of a part's last event."""
 
     version: int
     position: int
@@ -56,7 +56,7 @@ class Place(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """What a refused client was told: `stream` has version `actual`, not `expected`."""
+    """A version conflict as reported to the client: `stream` has version `actual`, not `expected`."""
 
     stream: str
     expected: int
@@ -64,7 +64,7 @@ class Refusal(NamedTuple):
 
 
 class SeenEvent(NamedTuple):
-    """An event as it was read, or as it stands in a log."""
+    """An event as it was read, or as it is stored in a log."""
 
     version: int
     position: int
@@ -74,7 +74,7 @@ class SeenEvent(NamedTuple):
 
 
 class ScannedEvent(NamedTuple):
-    """An event as a subscription or `read_all` gave it, or as it stands in its context."""
+    """An event as a subscription or `read_all` gave it, or as it is stored in its context."""
 
     stream: str
     version: int
@@ -85,7 +85,7 @@ class ScannedEvent(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """What a checkpoint said at a moment: so many events had come, and all up to position `through` counts as seen."""
+    """A checkpoint at one moment: `events` events had been received, and it covered all up to position `through`."""
 
     at_us: int
     events: int
@@ -94,11 +94,11 @@ class Mark(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AppendDone:
-    """An append and its end. `places`: one for each part if `outcome` is OK. `refusal`: set if it is REFUSED.
+    """An append and its result. `places`: one for each part if `outcome` is OK. `refusal`: set if it is REFUSED.
 
-    `ended_us` is None where the client was never told; an append whose outcome is unknown may take effect after it.
-    `again_after`: where it was submitted more than once, the number that its client had come to by the last time.
-    `idempotent`: it was made with that option. `duplicate`: it failed with `DuplicateEventId`.
+    `ended_us` is None if the client never got a result. An append with an unknown outcome can take effect after it.
+    `again_after`: for a resubmitted append, the client's latest operation number at its last attempt. `idempotent`: it
+    was made with that option. `duplicate`: it failed with `DuplicateEventId`.
     """
 
     client: int
@@ -118,12 +118,12 @@ class AppendDone:
 
 @dataclass(frozen=True, slots=True)
 class ReadDone:
-    """A read of a stream that was read to its end, or a question for its version, that was answered.
+    """A completed read of a stream, or of its version.
 
-    A read has `events` in the order they came, and `version` is None; a question has `version`. Reads without an answer
-    say nothing and are left out, and so are those that the reader broke off, unless it stopped at `limit`.
-    `fresh`: linearizable; otherwise any replica's answer will do. `at_least`: the position in the context that it had
-    to wait for, 0 for none. `seen`: the position that the answer's token names, 0 where that is not known.
+    A stream read has `events` in the order received, and `version` is None. A version read has `version`. Unanswered
+    reads prove nothing and are not recorded, nor are those that the reader abandoned before `limit`. `fresh`: it is
+    linearizable; otherwise any replica can answer. `at_least`: the position in the context that it had to wait for, 0
+    for none. `seen`: the position in the response's token, 0 if unknown.
     """
 
     client: int
@@ -145,13 +145,12 @@ class ReadDone:
 
 @dataclass(frozen=True, slots=True)
 class ScanDone:
-    """What one partition gave to one life of a subscription, or to a `read_all`, from checkpoint `after` on.
+    """The events that one run of a subscription, or a `read_all`, received from one partition after position `after`.
 
-    `marks`: what its checkpoints said, of which the last is the one it ended with; none in reverse. Both kinds may have
-    been broken off. `newest`: the context's newest position in the partition, as it was told: where NOW began, where a
-    `read_all` ended, and where one in reverse began; None if that was not told. That answer was `fresh`, linearizable,
-    or any replica's, and had to wait for `at_least`. `whole`: a `read_all` came to its end, not to its `limit`.
-    `stream`: the only stream that a subscription wants, if any, and after which `version`.
+    Either can have been abandoned early. `marks`: its checkpoints in order, none in reverse. `newest`: the context's
+    newest position in the partition as reported, None if it was not: the start of NOW or of a reverse `read_all`, or
+    the end of a forward one. That report is linearizable if `fresh`, and had to wait for `at_least`. `whole`: a
+    `read_all` reached the end, not its `limit`. `stream`, `version`: a stream subscription's stream and start.
     """
 
     client: int
@@ -177,7 +176,7 @@ class ScanDone:
 
 @dataclass(frozen=True, slots=True)
 class MarkDone:
-    """An append that was to raise the tracking mark `name` to `value`, or with `value` 0 a read of that mark.
+    """An append that was to advance the tracking mark `name` to `value`, or with `value` 0 a read of that mark.
 
     `actual`: the value that a read or a `StaleMark` reported. `event`: the ID of the append's first event, "" if it
     has none. An append with events is in the history as an `AppendDone` too.
@@ -235,7 +234,7 @@ class History:
     contexts: list[ContextDone] = field(default_factory=list)
 
     def add(self, operation: Operation) -> None:
-        """Take in one operation that has ended."""
+        """Add a finished operation."""
         if isinstance(operation, AppendDone):
             self.appends.append(operation)
         elif isinstance(operation, ReadDone):
@@ -258,7 +257,7 @@ class History:
         return sum(1 for _ in self)
 
     def lines(self) -> Iterator[str]:
-        """Yield each operation as a line of JSON, without its end."""
+        """Yield each operation as a line of JSON, without the newline."""
         yield from (_line("append", operation) for operation in self.appends)
         yield from (_line("read", operation) for operation in self.reads)
         yield from (_line("scan", operation) for operation in self.scans)

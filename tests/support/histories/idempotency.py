@@ -1,4 +1,4 @@
-"""Idempotent appends against the log: their IDs are in their stream once, and `DuplicateEventId` is told truly.
+"""Checks of idempotent appends: each ID is in its stream once, and `DuplicateEventId` is raised only when true.
 
 Everything else about them is checked as for other appends, after `as_conditional`.
 """
@@ -13,7 +13,7 @@ from histories.violations import Kind, Violation
 
 
 def as_conditional(append: AppendDone) -> AppendDone:
-    """Return an acknowledged idempotent append as one that expected the version after which it stands.
+    """Return an acknowledged idempotent append as a conditional one that expected the version before its events.
 
     Both either wrote their events there, or got the result of an earlier append that did.
     """
@@ -38,4 +38,4 @@ def check_idempotent(appends: Sequence[AppendDone], stored: Stored) -> Iterator[
         elif append.outcome is Outcome.OK and logged:
             alike = [other.parts[0].expected for other in idempotent if other.parts[0].events == part.events]
             if not {ANY, logged[0].version - 1} & set(alike):
-                yield Violation(Kind.WRONG_PLACE, "it stands at a version that no attempt expected", (append,))
+                yield Violation(Kind.WRONG_PLACE, "it is stored at a version that no attempt expected", (append,))

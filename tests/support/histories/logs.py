@@ -1,7 +1,7 @@
-"""What one replica of one partition holds in the end: its log, from a node's offline dump or straight from its store.
+"""The final log of one replica, read from a node's offline dump or directly from its store.
 
-The two know different things. A store has all of it. A dump leaves out positions, timestamps, contents and sessions:
-positions follow from counting a context's events, the rest stays unknown and unchecked.
+A store has every field. A dump omits positions, timestamps, contents and sessions: positions are derived by counting a
+context's events, and the rest stays unknown and unchecked.
 """
 
 import json
@@ -27,8 +27,7 @@ from rewind_node.storage.store import Store
 class StoredAppend(NamedTuple):
     """The events that one append added to one stream.
 
-    Unknown are, in a log from a dump: `digests` and `types`, then empty; `first_timestamp`, `session` and `sequence`,
-    then 0.
+    In a log from a dump, `digests` and `types` are empty, and `first_timestamp`, `session` and `sequence` are 0.
     """
 
     stream: str
@@ -44,9 +43,9 @@ class StoredAppend(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StoredEntry:
-    """One entry. `digest` is its header's, in hexadecimal digits; it seals all entries before.
+    """One log entry. `digest`: that of its header, in hexadecimal, which chains all earlier entries.
 
-    `groups`: what happens to consumer groups; `marks`: the tracking marks that it sets. A dump has neither.
+    `groups`: its consumer group operations; `marks`: the tracking marks that it sets. A dump has neither.
     """
 
     index: int
@@ -79,9 +78,9 @@ GroupViews = dict[tuple[int, str], GroupView]  # by context and group
 
 @dataclass(slots=True)
 class StoredLog:
-    """One replica. `node` is for people. `committed`: up to which index it is known to be committed.
+    """One replica's log. `node`: a label for messages. `committed`: the highest index known to be committed.
 
-    `damage`: what of it could not be read, a line each. `groups`: the states of consumer groups as of `committed`, None
+    `damage`: one message for each unreadable item. `groups`: the states of consumer groups as of `committed`, None
     where they are not known. `marks`: likewise the tracking marks, by context and name.
     """
 
@@ -95,9 +94,9 @@ class StoredLog:
 
 
 def log_of_store(store: Store, partition: int, node: str, committed: int | None = None) -> StoredLog:
-    """Return a replica's log. `committed`: what its core has applied; if not given, what is stored of that.
+    """Return a replica's log. `committed`: the applied index of its core, by default the stored one.
 
-    The stored mark trails the core by up to a checkpoint.
+    The stored applied index trails the core's by up to one index checkpoint.
     """
     if committed is None:
         state = store.replica_state(partition)
@@ -166,7 +165,7 @@ def _stored_appends(entry: Entry, run: Run, events: Events) -> Iterator[StoredAp
 
 
 def logs_of_dump(node: str, lines: Iterable[bytes | str]) -> list[StoredLog]:
-    """Return a node's logs from what `rewind-node dump` printed. What is wrong with all of it counts to partition 0."""
+    """Return a node's logs from the output of `rewind-node dump`. Node-wide corruption is listed under partition 0."""
     logs: dict[int, StoredLog] = {}
     heads: Counter[tuple[int, int]] = Counter()  # newest position by partition and context
     for text in lines:

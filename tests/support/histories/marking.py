@@ -1,6 +1,6 @@
-"""Tracking marks of one partition against its log.
+"""Checks of one partition's tracking marks against its log.
 
-* In the log a mark only rises, and each replica's table of marks is what its log leads to.
+* In the log a mark only increases, and each replica's table of marks follows from its log.
 * Each value was set by exactly one append, in the entry that holds that append's events: both are written or neither.
 * An acknowledged value is in the log, and so is each value that a read or a `StaleMark` reported.
 * No answer reports less than an operation that had ended before it began.

@@ -1,7 +1,7 @@
-"""Correct histories out of thin air, with everything that clients do and are told: what the checker is tried on.
+"""A generator of correct histories with every kind of append, read and scan, for testing the checker.
 
-One operation takes effect after the other at a moment between its beginning and its end, on streams that are plain
-lists. What is stored follows from that, and so does every answer.
+Operations take effect one at a time, each between its start and its end, on streams that are plain lists. The stored
+logs and all results follow from that.
 """
 
 from collections import Counter, defaultdict
@@ -46,7 +46,7 @@ SCANNED_MAX = 60
 
 
 def type_of(event_id: str) -> str:
-    """Return an event's type: in a model the ID says it."""
+    """Return an event's type: the model derives it from the ID."""
     return TYPES[int(event_id, 16) % len(TYPES)]
 
 
@@ -92,14 +92,14 @@ class _Partition:
         return Place(*stream[-1][:3])
 
     def close(self) -> None:
-        """End the entry that is being gathered."""
+        """Finish the entry that is being built."""
         if self.draft:
             index = len(self.entries) + 1
             self.entries.append(StoredEntry(index, 1 + index // 50, f"e{index}", self.context, tuple(self.draft)))
             self.draft = []
 
     def logs(self) -> list[StoredLog]:
-        """Return the replicas: the second has not heard of the last commit, the third has a tail of its own."""
+        """Return the replicas: the second has not learned of the last commit, and the third has a divergent tail."""
         self.close()
         end = len(self.entries)
         logs = [StoredLog(f"n{number}", self.number, end, list(self.entries)) for number in range(1, REPLICAS + 1)]
@@ -111,7 +111,7 @@ class _Partition:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """When and by whom an operation is made."""
+    """The client, target and times of an operation."""
 
     client: int
     number: int
@@ -122,7 +122,7 @@ class _Slot:
 
 
 class Model:
-    """A cluster that keeps its promises. `run` once, then read `history` and `logs`."""
+    """A correct cluster. Call `run` once, then read `history` and `logs`."""
 
     def __init__(self, random: Random, partitions: int = 2, streams: int = 5) -> None:
         self.history = History()
@@ -137,7 +137,7 @@ class Model:
         return [log for partition in self._partitions for log in partition.logs()]
 
     def run(self, operations: int) -> None:
-        """Make so many operations, at least."""
+        """Generate operations: `operations` attempts, of which a retry with nothing to retry adds none."""
         random = self._random
         slots: list[tuple[int, _Slot]] = []
         latest: Counter[int] = Counter()  # what a client has submitted takes effect in that order
@@ -149,7 +149,7 @@ class Model:
             partition = random.randrange(len(self._partitions))
             slots.append((effect_us, _Slot(client, number, random.choice(CONTEXTS), partition, begun_us, ended_us)))
         for _, slot in sorted(slots, key=lambda pair: pair[0]):
-            makers = (self._append, self._read, self._version, self._again, self._read_all, self._subscribe)
+            makers = (self._append, self._read, self._version, self._retry, self._read_all, self._subscribe)
             make = random.choices(makers, (50, 35, 12, 3, 2, 2))[0]
             make(slot)
 
@@ -181,24 +181,24 @@ class Model:
         if outcome == "refused":
             self._refuse(slot, parts)
         elif outcome == "failed":
-            self._told(slot, parts, Outcome.FAILED)
+            self._record_append(slot, parts, Outcome.FAILED)
         elif outcome == "lost":
-            self._told(slot, parts, Outcome.UNKNOWN)
+            self._record_append(slot, parts, Outcome.UNKNOWN)
         else:
             places = self._partitions[slot.partition].write(slot.context, parts)
             if outcome == "ok":
-                self._told(slot, parts, Outcome.OK, places)
+                self._record_append(slot, parts, Outcome.OK, places)
             else:
-                self._told(slot, parts, Outcome.UNKNOWN)
+                self._record_append(slot, parts, Outcome.UNKNOWN)
 
     def _refuse(self, slot: _Slot, parts: tuple[Part, ...]) -> None:
         stream = self._partitions[slot.partition].streams[slot.context, parts[0].stream]
         expected = self._random.choice([other for other in range(len(stream) + 3) if other != len(stream)])
         refusal = Refusal(parts[0].stream, expected, len(stream))
-        self._told(slot, (parts[0]._replace(expected=expected), *parts[1:]), Outcome.REFUSED, refusal=refusal)
+        self._record_append(slot, (parts[0]._replace(expected=expected), *parts[1:]), Outcome.REFUSED, refusal=refusal)
 
-    def _again(self, slot: _Slot) -> None:
-        """Append once more what somebody appended with a version for each part, and whose outcome is unknown."""
+    def _retry(self, slot: _Slot) -> None:
+        """Retry an earlier conditional append whose outcome is unknown."""
         unknown = [
             append
             for append in self.history.appends[-200:]
@@ -215,18 +215,18 @@ class Model:
         ]
         wanted = [list(part.events) for part in first.parts]
         if [[EventContent(*event[3:]) for event in events] for events in logged] == wanted:
-            self._told(slot, first.parts, Outcome.OK, tuple(Place(*events[-1][:3]) for events in logged))
+            self._record_append(slot, first.parts, Outcome.OK, tuple(Place(*events[-1][:3]) for events in logged))
             return
         heads = Counter({part.stream: len(stream) for stream, part in zip(streams, first.parts, strict=True)})
         for part in first.parts:
             if part.expected != heads[part.stream]:
                 refusal = Refusal(part.stream, part.expected, heads[part.stream])
-                self._told(slot, first.parts, Outcome.REFUSED, refusal=refusal)
+                self._record_append(slot, first.parts, Outcome.REFUSED, refusal=refusal)
                 return
             heads[part.stream] += len(part.events)
-        self._told(slot, first.parts, Outcome.OK, partition.write(first.context, first.parts))
+        self._record_append(slot, first.parts, Outcome.OK, partition.write(first.context, first.parts))
 
-    def _told(
+    def _record_append(
         self,
         slot: _Slot,
         parts: tuple[Part, ...],
@@ -241,7 +241,7 @@ class Model:
     # Reads.
 
     def _seen(self, slot: _Slot, stream: str) -> tuple[bool, int, int, int]:
-        """Return whether a read is fresh, the version it sees as the last, what it waits for and what it names."""
+        """Return a read's `fresh`, the last version that it sees, its `at_least` and its `seen`."""
         partition = self._partitions[slot.partition]
         space = slot.context, stream
         fresh = self._random.random() < 0.7
@@ -264,14 +264,14 @@ class Model:
         if len(events) == 60:
             limit = 60
         asked = (stream, after, limit, reverse, fresh, at_least, seen)
-        self._asked(slot, *asked, tuple(events))
+        self._record_read(slot, *asked, tuple(events))
 
     def _version(self, slot: _Slot) -> None:
         stream = self._stream(slot)
         fresh, head, at_least, seen = self._seen(slot, stream)
-        self._asked(slot, stream, 0, None, False, fresh, at_least, seen, (), head)
+        self._record_read(slot, stream, 0, None, False, fresh, at_least, seen, (), head)
 
-    def _asked(self, slot: _Slot, stream: str, *asked: object) -> None:
+    def _record_read(self, slot: _Slot, stream: str, *asked: object) -> None:
         who = slot.client, slot.number, slot.context, slot.partition + 1, slot.begun_us, slot.ended_us
         self.history.add(ReadDone(*who, stream, *asked))  # type: ignore[arg-type]
 
@@ -289,12 +289,12 @@ class Model:
         whole = limit is None or len(events) < limit
         through = newest if whole else events[-1].position
         marks = () if reverse else (Mark(slot.ended_us, len(events), through),)
-        told = newest if whole or reverse else None
-        asked = (told, types, prefix, limit, reverse, fresh, random.choice((0, newest)), whole)
-        self._scanned(slot, after, events, marks, *asked)
+        reported = newest if whole or reverse else None
+        asked = (reported, types, prefix, limit, reverse, fresh, random.choice((0, newest)), whole)
+        self._record_scan(slot, after, events, marks, *asked)
 
     def _subscribe(self, slot: _Slot) -> None:
-        """See some of the past; NOW shows nothing of it."""
+        """Record a subscription that receives some past events, or none if it starts at NOW."""
         random, partition = self._random, self._partitions[slot.partition]
         head = partition.positions[slot.context]
         is_now = random.random() < 0.3
@@ -304,11 +304,11 @@ class Model:
         log = partition.contexts[slot.context]
         marks = [Mark(slot.ended_us, len(matches(log[after:each], types, prefix)), each) for each in through]
         events = matches(log[after : through[-1]], types, prefix) if through else []
-        self._scanned(slot, after, events, tuple(marks), after if is_now else None, types, prefix)
+        self._record_scan(slot, after, events, tuple(marks), after if is_now else None, types, prefix)
 
-    def _scanned(self, slot: _Slot, after: int, events: list[ScannedEvent], *told: object) -> None:
+    def _record_scan(self, slot: _Slot, after: int, events: list[ScannedEvent], *reported: object) -> None:
         who = slot.client, slot.number, slot.context, slot.partition + 1, slot.begun_us, slot.ended_us
-        self.history.add(ScanDone(*who, after, tuple(events), *told))  # type: ignore[arg-type]
+        self.history.add(ScanDone(*who, after, tuple(events), *reported))  # type: ignore[arg-type]
 
 
 def matches(events: list[ScannedEvent], types: tuple[str, ...] | None, prefix: str) -> list[ScannedEvent]:

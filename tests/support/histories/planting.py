@@ -1,4 +1,4 @@
-"""A correct history to be spoilt: what can be found in it, and what can be changed or added."""
+"""Mutations of a correct history, for testing the checker: helpers to find, change and add records."""
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -26,7 +26,7 @@ from histories.stored import Space
 from histories.violations import Kind, Violation
 
 OPERATIONS = 400
-PARTITION = 1  # all that is spoilt lies there
+PARTITION = 1  # all mutations are made in this partition
 CLIENT = 99  # none of the model's
 LATE_US = 10_000_000  # all that the model does has ended by then
 STRANGER = EventContent("f" * 32, "0" * 16)  # none of the model's events
@@ -36,13 +36,13 @@ Plant = Callable[["Case"], None]
 
 
 class Plants:
-    """Functions that break a promise each, with the kind of violation that is due."""
+    """A registry of functions that each break one guarantee, with the expected kind of violation."""
 
     def __init__(self) -> None:
         self.parameters: list[Any] = []
 
     def breaks(self, kind: Kind) -> Callable[[Plant], Plant]:
-        """Take in a function."""
+        """Return a decorator that registers a function."""
 
         def register(plant: Plant) -> Plant:
             self.parameters.append(pytest.param(kind, plant, id=plant.__name__))
@@ -61,14 +61,14 @@ class Case:
 
     @classmethod
     def draw(cls, seed: int) -> "Case":
-        """Return a correct one."""
+        """Return a correct history with its logs."""
         random = Random(seed)
         model = Model(random)
         model.run(OPERATIONS)
         return cls(random, model.history, model.logs)
 
     def check(self, **options: Any) -> list[Violation]:
-        """Return what the checker says."""
+        """Return the violations that the checker finds."""
         return check(self.history, self.logs, **options)
 
     # Finding.
@@ -115,7 +115,7 @@ class Case:
         ]
 
     def outdated(self) -> tuple[int, str, int]:
-        """Return a stream that everybody was told is longer than a version, and that version."""
+        """Return a context, a stream, and a version that the stream passed long before the history's end."""
         long = {space: parts for space, parts in self.streams().items() if len(parts) > 2 and space[0] == 1}
         space = min(long, key=lambda space: long[space][-1].first_position)
         return *space, long[space][-1].first_version - 1
@@ -134,33 +134,33 @@ class Case:
         return self.random.choice(found)
 
     def find(self, append: AppendDone) -> tuple[int, int]:
-        """Return in which of `entries` an append stands, and as which of its appends the first part does."""
+        """Return the offset of an append's entry in `entries`, and that of its first part in the entry."""
         for number, entry in enumerate(self.entries):
             for place, part in enumerate(entry.appends):
                 if part.ids == tuple(event.id for event in append.parts[0].events):
                     return number, place
         raise AssertionError(f"{append} is not stored")
 
-    # Spoiling.
+    # Mutating.
 
     def change(self, operation: AppendDone | ReadDone, **fields: Any) -> None:
-        """Record an operation otherwise."""
+        """Change fields of a recorded operation."""
         if isinstance(operation, AppendDone):
             self.history.appends[self.history.appends.index(operation)] = replace(operation, **fields)
         else:
             self.history.reads[self.history.reads.index(operation)] = replace(operation, **fields)
 
     def add_read(self, context: int, stream: str, **fields: Any) -> None:
-        """Read after all else."""
+        """Add a read that follows all other operations."""
         self.history.add(ReadDone(CLIENT, 1, context, PARTITION, LATE_US, LATE_US + 1, stream, **fields))
 
     def add_scan(self, after: int, events: Sequence[ScannedEvent], **fields: Any) -> None:
-        """Subscribe or read all of context 1 after all else."""
+        """Add a scan of context 1 that follows all other operations."""
         who = CLIENT, 1, 1, PARTITION, LATE_US, LATE_US + 1
         self.history.add(ScanDone(*who, after, tuple(events), **fields))
 
     def add_append(self, context: int, parts: tuple[Part, ...], outcome: Outcome, **fields: Any) -> None:
-        """Append after all else."""
+        """Add an append that follows all other operations."""
         who = CLIENT, 1, context, PARTITION, LATE_US, LATE_US + 1
         self.history.add(AppendDone(*who, parts, outcome, **fields))
 
@@ -171,7 +171,7 @@ class Case:
             log.committed = len(entries)
 
     def rewrite_part(self, number: int, place: int, **fields: Any) -> None:
-        """Store one part of an append otherwise."""
+        """Change fields of one stored part."""
         entries = self.entries
         appends = list(entries[number].appends)
         appends[place] = appends[place]._replace(**fields)
@@ -179,7 +179,7 @@ class Case:
         self.rewrite(entries)
 
     def store(self, context: int, *parts: Part) -> tuple[StoredAppend, ...]:
-        """Add an append at the log's end, as it ought to go on."""
+        """Add an append to the end of the log, with correct versions, positions and timestamps."""
         entries = self.entries
         stored = [part for entry in entries for part in entry.appends]
         stamp = max(part.first_timestamp for part in stored) + 100

@@ -1,7 +1,7 @@
-"""Reads against the log: what was seen stands there, and bounds the moment in which it was all there was.
+"""Checks of stream reads against the log: their events must be stored, and they bound when the read took effect.
 
-A read of any replica shows a state that the log once had, but none so new as its time; it must only have waited for
-`at_least`. What it did show is committed, so whatever begins later must not miss it.
+A read from any replica returns a state that the log once had, which can be stale but must include `at_least`. The
+events that it returns are committed, so no linearizable read that begins later may miss them.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ class Readings:
     def _check(self, read: ReadDone) -> None:
         stream = self._stored.streams.get((read.context, read.stream), NO_STREAM)
         if stream.broken:
-            return  # the log itself has been complained about
+            return  # already reported as a violation of the log
         problem = _range_problem(read) or self._content_problem(read, stream)
         if problem is not None:
             self.violations.append(Violation(*problem, (read,)))
@@ -39,7 +39,7 @@ class Readings:
                 self.bounds.append(bounds)
 
     def _content_problem(self, read: ReadDone, stream: StreamLog) -> tuple[Kind, str] | None:
-        """Return what of the events that were seen is not in the log as it was seen."""
+        """Return the first difference between the events that were read and the log."""
         events = read.events
         if not events:
             return None
@@ -69,8 +69,8 @@ class Readings:
         if logged.digest and seen.digest != logged.digest:
             return Kind.PHANTOM, f"{what}, event {seen.id}, was read with other contents than it has in the log"
         if seen.position != logged.position or (logged.timestamp and seen.timestamp != logged.timestamp):
-            told, true = (f"position {each.position} with timestamp {each.timestamp}" for each in (seen, logged))
-            return Kind.WRONG_PLACE, f"{what}, event {seen.id}, was read at {told}; the log has it at {true}"
+            reported, true = (f"position {each.position} with timestamp {each.timestamp}" for each in (seen, logged))
+            return Kind.WRONG_PLACE, f"{what}, event {seen.id}, was read at {reported}; the log has it at {true}"
         return None
 
     def _bounds(self, read: ReadDone, stream: StreamLog) -> Bounds | None:
@@ -94,24 +94,24 @@ class Readings:
         return bounds
 
     def _check_tokens(self, read: ReadDone, bounds: Bounds) -> None:
-        """Raise what a read shows to what it waited for and what its answer names, and see whether it shows that."""
+        """Check that a read includes its `at_least` and its token's position, and raise `bounds.shows` to them."""
         places = self._stored.positions.get(read.context, [])
         for position, what in ((read.at_least, "it had to wait for"), (read.seen, "its answer names")):
             if position > len(places):
                 text = f"{what} position {position}; the log ends at {len(places)}"
                 self.violations.append(Violation(Kind.PHANTOM, text, (read,)))
             elif position:
-                # A long read is answered in chunks. Its token is from the newest, which need not be the one that tells
-                # the stream's end: the first one does of a reversed read, any replica's last one of another.
+                # A long read is answered in chunks. Its token is from the newest, which need not be the one that found
+                # the stream's end: that is the first chunk of a reverse read, and otherwise the last, from any replica.
                 binding = position == read.at_least or (read.fresh and not read.reverse)
                 if binding and places[position - 1] > bounds.most:
-                    text = f"{bounds.why} of {read.stream!r} stands at or before position {position}, which {what}"
+                    text = f"{bounds.why} of {read.stream!r} is at or before position {position}, which {what}"
                     self.violations.append(Violation(Kind.STALE_READ, text, (read,)))
                 bounds.shows = max(bounds.shows, places[position - 1])
 
 
 def _head_seen(read: ReadDone) -> tuple[int, bool] | None:
-    """Return the last version as a read says, and whether that is it or the most it can be; None where it does not."""
+    """Return the last version that a read implies, and whether it is exact or an upper bound; None if unknown."""
     if read.version is not None:
         return read.version, True
     count = len(read.events)
@@ -123,7 +123,7 @@ def _head_seen(read: ReadDone) -> tuple[int, bool] | None:
 
 
 def _range_problem(read: ReadDone) -> tuple[Kind, str] | None:
-    """Return how the versions that came differ from those that were asked for."""
+    """Return how the versions that were received differ from those requested."""
     versions = [event.version for event in read.events]
     if not versions:
         return None

@@ -1,12 +1,12 @@
-"""One partition's replicas: whether they agree, and the final log that all else is held against.
+"""Checks that a partition's replicas agree, and the final log with which everything else is compared.
 
-How far a replica's log is committed: as far as it has applied it, which it may only once it knows that it is. The final
-log is the longest such prefix among the replicas, and each of them must hold the same up to its own mark.
+A replica's log counts as committed up to its applied index, because it applies only committed entries. The final log is
+the longest such prefix, and each replica must match it up to its own applied index.
 
-Replicas that ended all at once may have been behind with that. Where the number of voters is given, and the logs are
-those of voters alone, a longer prefix counts: one that a majority holds while nobody without it has a newer entry.
-Whoever leads next then holds it, for whoever lacks it gets no majority (Ongaro and Ousterhout, "In Search of an
-Understandable Consensus Algorithm", 5.4.1).
+If all replicas stopped at once, their applied indexes can lag. If the number of voters is given, and only voters' logs
+are passed, a longer prefix counts: one that a majority holds, provided that no replica without it has an entry of a
+newer term. The next leader must hold it, because a candidate without it gets no majority (Ongaro and Ousterhout, "In
+Search of an Understandable Consensus Algorithm", 5.4.1).
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,7 +28,7 @@ def final_log(replicas: Sequence[StoredLog], voters: int | None = None) -> list[
 
 
 def _held(replicas: Sequence[StoredLog], majority: int, best: StoredLog, committed: int) -> tuple[StoredLog, int]:
-    """Return the longest prefix from `committed` on that whoever leads next holds: a log, and how much of it."""
+    """Return the longest prefix, at least `committed` long, that the next leader must hold: a log and a length."""
     for log in replicas:
         for index in range(len(log.entries), committed, -1):
             entry = log.entries[index - 1]
@@ -45,7 +45,7 @@ def _holds(log: StoredLog, entry: StoredEntry, index: int) -> bool:
 
 
 def check_replicas(replicas: Sequence[StoredLog], final: Sequence[StoredEntry]) -> Iterator[Violation]:
-    """Yield what is wrong with single replicas, and where they contradict the final log."""
+    """Yield the violations within each replica, and its divergence from the final log."""
     for log in replicas:
         where = f"partition {log.partition}, node {log.node}"
         for damage in log.damage:
@@ -66,7 +66,7 @@ def _check_order(where: str, log: StoredLog) -> Iterator[Violation]:
     hole = _hole(log)
     if hole is not None:
         found = log.entries[hole - 1].index
-        yield Violation(Kind.LOG_ORDER, f"{where}: entry {found} stands where entry {hole} belongs")
+        yield Violation(Kind.LOG_ORDER, f"{where}: entry {found} is where entry {hole} belongs")
     if log.committed > len(log.entries):
         text = f"the log ends at {len(log.entries)}, and {log.committed} have been applied"
         yield Violation(Kind.LOG_ORDER, f"{where}: {text}")
@@ -77,7 +77,7 @@ def _check_order(where: str, log: StoredLog) -> Iterator[Violation]:
 
 
 def _hole(log: StoredLog) -> int | None:
-    """Return the first index that another entry stands at."""
+    """Return the first index at which the log holds an entry with another index."""
     return next((number for number, entry in enumerate(log.entries, 1) if entry.index != number), None)
 
 

@@ -1,12 +1,11 @@
-"""Subscriptions and `read_all` against the log: what a consumer was given between two checkpoints is what stands there.
+"""Checks of scans (subscriptions and `read_all`) against the log.
 
-Per partition the promise is an equation. A consumer that began after one position and whose checkpoint names another
-was given the context's events in between that match its filter: all of them, in order, once. That holds at every
-checkpoint on the way, so whoever goes on from any of them misses nothing and gets nothing twice, and what several lives
-of one subscription saw need not be put together.
+In each partition, a consumer must have received exactly the context's matching events between its start position and
+its checkpoint, in order and once. That holds at every checkpoint, so a consumer that resumes from any of them neither
+misses nor repeats an event, and each run of a subscription can be checked alone.
 
-Whatever was given is committed, so who begins to read after that must not miss it. Where a consumer was told which
-position is the newest, that is a read of the partition like any other.
+Received events are committed, so a read that begins later must not miss them. A report of the newest position counts as
+a read of the partition.
 """
 
 from bisect import bisect_right
@@ -36,7 +35,7 @@ class Wanted:
 
 
 class ContextLog:
-    """A context's events in one partition by position, from 1; `types` is empty if the log does not tell them all."""
+    """A context's events in one partition by position, from 1; `types` is empty if the log does not have them all."""
 
     def __init__(self, stored: Stored, context: int) -> None:
         self.events: list[ScannedEvent] = []
@@ -87,7 +86,7 @@ class Scans:
 
     def _check(self, scan: ScanDone) -> None:
         if scan.context in self._stored.holed:
-            return  # the log itself has been complained about
+            return  # already reported as a violation of the log
         log = self._logs.get(scan.context)
         if log is None:
             log = self._logs[scan.context] = ContextLog(self._stored, scan.context)
@@ -98,14 +97,14 @@ class Scans:
         places = self._stored.positions.get(scan.context, [])
         self.shown += _bounds_of_marks(scan, places)
         if scan.newest is not None:
-            self._take_newest(scan, scan.newest, places)
+            self._check_newest(scan, scan.newest, places)
 
-    def _take_newest(self, scan: ScanDone, newest: int, places: Sequence[int]) -> None:
-        """Take in that a position was told to be the newest."""
+    def _check_newest(self, scan: ScanDone, newest: int, places: Sequence[int]) -> None:
+        """Check a position that was reported as the newest, and record its bounds."""
         shows = places[newest - 1] if newest else 0
         most = places[newest] - 1 if newest < len(places) else self._stored.end
         if shows > most:
-            text = f"position {newest} was told to be the newest, and is not the last of its append"
+            text = f"position {newest} was reported as the newest, and is not the last of its append"
             self.violations.append(Violation(Kind.TORN_BATCH, text, (scan,)))
             return
         bounds = Bounds(scan, shows, most, f"position {newest + 1}")
@@ -115,7 +114,7 @@ class Scans:
 
 
 def _bounds_of_marks(scan: ScanDone, places: Sequence[int]) -> Iterator[Bounds]:
-    """Yield what checkpoints had shown, each at its time."""
+    """Yield the bounds that each checkpoint proves at its time."""
     before = scan.after
     for mark in scan.marks:
         if mark.through > before:
@@ -127,18 +126,18 @@ def _bounds_of_marks(scan: ScanDone, places: Sequence[int]) -> Iterator[Bounds]:
 
 
 def _check_positions(scan: ScanDone, log: ContextLog) -> Problem:
-    """Hold the positions that checkpoints and answers name against the log's end."""
+    """Check that the positions in checkpoints and responses are within the log."""
     named = [scan.after, scan.at_least, scan.newest or 0, *(mark.through for mark in scan.marks)]
     if max(named) > len(log.events):
         return Kind.PHANTOM, f"position {max(named)} was named; the log ends at {len(log.events)}"
     if scan.newest is not None and scan.newest < max(scan.at_least, scan.after):
-        text = f"position {scan.newest} was told to be the newest, after {max(scan.at_least, scan.after)} was given"
+        text = f"position {scan.newest} was reported as the newest, after {max(scan.at_least, scan.after)} was given"
         return Kind.STALE_READ, text
     return None
 
 
 def _check_events(scan: ScanDone, log: ContextLog) -> Problem:
-    """Hold each event against the log."""
+    """Compare each event with the log."""
     if scan.events == tuple(_due(scan, log) or ()):
         return None
     for seen in scan.events:
@@ -189,14 +188,14 @@ def _order_problem(scan: ScanDone) -> Problem:
 
 
 def _check_count(scan: ScanDone, _: ContextLog) -> Problem:
-    """Hold how many there are against how many were asked for."""
+    """Check the number of events against the limit."""
     if scan.limit is not None and len(scan.events) > scan.limit:
         return Kind.WRONG_RANGE, f"{len(scan.events)} events were given where {scan.limit} were asked for"
     return None
 
 
 def _check_gaps(scan: ScanDone, log: ContextLog) -> Problem:
-    """See whether all was given that counts as seen, and nothing beyond."""
+    """Check that the scan received all events that its checkpoint covers, and none beyond."""
     due = _due(scan, log)
     if due is None:
         return None
@@ -211,7 +210,7 @@ def _check_gaps(scan: ScanDone, log: ContextLog) -> Problem:
 
 
 def _due(scan: ScanDone, log: ContextLog) -> list[ScannedEvent] | None:
-    """Return what must have been given, or None if that is not known."""
+    """Return the events that the scan must have received, or None if that is unknown."""
     wanted = log.wanted(scan.types, scan.prefix, scan.stream, scan.version)
     if wanted is None:
         return None
@@ -229,7 +228,7 @@ def _end(scan: ScanDone) -> int:
 
 
 def _check_marks(scan: ScanDone, log: ContextLog) -> Problem:
-    """See whether each checkpoint stood between what had come by then and what came next."""
+    """Check that each checkpoint lies between the last event received and the next matching one."""
     wanted = log.wanted(scan.types, scan.prefix, scan.stream, scan.version)
     before = Mark(scan.begun_us, 0, scan.after)
     for mark in scan.marks:

@@ -1,7 +1,7 @@
 """The final log of a partition as the order of its writes.
 
-Each append that was stored, whole with all its parts, has a place: 1, 2, 3, … in log order. A moment in the partition's
-life is the number of places filled by then. Everything that clients saw is turned into bounds of that number.
+Each stored append, with all its parts, has a *place*: its ordinal in the log, from 1. A moment in the partition's
+history is the number of places filled by then. Every client observation becomes bounds on that number.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +17,7 @@ Shape = tuple[tuple[str, tuple[str, ...]], ...]  # of an append: each part's str
 
 @dataclass(slots=True)
 class Group:
-    """One append as it is stored: its parts stand in one entry, one after the other."""
+    """One stored append. Its parts are consecutive in one entry."""
 
     place: int
     context: int
@@ -26,7 +26,7 @@ class Group:
 
     @property
     def shape(self) -> Shape:
-        """What tells which append it was."""
+        """The streams and event IDs that identify the append."""
         return tuple((part.stream, part.ids) for part in self.parts)
 
 
@@ -44,11 +44,11 @@ class StreamLog:
         return len(self.events)
 
     def place_of(self, version: int) -> int:
-        """Return the place that made a version, 0 for version 0."""
+        """Return the place of the append that wrote a version, 0 for version 0."""
         return self.places[version - 1] if version else 0
 
     def most_before(self, version: int, end: int) -> int:
-        """Return at how many places at most a version is not there yet. `end`: at how many there are."""
+        """Return the most places that can be filled while `version` does not exist. `end`: the number of all places."""
         return self.places[version - 1] - 1 if version <= len(self.places) else end
 
 
@@ -76,7 +76,7 @@ class Stored:
 
     @property
     def end(self) -> int:
-        """How many places there are."""
+        """The number of places."""
         return len(self.groups)
 
     def stream(self, context: int, stream: str) -> StreamLog:
@@ -84,7 +84,7 @@ class Stored:
         return self.streams.get((context, stream), NO_STREAM)
 
     def holds_event(self, context: int, event_id: str) -> bool:
-        """Return whether an event stands anywhere in a context."""
+        """Return whether an event is stored anywhere in a context."""
         return any(event_id in part.ids for group in self.groups if group.context == context for part in group.parts)
 
     def _groups(self, entry: StoredEntry, count_parts: CountParts) -> Iterator[Group]:
@@ -112,7 +112,7 @@ class Stored:
         where = f"partition {self.partition}, entry {group.entry}, context {group.context}"
         if part.first_version != stream.head + 1 and not stream.broken:
             stream.broken = True
-            text = f"stream {part.stream!r} goes on at version {part.first_version} after {stream.head}"
+            text = f"stream {part.stream!r} continues at version {part.first_version} after {stream.head}"
             self.violations.append(Violation(Kind.VERSION_HOLE, f"{where}: {text}"))
         position = self._next_positions.get(group.context, 1)
         self._next_positions[group.context] = part.first_position + len(part.ids)

@@ -1,4 +1,4 @@
-"""Real time against the order of the log.
+"""The linearizability check: real time against the order of the log.
 
 Linearizability of objects whose writes have a known order is the absence of a cycle (Gibbons and Korach, "Testing
 Shared Memories", 1997): chain the writes in that order, put each read after the last write it saw and before the first
@@ -6,11 +6,11 @@ it missed, and let whatever had ended before another operation began come before
 share one order, that of its log: events appended to several of them become visible together, which no check of single
 streams would see. So a moment is a number of places, and each operation gives two bounds:
 
-* `shows`: when it had ended, so many places at least were filled, for its answer depends on them;
-* `most`: when it took effect, so many places at most were filled; for a write that is one less than its own.
+* `shows`: at least this many places were filled when it ended, because its result depends on them;
+* `most`: at most this many places were filled when it took effect; for a write, one less than its own place.
 
-A cycle is an operation whose `most` is below what another, which had ended before it began, had shown. One sweep over
-the times finds them all: the running maximum of `shows`, by the time of the end.
+A cycle is an operation whose `most` is below the `shows` of another that ended before it began. One sweep in order of
+end times, with the running maximum of `shows`, finds them all.
 
 Two operations within the same microsecond count as concurrent.
 """
@@ -25,7 +25,7 @@ from histories.history import Operation
 
 @dataclass(slots=True)
 class Bounds:
-    """What an operation says about the moment in which it took effect. `why`: where `most` comes from, for people."""
+    """Bounds on the moment at which an operation took effect. `why`: the reason for `most`, for messages."""
 
     operation: Operation
     shows: int
@@ -34,12 +34,12 @@ class Bounds:
 
 
 class Timeline:
-    """What had been shown when."""
+    """The highest place that clients had observed, over time."""
 
     def __init__(self, bounds: Iterable[Bounds]) -> None:
-        self._ends_us: list[int] = []  # when more was shown than ever before,
-        self._shown: list[int] = []  # how much,
-        self._by: list[Bounds] = []  # and by whom
+        self._ends_us: list[int] = []  # the times at which the maximum of `shows` rose,
+        self._shown: list[int] = []  # its new values,
+        self._by: list[Bounds] = []  # and the operations that raised it
         ended = [bound for bound in bounds if bound.shows and bound.operation.ended_us is not None]
         for bound in sorted(ended, key=attrgetter("operation.ended_us")):
             if not self._shown or bound.shows > self._shown[-1]:
@@ -54,7 +54,7 @@ class Timeline:
         return self._shown[number - 1] if number else 0
 
     def late(self, bounds: Sequence[Bounds]) -> list[tuple[Bounds, Bounds]]:
-        """Return each operation that took effect too early to be true, with the first that had shown more."""
+        """Return each operation that took effect before it can have begun, with the first that had observed more."""
         return [
             (bound, self._by[bisect_right(self._shown, bound.most)])
             for bound in bounds

@@ -1,4 +1,4 @@
-"""What the checker finds: broken promises, by kind, told so that a person can see them."""
+"""Violations that the checker finds: their kinds, and their readable descriptions."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -9,16 +9,16 @@ from histories.history import ANY, AppendDone, ContextDone, MarkDone, Operation,
 
 
 class Kind(StrEnum):
-    """Which promise was broken."""
+    """The guarantee that was broken."""
 
-    STALE_READ = "stale read"  # it misses what had been shown before it began, or what it had to wait for
-    FUTURE_READ = "future read"  # it showed what was appended only after it had ended
-    GAP = "gap"  # a subscription or `read_all` left out what it was asked for and its checkpoint counts as seen
-    EVENT_ORDER = "event order"  # it gave a partition's events in another order than that of their positions
-    WRONG_CHECKPOINT = "wrong checkpoint"  # whoever goes on from it misses events, or gets some again
+    STALE_READ = "stale read"  # it misses what was observed before it began, or its `at_least`
+    FUTURE_READ = "future read"  # it returned events that were appended only after it had ended
+    GAP = "gap"  # a subscription or `read_all` skipped a matching event that its checkpoint covers
+    EVENT_ORDER = "event order"  # it returned a partition's events out of position order
+    WRONG_CHECKPOINT = "wrong checkpoint"  # resuming from it would miss or repeat events
     PHANTOM = "phantom"  # something stored that nobody appended, or read that is not stored
-    WRONG_PLACE = "wrong place"  # an event stands elsewhere than told, expected, or than real time allows
-    WRONG_RANGE = "wrong range"  # a read gave what it was not asked for
+    WRONG_PLACE = "wrong place"  # an event is not where it was acknowledged or expected, or real time allows
+    WRONG_RANGE = "wrong range"  # a read returned events that were not requested
     LOST_ACKNOWLEDGEMENT = "lost acknowledgement"
     DUPLICATE = "duplicate"
     TORN_BATCH = "torn batch"
@@ -32,19 +32,19 @@ class Kind(StrEnum):
     DIVERGED_REPLICA = "diverged replica"
     DAMAGED_REPLICA = "damaged replica"
     MISSING_COPY = "missing copy"  # acknowledged, and on fewer replicas than it must be
-    GROUP_STATE = "group state"  # a replica's state of a group is not what its log leads to
-    FENCING = "fencing"  # a member acted on a claim that was not its own, or was over, or is told so of one that is not
-    UNEARNED = "unearned settlement"  # settled, and no application had dealt with it
-    LOST_SETTLEMENT = "lost settlement"  # told to the application as counting, and released without it
-    ATTEMPTS = "attempts"  # a delivery counts otherwise than what has failed before
-    EARLY = "early retry"  # an event that was given back came again before its delay was over
+    GROUP_STATE = "group state"  # a replica's group state does not follow from its log
+    FENCING = "fencing"  # a member used a foreign or ended claim, or was wrongly fenced
+    UNEARNED = "unearned settlement"  # settled although no application had processed it
+    LOST_SETTLEMENT = "lost settlement"  # confirmed to the application, but not sent before the release
+    ATTEMPTS = "attempts"  # a delivery's attempt number does not match the earlier failures
+    EARLY = "early retry"  # a nacked event was redelivered before its delay was over
     MARK = "wrong mark"  # a tracking mark does not rise in the log, or a replica has another value than its log
     CONTEXT = "wrong context"  # a deleted context is still there, or one that was not deleted is gone
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """One broken promise, and the operations that show it."""
+    """One broken guarantee, and the operations that prove it."""
 
     kind: Kind
     text: str
@@ -56,22 +56,22 @@ class Violation:
 
 def describe(operation: Operation) -> str:
     """Return an operation in one line: who, when, what, and the answer."""
-    ended = "never told" if operation.ended_us is None else f"{operation.ended_us} us"
+    ended = "no response" if operation.ended_us is None else f"{operation.ended_us} us"
     who = f"client {operation.client}, operation {operation.number}, {operation.begun_us} us to {ended}"
     if isinstance(operation, AppendDone):
-        told = _append(operation)
+        text = _append(operation)
     elif isinstance(operation, MemberDone):
-        told = f"member {operation.member} of group {operation.group}: {len(operation.handed)} deliveries"
+        text = f"member {operation.member} of group {operation.group}: {len(operation.handed)} deliveries"
     elif isinstance(operation, GroupSaid):
-        told = f"{operation.said}: {_answer(operation)}"
+        text = f"{operation.said}: {_answer(operation)}"
     elif isinstance(operation, MarkDone):
         asked = f"raise mark {operation.name!r} to {operation.value}" if operation.value else f"mark {operation.name!r}"
-        told = f"{asked}: {operation.outcome}" + ("" if operation.actual is None else f", it is at {operation.actual}")
+        text = f"{asked}: {operation.outcome}" + ("" if operation.actual is None else f", it is at {operation.actual}")
     elif isinstance(operation, ContextDone):
-        told = f"context {operation.name!r}: {operation.event}"
+        text = f"context {operation.name!r}: {operation.event}"
     else:
-        told = _read(operation) if isinstance(operation, ReadDone) else _scan(operation)
-    return f"{who}, partition {operation.partition}, context {operation.context}: {told}"
+        text = _read(operation) if isinstance(operation, ReadDone) else _scan(operation)
+    return f"{who}, partition {operation.partition}, context {operation.context}: {text}"
 
 
 def _answer(said: GroupSaid) -> str:
@@ -83,11 +83,11 @@ def _answer(said: GroupSaid) -> str:
 
 
 def _append(append: AppendDone) -> str:
-    told = f"append to {', '.join(map(_part, append.parts))}: {append.outcome}"
+    text = f"append to {', '.join(map(_part, append.parts))}: {append.outcome}"
     if append.refusal is not None:
-        return f"{told}, {append.refusal.stream!r} is at {append.refusal.actual}, not {append.refusal.expected}"
+        return f"{text}, {append.refusal.stream!r} is at {append.refusal.actual}, not {append.refusal.expected}"
     places = "; ".join(f"version {version}, position {position}" for version, position, _ in append.places)
-    return f"{told} at {places}" if places else told
+    return f"{text} at {places}" if places else text
 
 
 def _part(part: Part) -> str:
@@ -120,6 +120,6 @@ def _scan(scan: ScanDone) -> str:
 
 
 def short(ids: Iterable[str]) -> str:
-    """Return IDs of events for people: the first one in full."""
+    """Return event IDs for a message: the first in full, and the number of others."""
     first, *others = ids
     return f"event {first} and {len(others)} more" if others else f"event {first}"

@@ -1,4 +1,4 @@
-"""Every scenario ends as it is recorded, says what it shows, and asserts it."""
+"""Every scenario produces its recorded output, explains its purpose, and has expectations."""
 
 from pathlib import Path
 
@@ -47,7 +47,7 @@ def test_there_are_scenarios() -> None:
     assert len(all_scenarios()) > 30
 
 
-def test_recording_blesses_nothing_that_is_not_expected(tmp_path: Path) -> None:
+def test_recording_leaves_a_file_unchanged_if_an_expectation_fails(tmp_path: Path) -> None:
     path = tmp_path / "wrong.txt"
     path.write_text(WRONG)
 
@@ -80,7 +80,7 @@ def test_recording_replaces_outcomes_and_keeps_everything_else(tmp_path: Path) -
         "progress n1 n2 probe match 0 next 1",
     ],
 )
-def test_what_is_not_so_is_not_expected(expectation: str) -> None:
+def test_a_false_expectation_fails(expectation: str) -> None:
     script = Script()
     script.run("group n1 n2 n3")
     script.run("elect n1")
@@ -100,7 +100,7 @@ def test_a_mistake_in_a_script_is_named(command: str) -> None:
         script.run(command)
 
 
-def test_what_is_down_does_nothing() -> None:
+def test_a_command_to_a_crashed_replica_is_an_error() -> None:
     script = Script()
     script.run("group n1 n2 n3")
     script.run("crash n1")

@@ -1,4 +1,4 @@
-"""What a scenario may look at: one answer in words per question, and a table of everything at once."""
+"""The facts that a scenario can assert, as text, and the table that `show` prints."""
 
 from collections.abc import Callable, Iterable
 
@@ -53,7 +53,7 @@ ALL_FACTS: dict[str, Callable[[Group], str]] = {
 
 
 def follower_words(leader: Replica, follower: Replica) -> str:
-    """Return what a leader knows of a follower."""
+    """Return a leader's replication progress for a follower."""
     progress = leader.raft.progress(follower.number)
     if progress is None:
         return "unknown"
@@ -62,7 +62,7 @@ def follower_words(leader: Replica, follower: Replica) -> str:
 
 
 def table(group: Group) -> list[str]:
-    """Return all replicas' states, and what leaders know of the others."""
+    """Return the table of all replicas' states."""
     rows: list[tuple[str, ...]] = [("", *COLUMNS)]
     for replica in group.replicas.values():
         facts = (

@@ -1,8 +1,8 @@
-"""Write down anew what happens in scenarios, all of them or those named, so that a change shows as a difference.
+"""Record the outcomes of all scenarios, or of those named, so that a change of behaviour shows in the diff.
 
     python tests/support/scenarios/record.py [FILE…]
 
-A file whose script fails, or in which something expected does not hold, stays as it is; the exit code is then 1.
+A file whose script or expectations fail is left unchanged, and the exit code is 1.
 """
 
 import sys
@@ -16,7 +16,7 @@ from scenarios.selection import ScriptError
 
 
 def record(path: Path) -> str | None:
-    """Rewrite one file's outcomes and return None, or leave it as it is and return what is wrong."""
+    """Rewrite one file's outcomes and return None, or leave it as it is and return the error."""
     scenario = Scenario.load(path)
     try:
         lines = scenario.play()

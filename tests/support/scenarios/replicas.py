@@ -1,8 +1,8 @@
-"""Replicas of one partition among which nothing happens by itself.
+"""Replicas of one partition, driven step by step by a script.
 
-A message stays in the network until it is delivered, a write is owed until its disk has it, and time stands still
-until it is told to go on. All that one delivery hands to a replica is one turn of its driver. Messages travel as
-bytes; what a crash leaves is what a disk had.
+A message stays in the network until it is delivered, a write is pending until it is persisted, and time advances only
+on command. Everything that one delivery hands to a replica is one turn of its driver. Messages are serialized, and only
+persisted state survives a crash.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,25 +24,25 @@ from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
 
 PARTITION = 1
-PICK_STEPS = 10  # replica n draws its waits n tenths into the range, so that the lowest number doubts first
+PICK_STEPS = 10  # replica n's random timeouts lie n tenths into their range, so the lowest number times out first
 
 
 class Narrator(Protocol):
-    """To whom replicas tell what they do."""
+    """The observer of the replicas' actions."""
 
     def changes(self, line: str) -> None:
-        """Hear that somebody's state has changed."""
+        """Record a change of a replica's state."""
 
     def traffic(self, line: str) -> None:
-        """Hear of a write, or of a message that was lost."""
+        """Record a write or a lost message."""
 
     def sends(self, envelope: Envelope) -> None:
-        """Hear that a message has left."""
+        """Record a sent message."""
 
 
 @dataclass(frozen=True)
 class Write:
-    """What one turn owes to the disk, with the memberships as they were then."""
+    """The pending write of one turn, with the memberships at that time."""
 
     output: Output
     memberships: tuple[Membership, int, Membership | None, int]
@@ -50,7 +50,7 @@ class Write:
 
 @dataclass
 class Disk:
-    """What a replica finds again after a crash; the log store of its Raft."""
+    """A replica's durable state, which is also its Raft log store."""
 
     memberships: tuple[Membership, int, Membership | None, int]
     state: HardState = field(default_factory=lambda: HardState(0, NOBODY))
@@ -90,13 +90,13 @@ class Disk:
 
 
 class Replica:
-    """One replica and its driver, which tells what it does."""
+    """One replica and its driver, which reports to the narrator."""
 
     def __init__(self, number: ReplicaId, disk: Disk, network: list[Envelope], narrator: Narrator) -> None:
         self.number = number
         self.disk = disk
         self.up = True
-        self.stalled = False  # the disk takes nothing until it is told to
+        self.stalled = False  # only an explicit `persist` completes a write
         self.owed: list[Write] = []
         self.served = 0  # the last round of reads that was served
         self._network = network
@@ -116,7 +116,7 @@ class Replica:
         """Run a turn, and those that follow from it without the disk."""
         while self.up:
             output = self.raft.take()
-            self._tell_changes(output)
+            self._report_changes(output)
             self._send(output.early)
             if not output.writes and not output.late:
                 return
@@ -157,7 +157,7 @@ class Replica:
         raft = self.raft
         return raft.role, raft.term, raft.leader, raft.commit
 
-    def _tell_changes(self, output: Output) -> None:
+    def _report_changes(self, output: Output) -> None:
         name = name_of(self.number)
         (role, term, leader, commit), self._seen = self._seen, self._state()
         raft = self.raft
@@ -222,7 +222,7 @@ class Group:
         raise AssertionError("the group never comes to rest")
 
     def tick(self, replica: Replica) -> None:
-        """Let a replica do what is due now."""
+        """Fire a replica's timers that are due."""
         replica.raft.tick(self.now_us)
         replica.turn()
 

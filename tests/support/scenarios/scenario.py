@@ -1,4 +1,4 @@
-"""A scenario's file: a title, the section that it shows, why, and a script with the outcome under each command.
+"""A scenario file: title, reference to the paper or thesis, rationale, and commands with their outcomes.
 
 Commands begin with `> `, outcomes with two spaces, and everything else is prose.
 """
@@ -42,7 +42,7 @@ class Scenario:
                 continue
             played.append(line)
             if line.startswith(COMMAND):
-                played.extend(OUTCOME + told for told in self._run(script, number, line.removeprefix(COMMAND)))
+                played.extend(OUTCOME + outcome for outcome in self._run(script, number, line.removeprefix(COMMAND)))
         return played
 
     def _run(self, script: Script, number: int, command: str) -> list[str]:

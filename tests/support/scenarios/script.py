@@ -1,7 +1,7 @@
 """The interpreter of scenarios: one method per command, each described in tests/scenarios/README.md.
 
-A command tells its outcome line by line. `expect` tells nothing and raises `ExpectationError` where it is wrong, so
-that the point of a scenario is asserted and not only recorded.
+A command returns its outcome as lines. `expect` returns none and raises `ExpectationError` if it is false, so that the
+point of a scenario is asserted and not only recorded.
 """
 
 from membership_steps import demote, promote, remove
@@ -27,7 +27,7 @@ STEPS = {
 
 
 class ExpectationError(Exception):
-    """Something is not as the scenario says it must be."""
+    """An `expect` command failed."""
 
 
 class Script:
@@ -36,7 +36,7 @@ class Script:
     def __init__(self) -> None:
         self.group = Group(Membership({}), RaftOptions(), self)
         self._lines: list[str] = []
-        self._quiet = False  # nothing is told of messages and writes
+        self._quiet = False  # omit messages and writes from the outcome
         self._refused = False
         self._sent: list[Envelope] = []
 
@@ -61,7 +61,7 @@ class Script:
             replica.turn()
         return self._lines
 
-    # Who takes part.
+    # Replicas.
 
     def do_group(self, *words: str) -> None:
         names, options = split_words(words)
@@ -94,7 +94,7 @@ class Script:
         del disk.log[int(first) - 1 :]
         disk.applied = min(disk.applied, len(disk.log))
 
-    # What a replica is told to do.
+    # Raft operations.
 
     def do_campaign(self, name: str) -> None:
         self._raft(name).campaign(self.group.now_us)
@@ -220,16 +220,16 @@ class Script:
         while True:
             up = [replica for replica in self.group.replicas.values() if replica.up]
             self.group.now_us = max(self.group.now_us, min([end, *(replica.raft.deadline_us for replica in up)]))
-            told, self._lines = self._lines, []
+            earlier, self._lines = self._lines, []
             for replica in up:
                 self.group.tick(replica)
             self.group.settle()
             heading = [f"at {self.group.now_us // US_PER_MS} ms:"] if self._lines else []
-            self._lines = [*told, *heading, *self._lines]
+            self._lines = [*earlier, *heading, *self._lines]
             if self.group.now_us >= end:
                 return
 
-    # What there is to see.
+    # Inspection.
 
     def do_show(self) -> None:
         self._lines.extend(table(self.group))
@@ -265,18 +265,18 @@ class Script:
     def _others(self, name: str) -> list[Replica]:
         return [other for other in self.group.replicas.values() if other.up and other.number != number_of(name)]
 
-    # What the replicas tell.
+    # The `Narrator` interface.
 
     def changes(self, line: str) -> None:
-        """Hear that somebody's state has changed."""
+        """Record a change of a replica's state."""
         self._lines.append(line)
 
     def traffic(self, line: str) -> None:
-        """Hear of a write, or of a message that was lost."""
+        """Record a write or a lost message."""
         if not self._quiet:
             self._lines.append(line)
 
     def sends(self, envelope: Envelope) -> None:
-        """Hear that a message has left."""
+        """Record a sent message."""
         self._sent.append(envelope)
         self.traffic(envelope_line(envelope))

@@ -1,4 +1,4 @@
-"""The words of a command: replicas, settings, and which of the messages under way are meant."""
+"""Parsing of command arguments: replica names, settings, and selectors of messages in flight."""
 
 import re
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ ROUTE = re.compile(r"(n\d+)?(<?->)(n\d+)?")
 
 
 class ScriptError(Exception):
-    """A command makes no sense: a mistake in the script, not in what it is about."""
+    """An invalid command: a mistake in the script, not in the Raft core."""
 
 
 def number_of(name: str) -> ReplicaId:
@@ -39,7 +39,7 @@ def links_of(routes: Sequence[str]) -> list[tuple[ReplicaId | None, ReplicaId | 
 
 
 def select(envelopes: Sequence[Envelope], words: Sequence[str]) -> list[Envelope]:
-    """Return the messages on any of the routes, of any of the kinds, and at most so many, that the words name."""
+    """Return the messages that match the routes and kinds in `words`, up to the count given there."""
     words = [kind for word in words for kind in (VOTE_KINDS if word == "votes" else (word,))]
     kinds = {word for word in words if word in ALL_KINDS}
     counts = [int(word) for word in words if word.isdigit()]

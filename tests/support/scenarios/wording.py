@@ -1,6 +1,6 @@
-"""How a scenario speaks: names of replicas, messages, writes and logs, each in as few words as tell them apart.
+"""Short text forms of replicas, messages, writes and logs for the outcomes of scenarios.
 
-`5@2` is the entry at index 5 of term 2. A request for a vote names the last entry of the asker's log.
+`5@2` is the entry at index 5 of term 2. A vote request shows the last entry of the candidate's log.
 """
 
 from collections.abc import Iterable, Sequence
@@ -60,7 +60,7 @@ def envelope_line(envelope: Envelope) -> str:
 
 
 def entry_words(entry: Entry) -> str:
-    """Return an entry: its place, and what is in it."""
+    """Return an entry's index, term and content."""
     place = f"{entry.index}@{entry.term}"
     if entry.kind is EntryKind.NOOP:
         return f"{place} no-op"
@@ -77,7 +77,7 @@ def entries_words(entries: Sequence[Entry]) -> str:
 
 
 def membership_words(membership: Membership) -> str:
-    """Return who votes and who learns."""
+    """Return a membership's voters and learners."""
     learning = learners(membership)
     also = f", learners {names_of(learning)}" if learning else ""
     return f"[voters {names_of(membership.voters)}{also}]"

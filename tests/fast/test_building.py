@@ -1,4 +1,4 @@
-"""Without a native module that fits, Rewind is installed and runs all the same."""
+"""Rewind installs and runs without a matching native module."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ def build_wheel(directory: Path, **environment: str) -> subprocess.CompletedProc
     return subprocess.run(command, cwd=ROOT, env=os.environ | environment, capture_output=True, text=True, check=False)
 
 
-def test_without_a_compiler_a_wheel_is_pure_python_and_that_is_said_once(tmp_path: Path) -> None:
+def test_without_a_compiler_a_wheel_is_pure_python_with_one_warning(tmp_path: Path) -> None:
     built = build_wheel(tmp_path, CC=str(tmp_path / "no-compiler"))
 
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")
@@ -28,7 +28,7 @@ def test_without_a_compiler_a_wheel_is_pure_python_and_that_is_said_once(tmp_pat
     assert built.stderr.count("goes without its native module") == 1
 
 
-def test_who_insists_on_the_native_module_gets_no_wheel_without_it(tmp_path: Path) -> None:
+def test_the_build_fails_if_the_native_module_is_required_and_cannot_be_compiled(tmp_path: Path) -> None:
     built = build_wheel(tmp_path, CC=str(tmp_path / "no-compiler"), REWIND_BUILD_NATIVE="1")
 
     assert built.returncode != 0

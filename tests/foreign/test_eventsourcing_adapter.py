@@ -1,4 +1,4 @@
-"""What the library's own cases do not ask of `rewind.eventsourcing`. Its SQLite module says what is right."""
+"""Tests of `rewind.eventsourcing` beyond the library's own cases, with its SQLite module as the reference."""
 
 import re
 import subprocess
@@ -42,7 +42,7 @@ def env(url: str) -> dict[str, str]:
 
 @pytest.fixture
 def factory(env: dict[str, str]) -> Iterator[Factories]:
-    """Return what makes factories of one application, as its processes would."""
+    """Return a function that creates factories for one application, as its processes would."""
     with ExitStack() as stack:
         yield lambda **more: stack.enter_context(closing(RewindFactory(Environment("Pets", env | more))))
 
@@ -121,7 +121,9 @@ def test_a_call_with_a_duplicate_snapshot_records_none(factory: Factories, refus
 
 
 @pytest.mark.parametrize("first", [0, 1])
-def test_who_has_not_read_an_aggregate_may_only_write_its_next_version(factory: Factories, first: int) -> None:
+def test_a_recorder_that_has_not_read_an_aggregate_can_only_write_its_next_version(
+    factory: Factories, first: int
+) -> None:
     factory().application_recorder().insert_events(events(DOG, *range(first, 4)))
     other = factory().application_recorder()
 
@@ -181,7 +183,7 @@ def test_failures_of_the_cluster_are_operational_errors(factory: Factories, memo
         recorder.insert_events(events(DOG, 1))
 
 
-def test_what_does_not_fit_is_a_data_error(factory: Factories) -> None:
+def test_oversized_or_invalid_events_are_a_data_error(factory: Factories) -> None:
     recorder = factory().application_recorder()
     recorder.insert_events(events("fido", 1))
 
@@ -213,12 +215,12 @@ def test_a_wrong_setting_is_named(factory: Factories, url: str, key: str, value:
         factory(**{key: value.format(url=url)}).application_recorder()
 
 
-def test_a_view_of_another_store_is_told_which_variable_it_lacks(factory: Factories) -> None:
+def test_a_view_of_another_store_gets_an_error_that_names_the_missing_variable(factory: Factories) -> None:
     with pytest.raises(OSError, match="PETS_PERSISTENCE_MODULE"):
         factory().tracking_recorder(SQLiteTrackingRecorder)
 
 
-def test_a_context_that_is_missing_or_not_ordered_is_told_at_the_start(factory: Factories, url: str) -> None:
+def test_a_context_that_is_missing_or_not_ordered_is_reported_at_startup(factory: Factories, url: str) -> None:
     with pytest.raises(ProgrammingError, match=r"shop\.Pets"):
         factory(REWIND_CONTEXT_PREFIX="shop", CREATE_TABLE="no").application_recorder()
     with rewind.connect(url) as store:
@@ -228,7 +230,7 @@ def test_a_context_that_is_missing_or_not_ordered_is_told_at_the_start(factory: 
         factory(REWIND_CONTEXT_PREFIX="shop").application_recorder()
 
 
-def test_connections_end_with_their_factory_or_when_nobody_holds_them(env: dict[str, str]) -> None:
+def test_connections_close_with_their_factory_or_when_garbage_collected(env: dict[str, str]) -> None:
     before = set(threading.enumerate())
     closed = RewindFactory(env)
     recorder = closed.application_recorder()
@@ -243,7 +245,7 @@ def test_connections_end_with_their_factory_or_when_nobody_holds_them(env: dict[
             call()
 
 
-def test_an_application_goes_on_in_both_processes_after_a_fork(env: dict[str, str]) -> None:
+def test_an_application_keeps_working_in_both_processes_after_a_fork(env: dict[str, str]) -> None:
     source = """
 import os
 from eventsourcing.application import Application

@@ -1,6 +1,6 @@
-"""What is committed is applied: any entry whose checksums are right leads to a state that can be kept, or is damage.
+"""Fuzzing of applying: any entry with valid checksums yields a storable state or raises `DamagedError`.
 
-Only a faulty leader or a forger makes the others. They must not end the replicas that hold them.
+Only a faulty leader or a forger writes invalid entries, and they must not crash the replicas that hold them.
 """
 
 import tempfile
@@ -26,7 +26,7 @@ from rewind_node.storage.store import PositionRow, Store
 
 SMALL = st.integers(0, 3)
 BELOW_0 = st.integers(-3, -1)
-SESSIONS = st.sampled_from([1, 1, 1, 2, UINT_MAX])  # 1 is there
+SESSIONS = st.sampled_from([1, 1, 1, 2, UINT_MAX])  # session 1 exists
 NAMES = st.one_of(
     st.sampled_from(["a", "b", "ü", "a" * 255, "a" * 256, "ä" * 128, "\U0010ffff" * 200, "a\0b", ""]),
     st.text(max_size=3),
@@ -41,7 +41,7 @@ ODD_VALUES, ODD_COLUMNS = BELOW_0 | VALUES, BELOW_0 | COLUMN
 
 @st.composite
 def bodies(draw: st.DrawFn) -> tuple[bytes, int]:
-    """Draw a body that fits its entry, and how many events it holds; in it a field may be anything at all."""
+    """Draw a body that fits its entry, and how many events it holds; a field can hold an arbitrary value."""
     packed, place = [], 0
     for _ in range(draw(st.integers(1, 3))):
         match draw(
@@ -95,7 +95,7 @@ GROUP_BODIES = st.lists(GROUP_RECORDS, min_size=1, max_size=12).map(b"".join)
 
 @search(600)
 @given(GROUP_BODIES)
-def test_any_groups_records_lead_to_a_state_that_comes_back_as_it_was_or_are_damage(body: bytes) -> None:
+def test_any_group_records_yield_a_state_that_survives_a_restart_or_are_corrupt(body: bytes) -> None:
     store = Store(MemoryEngine())
     index = EventIndex(1, store, 0)
     index.positions.add(1, PositionRow(1, 3, 1))
@@ -130,7 +130,7 @@ def keep(index: EventIndex, store: Store) -> None:
 
 @search(600)
 @given(committed())
-def test_any_entry_leads_to_a_state_that_can_be_kept_or_is_damage(entry: Entry) -> None:
+def test_any_entry_yields_a_storable_state_or_is_corrupt(entry: Entry) -> None:
     store = Store(MemoryEngine())
     index = EventIndex(1, store, 0)
     index.sessions.opened(1)
@@ -166,7 +166,7 @@ def test_no_entry_fails_lmdb(entry: Entry) -> None:
 
 @search(400)
 @given(committed())
-def test_any_entry_can_be_laid_over_the_applied_state_or_is_damage(entry: Entry) -> None:
+def test_any_entry_can_be_added_to_the_uncommitted_state_or_is_corrupt(entry: Entry) -> None:
     index = EventIndex(1, Store(MemoryEngine()), 0)
     index.sessions.opened(1)
     try:
@@ -183,7 +183,7 @@ def test_any_entry_can_be_laid_over_the_applied_state_or_is_damage(entry: Entry)
 
 
 @pytest.mark.parametrize("number", [0, -1, 1 << 32, UINT_MAX])
-def test_a_context_whose_number_no_key_could_hold_is_damage(number: int) -> None:
+def test_a_context_whose_number_no_key_could_hold_is_corrupt(number: int) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
 
     with pytest.raises(DamagedError):
@@ -191,7 +191,7 @@ def test_a_context_whose_number_no_key_could_hold_is_damage(number: int) -> None
 
 
 @pytest.mark.parametrize("count", [2, 1 << 32, 1 << 63])
-def test_a_part_with_more_events_than_its_entry_is_damage(count: int) -> None:
+def test_a_part_with_more_events_than_its_entry_is_corrupt(count: int) -> None:
     run = Run(1, 1, 1, 0, ["s"], [1], [count], None)
     body = pack_run(run, b"")
     entry = Entry.build(

@@ -1,4 +1,4 @@
-"""The client: what nodes answer, and what users type, read from files and keep in variables."""
+"""Fuzzing of the client: responses of nodes, tokens, URLs, import lines and command-line arguments."""
 
 import contextlib
 import io
@@ -60,7 +60,7 @@ SMALL = st.integers(0, 6)
 MOSTLY_SMALL = st.one_of(SMALL, NUMBERS)
 
 
-# What nodes say.
+# Responses of nodes.
 
 
 def row(first_version: int = 1, count: int = 1, position: int = 1, timestamp: int = 1) -> tuple[int, int, int, bytes]:
@@ -70,7 +70,7 @@ def row(first_version: int = 1, count: int = 1, position: int = 1, timestamp: in
 
 @st.composite
 def odd_events(draw: st.DrawFn) -> bytes:
-    """Draw stored events with columns that are anything at all."""
+    """Draw stored events with arbitrary columns."""
     columns: list[Any] = [b"i" * 16, ["T"], [b""], draw(st.sampled_from([None, [None], [b"\x80"]]))]
     for place in draw(st.lists(st.integers(0, 3), max_size=2)):
         columns[place] = draw(st.one_of(VALUES, st.lists(VALUES, min_size=1, max_size=2)))
@@ -110,8 +110,8 @@ ANSWERS = st.lists(
 )
 
 
-def said_by_nodes() -> st.SearchStrategy[list[bytes]]:
-    """Draw messages of nodes to clients, most of them nearly right."""
+def node_messages() -> st.SearchStrategy[list[bytes]]:
+    """Draw messages of nodes to clients, most of them nearly valid."""
     cluster_ids = st.one_of(st.just("cluster-1"), st.text(max_size=4))
     asked: dict[str, Any] = {"request": SMALL}
     row = st.lists(VALUES, min_size=2, max_size=4)
@@ -146,7 +146,7 @@ def said_by_nodes() -> st.SearchStrategy[list[bytes]]:
 
 @search(120)
 @given(st.data())
-def test_nothing_a_node_says_ends_a_session_and_every_call_ends_in_time(data: st.DataObject) -> None:
+def test_no_message_from_a_node_crashes_the_client_and_every_call_finishes_in_time(data: st.DataObject) -> None:
     lab = laboratory.Lab(fake_cluster, nodes=3, seeds=3).connect()
     core = lab.core
     read = StreamRead(
@@ -167,7 +167,7 @@ def test_nothing_a_node_says_ends_a_session_and_every_call_ends_in_time(data: st
     calls = [*asked, lab.append("s"), lab.append("t")]
     lab.settle()
 
-    for message in data.draw(st.lists(said_by_nodes(), min_size=3, max_size=15)):
+    for message in data.draw(st.lists(node_messages(), min_size=3, max_size=15)):
         core.received(f"host-{data.draw(st.integers(1, 3))}:7070", message, lab.now_us)
         if data.draw(st.booleans()):
             work = core.take(lab.now_us)
@@ -182,7 +182,7 @@ def test_nothing_a_node_says_ends_a_session_and_every_call_ends_in_time(data: st
 
 @search(400)
 @given(st.lists(CHUNKS, min_size=1, max_size=3), st.booleans())
-def test_any_chunk_becomes_events_in_order_or_an_error_of_ours(chunks: list[bytes], reverse: bool) -> None:
+def test_any_chunk_becomes_events_in_order_or_a_rewind_error(chunks: list[bytes], reverse: bool) -> None:
     view = request_types.View(fresh=True, at_least=0)
     read = StreamRead(Origin("c", 1), 1, "s", view, 1, after=0, limit=None, reverse=reverse)
     for number, frame in enumerate(chunks):
@@ -221,7 +221,7 @@ def test_answers_that_cannot_be_shown_or_counted_break_the_connection_only() -> 
 
 
 @pytest.mark.parametrize("address", ["_h:1", "", "h h:1", "*:1", "h"])
-def test_a_map_with_an_address_that_no_socket_takes_breaks_the_connection_only(address: str) -> None:
+def test_a_map_with_an_invalid_address_breaks_the_connection_only(address: str) -> None:
     lab = laboratory.Lab(fake_cluster).connect()
     known = dict(lab.core.routing.addresses)
     message = MapIs(0, "cluster-1", UINT_MAX, [[0, 1]], [["n", "n", address]], [], [])
@@ -234,7 +234,7 @@ def test_a_map_with_an_address_that_no_socket_takes_breaks_the_connection_only(a
     assert again.error is None
 
 
-def test_a_node_whose_clock_is_at_the_end_of_time_gets_deadlines_that_can_be_sent() -> None:
+def test_a_node_whose_clock_is_at_its_maximum_gets_deadlines_that_can_be_sent() -> None:
     lab = laboratory.Lab(fake_cluster).connect()
 
     lab.core.received("host-1:7070", [CLIENT_CODEC.encode(Pong(0, UINT_MAX))], lab.now_us)
@@ -259,13 +259,13 @@ TOKENS = st.dictionaries(st.integers(0, 1024), NUMBERS, max_size=4).map(lambda p
 
 @search(150)
 @given(st.dictionaries(st.integers(0, 1024), NUMBERS, max_size=4))
-def test_a_token_comes_out_as_it_went_in(positions: dict[int, int]) -> None:
+def test_a_token_round_trips(positions: dict[int, int]) -> None:
     assert read_token(make_token(ORIGIN, positions), ORIGIN) == positions
 
 
 @st.composite
 def edited(draw: st.DrawFn, texts: st.SearchStrategy[str]) -> str:
-    """Draw a valid text with an accident."""
+    """Draw a valid text with one random edit."""
     text = draw(texts)
     place = draw(st.integers(0, len(text)))
     end = draw(st.integers(place, len(text)))
@@ -293,9 +293,7 @@ URLS = st.sampled_from(
 
 @search(600)
 @given(st.one_of(edited(URLS), TEXTS, VALUES), st.none() | TEXTS, st.none() | VALUES)
-def test_any_target_is_addresses_that_a_socket_takes_or_an_invalid_argument(
-    where: Any, context: Any, timeout: Any
-) -> None:
+def test_any_target_is_valid_addresses_or_an_invalid_argument(where: Any, context: Any, timeout: Any) -> None:
     try:
         target = parse_target(where, context, timeout)
     except InvalidArgument:
@@ -343,7 +341,7 @@ BAD_NUMBERS = [
 
 @search(600)
 @given(st.one_of(LINES, mutations(LINES), st.binary(max_size=30), st.sampled_from(BAD_NUMBERS)))
-def test_any_line_is_an_event_that_can_be_sent_or_an_error_of_ours(text: bytes) -> None:
+def test_any_line_is_an_event_that_can_be_sent_or_a_rewind_error(text: bytes) -> None:
     for line in (text, b'{"stream": "s", "type": "T", "data": ' + text + b"}"):
         try:
             event = parse_line(line).event(1)
@@ -377,16 +375,16 @@ ARGUMENTS = st.one_of(
 
 @search(150)
 @given(st.sampled_from(COMMANDS), ARGUMENTS)
-def test_any_argument_is_told_or_used(command: Callable[[str], list[str]], text: str) -> None:
+def test_any_argument_is_used_or_rejected_with_a_message(command: Callable[[str], list[str]], text: str) -> None:
     arguments = command(text)
     if "--servers" not in arguments:
         arguments = ["--servers", "127.0.0.1:1", *arguments]
     if "--timeout" not in arguments:
         arguments = ["--timeout", "0.001", *arguments]
 
-    told = io.StringIO()
-    with contextlib.redirect_stderr(told), contextlib.redirect_stdout(told):
+    output = io.StringIO()
+    with contextlib.redirect_stderr(output), contextlib.redirect_stdout(output):
         code = run(arguments)
 
     assert code in (1, 2)
-    assert told.getvalue()
+    assert output.getvalue()

@@ -1,4 +1,4 @@
-"""The data file of a node, cut short by a copy that did not end, a full disk or a file system: told, never a SIGBUS."""
+"""A data file truncated by an unfinished copy, a full disk or the file system gives an error, never a SIGBUS."""
 
 import os
 import random
@@ -64,7 +64,7 @@ def filled(path: Path) -> int:
     return (path / "data.mdb").stat().st_size
 
 
-def test_a_data_file_that_was_cut_short_anywhere_is_refused_or_whole(tmp_path: Path) -> None:
+def test_a_data_file_truncated_anywhere_is_refused_or_complete(tmp_path: Path) -> None:
     size = filled(tmp_path)
     draw = random.Random(None if LONG else 1)
     edges = [
@@ -82,15 +82,15 @@ def test_a_data_file_that_was_cut_short_anywhere_is_refused_or_whole(tmp_path: P
     arguments = [sys.executable, "-c", READ_EACH, str(tmp_path), str(tmp_path / "copy"), *map(str, cuts)]
     child = subprocess.run(arguments, capture_output=True, text=True, check=False)
 
-    told = child.stdout.splitlines()
-    assert (child.returncode, child.stderr, len(told)) == (0, "", 2 * len(cuts))
-    assert told[2 * edges.index(size) :][:2] == ["read", "read"]
-    assert all(line == "read" or "cut short" in line or "is not a database" in line for line in told)
-    assert sum("cut short" in line for line in told) > CUTS
+    lines = child.stdout.splitlines()
+    assert (child.returncode, child.stderr, len(lines)) == (0, "", 2 * len(cuts))
+    assert lines[2 * edges.index(size) :][:2] == ["read", "read"]
+    assert all(line == "read" or "cut short" in line or "is not a database" in line for line in lines)
+    assert sum("cut short" in line for line in lines) > CUTS
 
 
-def test_a_data_file_that_ends_before_pages_nobody_uses_is_whole(tmp_path: Path) -> None:
-    """Entries that are truncated in the turn that brought them take pages at the end which are never written."""
+def test_a_data_file_that_lacks_only_unused_pages_is_complete(tmp_path: Path) -> None:
+    """Entries that are appended and truncated in one turn allocate pages at the end that are never written."""
     engine = LmdbEngine.open(tmp_path)
     engine.create_table("log")
     for index in range(4):
@@ -109,7 +109,7 @@ def test_a_data_file_that_ends_before_pages_nobody_uses_is_whole(tmp_path: Path)
 
 
 @pytest.mark.parametrize("flag_bytes", [b"\x00\x00", b"\xff\xff", b"\x04\x00"])
-def test_a_short_file_whose_tree_cannot_be_followed_is_not_whole(tmp_path: Path, flag_bytes: bytes) -> None:
+def test_a_short_file_whose_tree_cannot_be_followed_is_incomplete(tmp_path: Path, flag_bytes: bytes) -> None:
     size = filled(tmp_path)
     file = tmp_path / "data.mdb"
     data = bytearray(file.read_bytes())
@@ -120,7 +120,7 @@ def test_a_short_file_whose_tree_cannot_be_followed_is_not_whole(tmp_path: Path,
     assert not holds_all_pages(file, PAGE_BYTES)
 
 
-def test_a_node_and_a_dump_tell_of_a_data_file_that_was_cut_short(tmp_path: Path) -> None:
+def test_a_node_and_a_dump_report_a_truncated_data_file(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path / "node").close()
     shutil.copytree(tmp_path / "node", tmp_path / "copy")
     file = tmp_path / "copy" / "shard-0" / "data.mdb"

@@ -1,4 +1,4 @@
-"""What consumer groups' messages and records hold: any value becomes rows, or an error of its own kind."""
+"""Fuzzing of consumer group messages and records: any value is decoded or raises the documented error."""
 
 from typing import Any
 
@@ -60,17 +60,17 @@ def test_any_ranges_ascend_or_are_a_protocol_error(pairs: list[Any]) -> None:
 @given(st.lists(SMALL | VALUES, max_size=4))
 def test_any_numbers_ascend_or_are_a_protocol_error(numbers: list[Any]) -> None:
     try:
-        told = unpack_numbers(numbers)
+        unpacked = unpack_numbers(numbers)
     except ProtocolError:
         return
 
-    assert told == sorted(set(told))
-    assert all(type(number) is int and 0 <= number <= UINT_MAX for number in told)
+    assert unpacked == sorted(set(unpacked))
+    assert all(type(number) is int and 0 <= number <= UINT_MAX for number in unpacked)
 
 
 @search(600)
 @given(group_payloads() | VALUES | st.lists(VALUES, max_size=9))
-def test_any_operation_comes_back_as_it_is_logged_or_is_damage(payload: Any) -> None:
+def test_any_operation_round_trips_through_the_log_or_is_corrupt(payload: Any) -> None:
     try:
         operation = unpack_operation(payload)
     except DamagedError:

@@ -87,19 +87,19 @@ def test_any_header_frame_becomes_a_message_that_can_be_sent_on_or_a_protocol_er
 
 
 @pytest.mark.parametrize(("codec", "kind"), KINDS, ids=[kind.__name__ for _, kind in KINDS])
-def test_every_message_comes_out_as_it_went_in(codec: Codec, kind: type[Any]) -> None:
+def test_every_message_round_trips(codec: Codec, kind: type[Any]) -> None:
     @search(15)
     @given(messages(kind))
     def check(message: Any) -> None:
         frame = codec.encode(message)
 
-        assert codec.encode(codec.decode(frame)) == frame  # of the bytes, because not-a-number equals nothing
+        assert codec.encode(codec.decode(frame)) == frame  # compare bytes, because NaN equals nothing
 
     check()
 
 
 @pytest.mark.parametrize(("codec", "kind"), KINDS, ids=[kind.__name__ for _, kind in KINDS])
-def test_a_field_of_any_kind_at_all_is_taken_or_refused(codec: Codec, kind: type[Any]) -> None:
+def test_a_field_of_any_type_is_accepted_or_rejected(codec: Codec, kind: type[Any]) -> None:
     @search(25)
     @given(frames_with_a_wrong_field(kind))
     def check(frame: bytes) -> None:
@@ -108,7 +108,7 @@ def test_a_field_of_any_kind_at_all_is_taken_or_refused(codec: Codec, kind: type
     check()
 
 
-# What is in frames.
+# Body frames.
 
 EXPECTED = st.integers(-1, UINT_MAX)
 
@@ -136,7 +136,7 @@ BATCHES = st.lists(RUNS, min_size=1, max_size=3)
 
 @search(200)
 @given(st.lists(RUNS, min_size=1, max_size=3))
-def test_runs_of_appends_come_out_as_they_went_in(runs: list[AppendRun]) -> None:
+def test_runs_of_appends_round_trip(runs: list[AppendRun]) -> None:
     if sum(run.event_count for run in runs) > BATCH_EVENTS_MAX:
         runs = [replace(run, counts=None) for run in runs]
     first = 1
@@ -155,7 +155,7 @@ COLUMN = st.one_of(
 
 @st.composite
 def broken_batches(draw: st.DrawFn) -> list[bytes]:
-    """Draw a batch in which columns are anything at all, frames were damaged, dropped, doubled or swapped."""
+    """Draw a batch with arbitrary columns, or with corrupt, dropped, duplicated or reordered frames."""
     frames: list[bytes] = []
     for run in draw(BATCHES):
         columns = [msgpack.packb(column) for column in msgpack.unpackb(pack_runs([run])[0])]
@@ -216,13 +216,13 @@ def test_a_batch_of_too_many_frames_or_bytes_is_a_protocol_error() -> None:
         unpack_runs([b"", b""] * (BATCH_APPENDS_MAX + 1))
 
 
-def test_a_run_of_the_longest_names_there_are_is_taken() -> None:
+def test_a_run_of_the_longest_valid_names_is_accepted() -> None:
     run = AppendRun(1, b"", ["s" * 255] * 4096, [UINT_MAX] * 4096, [1] * 4096, [4096], b"")
 
     assert unpack_runs(pack_runs([run])) == [run]
 
 
-def test_fields_that_a_later_version_adds_to_a_run_are_passed_over() -> None:
+def test_fields_that_a_later_version_adds_to_a_run_are_ignored() -> None:
     run = AppendRun(1, b"", ["s" * 255] * 4, [0] * 4, None, None, b"")
 
     assert unpack_runs([msgpack.packb([*msgpack.unpackb(pack_runs([run])[0]), None, [1, 2], "x"]), b""]) == [run]
@@ -295,7 +295,7 @@ ENVELOPES = st.builds(
 
 @search(300)
 @given(ENVELOPES)
-def test_every_envelope_comes_out_as_it_went_in(envelope: Envelope) -> None:
+def test_every_envelope_round_trips(envelope: Envelope) -> None:
     packed, frames = pack_envelope(envelope)
 
     assert unpack_envelope(msgpack.unpackb(msgpack.packb(packed)), iter(frames)) == envelope
@@ -303,7 +303,7 @@ def test_every_envelope_comes_out_as_it_went_in(envelope: Envelope) -> None:
 
 @st.composite
 def broken_envelopes(draw: st.DrawFn) -> tuple[bytes, list[bytes]]:
-    """Draw an envelope with a field of any kind at all, and entries that were damaged, dropped or swapped."""
+    """Draw an envelope with arbitrary fields, and with corrupt or reordered entries."""
     packed, frames = pack_envelope(draw(ENVELOPES))
     parts = [msgpack.packb(value) for value in packed]
     for _ in range(draw(st.integers(0, 2))):
@@ -316,7 +316,7 @@ def broken_envelopes(draw: st.DrawFn) -> tuple[bytes, list[bytes]]:
 
 @search(600)
 @given(broken_envelopes())
-def test_any_envelope_is_what_consensus_may_trust_or_a_protocol_error(broken: tuple[bytes, list[bytes]]) -> None:
+def test_any_envelope_is_valid_for_raft_or_a_protocol_error(broken: tuple[bytes, list[bytes]]) -> None:
     packed, frames = broken
     try:
         fields = unpack(packed)
@@ -336,7 +336,7 @@ def test_any_envelope_is_what_consensus_may_trust_or_a_protocol_error(broken: tu
             assert message.prev_term <= entry.term <= message.term
 
 
-def test_a_term_that_could_not_be_counted_on_from_is_a_protocol_error() -> None:
+def test_a_term_too_large_to_increment_is_a_protocol_error() -> None:
     for message in (Vote(1, 0, 0, False, True), VoteReply(1, True, False), Heartbeat(1, 0, 0), TimeoutNow(1)):
         packed, _ = pack_envelope(Envelope(1, ReplicaId(1), ReplicaId(2), message))
         packed[4] = TERM_MAX + 1
@@ -346,7 +346,9 @@ def test_a_term_that_could_not_be_counted_on_from_is_a_protocol_error() -> None:
 
 
 @pytest.mark.parametrize(("timestamp", "events"), [(UINT_MAX, 0), (TIMESTAMP_MAX, 2)])
-def test_an_entry_after_whose_timestamp_none_could_follow_is_a_protocol_error(timestamp: int, events: int) -> None:
+def test_an_entry_whose_timestamp_leaves_no_room_for_a_successor_is_a_protocol_error(
+    timestamp: int, events: int
+) -> None:
     fields: dict[str, Any] = {"timestamp": timestamp, "event_count": events, "previous_digest": NO_DIGEST}
     entry = Entry.build(EntryKind.RECORDS, term=1, index=1, **fields)
     packed, frames = pack_envelope(Envelope(1, ReplicaId(1), ReplicaId(2), Append(1, 0, 0, 0, (entry,))))
@@ -355,11 +357,11 @@ def test_an_entry_after_whose_timestamp_none_could_follow_is_a_protocol_error(ti
         unpack_envelope(packed, iter(frames))
 
 
-# What it may cost.
+# Resource limits.
 
 
 def unpack_head(head: bytes) -> list[AppendRun]:
-    """Read a run of appends that has no events to speak of."""
+    """Decode a run of appends with an empty events frame."""
     return unpack_runs([head, b""])
 
 
@@ -368,8 +370,8 @@ DECODERS = [CLIENT_CODEC.decode, PEER_CODEC.decode, unpack_head, unpack_chunk]
 
 @pytest.mark.parametrize("decode", DECODERS)
 @pytest.mark.parametrize("size", [500, 5000, 500_000])
-def test_arrays_that_promise_much_and_hold_nothing_cost_little(decode: Any, size: int) -> None:
-    frames = [nested_lies(size), b"\x93" + nested_lies(size), *(lie + bytes(size) for lie in ARRAY_LIES)]
+def test_arrays_with_a_false_huge_length_use_little_memory(decode: Any, size: int) -> None:
+    frames = [nested_lies(size), b"\x93" + nested_lies(size), *(header + bytes(size) for header in HUGE_HEADERS)]
 
     def attempt() -> None:
         for frame in frames:
@@ -379,7 +381,7 @@ def test_arrays_that_promise_much_and_hold_nothing_cost_little(decode: Any, size
     assert peak_bytes(attempt) < 20 * size + FRAME_OVERHEAD_BYTES
 
 
-ARRAY_LIES = [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff"]
+HUGE_HEADERS = [b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff"]
 
 
 @pytest.mark.parametrize("decode", DECODERS)
@@ -403,14 +405,16 @@ def test_an_append_of_more_entries_than_a_message_holds_reads_none_of_them() -> 
 
 
 @pytest.mark.parametrize("item", EMPTIES)
-def test_a_run_of_nothing_but_empty_things_is_refused_before_they_are_made(item: bytes) -> None:
-    """One in each byte: 15 MiB would take a node six seconds, and 1.2 GB."""
+def test_a_run_of_empty_containers_is_refused_before_they_are_allocated(item: bytes) -> None:
+    """With one container per byte, 15 MiB would cost a node six seconds and 1.2 GB."""
     packed = full_of(item, 60_000, 1 << 18)
 
     for head in (packed, raw_array([packed] * 6), raw_array([b"\x01", b"\xc4\x00", *[packed] * 4])):
-        told: list[str | None] = []
-        peak = peak_bytes(lambda head=head, told=told: told.append(refusal(lambda: unpack_head(head), ProtocolError)))
-        assert told != [None]
+        errors: list[str | None] = []
+        peak = peak_bytes(
+            lambda head=head, errors=errors: errors.append(refusal(lambda: unpack_head(head), ProtocolError))
+        )
+        assert errors != [None]
         assert peak < 4 * len(head) + FRAME_OVERHEAD_BYTES
 
 

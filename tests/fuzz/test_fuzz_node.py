@@ -1,8 +1,7 @@
-"""Whole nodes in a running cluster, told anything at all by clients and by other nodes.
+"""Fuzzing of whole nodes in a running cluster with arbitrary messages from clients and peers.
 
-What a stranger makes up may be refused, and cost its own connection; it never ends a node, and the cluster goes on
-serving. Of what was once said in earnest nothing may do harm when it comes again, later, or in another order: that is
-what networks do.
+A node can reject a forged message and close its connection, but must never crash, and the cluster must keep serving.
+Genuine messages must do no harm when the network duplicates, delays or reorders them.
 """
 
 from functools import cache
@@ -102,7 +101,7 @@ def started(seed: int = 1) -> tuple[core.Cluster, core.TestClient]:
 
 
 def check_serving(cluster: core.Cluster) -> None:
-    """Assert that the cluster still takes an append, after an election if need be, and reads it."""
+    """Assert that the cluster still accepts an append, after an election if need be, and reads it."""
     client = cluster.client("afterwards")
     cluster.heal()
     cluster.turns(ALIVE_TURNS)
@@ -138,7 +137,7 @@ SIZES = st.none() | st.lists(st.integers(1, 3), min_size=1, max_size=3)
 
 @st.composite
 def append_runs(draw: st.DrawFn) -> AppendRun:
-    """Draw runs as a client sends them, most of them with events that are theirs."""
+    """Draw runs as a client sends them, most of them with matching events."""
     parts = draw(SIZES)
     length = draw(st.integers(1, 3)) if parts is None else sum(parts)
     counts = draw(st.none() | st.lists(st.integers(1, 2), min_size=length, max_size=length))
@@ -157,7 +156,7 @@ def append_runs(draw: st.DrawFn) -> AppendRun:
 
 @st.composite
 def batches(draw: st.DrawFn) -> list[bytes]:
-    """Draw a batch's frames, and now and then an accident to one of them."""
+    """Draw a batch's frames, occasionally with one of them corrupted."""
     frames = pack_runs(draw(st.lists(append_runs(), min_size=1, max_size=3)))
     if draw(st.integers(0, 3)) == 0:
         place = draw(st.integers(0, len(frames) - 1))
@@ -166,7 +165,7 @@ def batches(draw: st.DrawFn) -> list[bytes]:
 
 
 def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
-    """Draw requests as a client sends them, with numbers that fit now and then."""
+    """Draw requests as a client sends them, with numbers that are sometimes valid."""
     deadlines = st.one_of(st.integers(now_us, now_us + DEADLINE_AHEAD_MAX_US), NUMBERS)
     partitions = st.one_of(st.integers(0, PARTITIONS + 1), NUMBERS)
     common: dict[str, Any] = {"partition": partitions, "deadline_us": deadlines}
@@ -199,7 +198,7 @@ def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
 
 @cache
 def client_frames(now_us: int, session: int) -> st.SearchStrategy[list[bytes]]:
-    """Draw messages of clients, most of them nearly right."""
+    """Draw messages of clients, most of them nearly valid."""
     headers = st.one_of(client_requests(now_us, session).map(CLIENT_CODEC.encode), header_frames(CLIENT_CODEC))
     bodies = st.one_of(batches(), st.lists(st.one_of(RAW_VALUES, st.binary(max_size=9)), max_size=2))
     return st.builds(lambda header, frames: [header, *frames], headers, bodies)
@@ -207,7 +206,7 @@ def client_frames(now_us: int, session: int) -> st.SearchStrategy[list[bytes]]:
 
 @search(30)
 @given(st.data())
-def test_nothing_a_client_says_ends_a_node(data: st.DataObject) -> None:
+def test_no_client_message_crashes_a_node(data: st.DataObject) -> None:
     cluster, client = started()
     for host in cluster.hosts:
         client.hello(host)
@@ -245,7 +244,7 @@ def test_values_nested_deeper_than_they_can_be_shown_are_refused() -> None:
     check_serving(cluster)
 
 
-def test_metadata_that_promises_much_and_holds_nothing_is_refused_at_a_low_price() -> None:
+def test_metadata_with_a_false_huge_length_is_refused_cheaply() -> None:
     cluster, client = started()
     lies = [nested_lies(5000)] * 1000
     columns = (b"i" * 16 * len(lies), ["T"] * len(lies), [b""] * len(lies), lies)
@@ -256,19 +255,19 @@ def test_metadata_that_promises_much_and_holds_nothing_is_refused_at_a_low_price
     check_serving(cluster)
 
 
-def test_a_run_whose_events_cannot_be_told_apart_is_refused_append_by_append() -> None:
+def test_a_run_whose_event_count_is_wrong_is_refused_append_by_append() -> None:
     cluster, client = started()
     partition = cluster.partition_of(STREAM)
     run = AppendRun(2, b"", [STREAM] * 3, [-1] * 3, None, None, core.events_named("a", "b"))
 
     send_run(cluster, client, run)
-    told = [client.answer(partition, number) for number in run.sequences]
+    replies = [client.answer(partition, number) for number in run.sequences]
 
-    assert [answer[0] for answer in told] == [Code.INVALID] * 3
+    assert [answer[0] for answer in replies] == [Code.INVALID] * 3
     check_serving(cluster)
 
 
-def test_a_header_as_large_as_a_frame_may_be_costs_its_connection_only_and_no_memory() -> None:
+def test_a_header_of_the_maximum_frame_size_costs_only_its_connection_and_no_memory() -> None:
     cluster, client = started()
     host = cluster.hosts[0]
     for item in EMPTIES:
@@ -287,18 +286,18 @@ def test_a_header_as_large_as_a_frame_may_be_costs_its_connection_only_and_no_me
 
 
 @pytest.mark.parametrize("send_peers", [False, True], ids=["client", "node"])
-def test_a_refusal_of_the_longest_cluster_id_can_be_read_by_who_sent_it(send_peers: bool) -> None:
+def test_a_refusal_of_the_longest_cluster_id_can_be_read_by_its_sender(send_peers: bool) -> None:
     cluster, client = started()
     host = cluster.hosts[0]
     odd = "\U0010ffff" * 4096
     if send_peers:
         peers = host.core.state.peers
         host.core.peer_protocol.received(b"\0odd", [PEER_CODEC.encode(stranger_hello(cluster, odd_node(), odd))])
-        tell_own = [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))]
-        host.core.peer_protocol.received(b"\0odd", tell_own)
+        own_hello = [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))]
+        host.core.peer_protocol.received(b"\0odd", own_hello)
         host.core.peer_protocol.received(b"\0odd", [PEER_CODEC.encode(PeerStatus(odd, 1, "ok", [], []))])
-        told = [PEER_CODEC.decode(frames[0]) for route, frames in peers.to_routes if route == b"\0odd"]
-        refusals = [message for message in told if isinstance(message, PeerRefused)]
+        replies = [PEER_CODEC.decode(frames[0]) for route, frames in peers.to_routes if route == b"\0odd"]
+        refusals = [message for message in replies if isinstance(message, PeerRefused)]
         assert [message.code for message in refusals] == ["cluster", "malformed"]
     else:
         client.send(host, Hello([1], odd, "fuzz", 0, {}, None))
@@ -316,7 +315,7 @@ def send_run(cluster: core.Cluster, client: core.TestClient, run: AppendRun) -> 
 
 
 def append_raw(cluster: core.Cluster, client: core.TestClient, packed: bytes, count: int = 1) -> list[Any]:
-    """Append events that may be none, as one append, and return the answer."""
+    """Send possibly invalid packed events as one append, and return the answer."""
     partition = cluster.partition_of(STREAM)
     client.sequences[partition] += 1
     sequence = client.sequences[partition]
@@ -343,7 +342,7 @@ def odd_node() -> list[Any]:
     return NodeInfo("x" * 32, "nx", "h:1", "h:2", "h:3", {}).pack()
 
 
-def tell(host: core.Host, route: bytes, frames: list[bytes]) -> None:
+def deliver(host: core.Host, route: bytes, frames: list[bytes]) -> None:
     host.inbox.append(lambda node: node.peer_protocol.received(route, frames))
 
 
@@ -388,7 +387,7 @@ def forged_messages(draw: st.DrawFn) -> Any:
 
 @cache
 def raft_frames(cluster_id: str) -> st.SearchStrategy[list[bytes]]:
-    """Draw batches of Raft messages with numbers made up."""
+    """Draw batches of Raft messages with arbitrary numbers."""
 
     @st.composite
     def batch(draw: st.DrawFn) -> list[bytes]:
@@ -410,7 +409,7 @@ PEER_HEADERS = header_frames(PEER_CODEC)
 
 
 def peer_frames(cluster: core.Cluster) -> st.SearchStrategy[list[bytes]]:
-    """Draw messages of nodes, most of them nearly right."""
+    """Draw messages of nodes, most of them nearly valid."""
     own = cluster.hosts[0].core.state.cluster_id
     cluster_ids = st.one_of(st.just(own), st.text(max_size=4))
     member = NodeInfo(cluster.hosts[1].node_id, "n2", "host2:7070", "host2:7071", "host2:7070", {}).pack()
@@ -441,18 +440,18 @@ RAW_LIKE = st.one_of(
 
 @search(30)
 @given(st.data())
-def test_nothing_a_stranger_says_to_a_peers_address_ends_a_node(data: st.DataObject) -> None:
+def test_no_message_to_the_peer_port_crashes_a_node(data: st.DataObject) -> None:
     cluster, _ = started()
     frames = peer_frames(cluster)
     for host in cluster.hosts:
-        tell(host, b"\0stranger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
+        deliver(host, b"\0stranger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
     try:
         for number, message in data.draw(st.lists(st.tuples(st.integers(0, 2), frames), min_size=5, max_size=25)):
-            tell(cluster.hosts[number], b"\0stranger", message)
+            deliver(cluster.hosts[number], b"\0stranger", message)
             cluster.turns(data.draw(st.integers(0, 1)))
         cluster.turns(ALIVE_TURNS)
     except DataDirectoryInUseError:
-        return  # without a key, who says that it has run on the same data for longer is believed
+        return  # without a key, a peer that claims to have run longer on the same data is believed
 
     assert all(host.node is not None for host in cluster.hosts)
     check_serving(cluster)
@@ -460,7 +459,7 @@ def test_nothing_a_stranger_says_to_a_peers_address_ends_a_node(data: st.DataObj
 
 @search(30)
 @given(st.data())
-def test_nothing_that_answers_on_a_link_ends_a_node(data: st.DataObject) -> None:
+def test_no_response_on_a_peer_link_crashes_a_node(data: st.DataObject) -> None:
     cluster, _ = started()
     frames = peer_frames(cluster)
     answers = st.tuples(st.integers(0, 2), st.integers(0, 2), frames)
@@ -471,24 +470,24 @@ def test_nothing_that_answers_on_a_link_ends_a_node(data: st.DataObject) -> None
         try:
             cluster.turns(1)
         except (UsageError, ForeignClusterError):
-            return  # a node that is told at its start that it is in the wrong place ends with this
+            return  # a node exits with these if a peer reports at startup that it is in the wrong cluster
 
     cluster.turns(ALIVE_TURNS)
 
     assert all(host.node is not None for host in cluster.hosts)
 
 
-def test_replicas_that_are_made_up_take_no_more_room_than_members_could() -> None:
+def test_forged_replica_ids_take_bounded_memory() -> None:
     cluster, _ = started()
     host = cluster.hosts[0]
     replica = host.core.state.replicas[1]
-    tell(host, b"\0forger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
+    deliver(host, b"\0forger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
     for first in range(10, 10 + 3 * SENDERS_MAX, SENDERS_MAX):
         envelopes = [
             pack_envelope(Envelope(1, ReplicaId(sender), replica.raft.replica, HeartbeatReply(0, 0, True)))[0]
             for sender in range(first, first + SENDERS_MAX)
         ]
-        tell(host, b"\0forger", [PEER_CODEC.encode(RaftBatch(host.core.state.cluster_id, 0, False, envelopes))])
+        deliver(host, b"\0forger", [PEER_CODEC.encode(RaftBatch(host.core.state.cluster_id, 0, False, envelopes))])
     cluster.turns(5)
 
     assert len(replica.senders) == SENDERS_MAX
@@ -498,13 +497,13 @@ def test_replicas_that_are_made_up_take_no_more_room_than_members_could() -> Non
 
 @search(40)
 @given(st.data())
-def test_made_up_raft_messages_end_no_node(data: st.DataObject) -> None:
+def test_forged_raft_messages_crash_no_node(data: st.DataObject) -> None:
     cluster, _ = started()
     for host in cluster.hosts:
-        tell(host, b"\0forger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
+        deliver(host, b"\0forger", [PEER_CODEC.encode(member_hello(cluster, cluster.hosts[1]))])
     frames = raft_frames(cluster.hosts[0].core.state.cluster_id)
     for number, message in data.draw(st.lists(st.tuples(st.integers(0, 2), frames), min_size=3, max_size=15)):
-        tell(cluster.hosts[number], b"\0forger", message)
+        deliver(cluster.hosts[number], b"\0forger", message)
         cluster.turns(data.draw(st.integers(0, 3)))
 
     cluster.turns(3000)  # elections come and go

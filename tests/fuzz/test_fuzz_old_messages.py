@@ -1,4 +1,4 @@
-"""What was once said in earnest comes again, later, in another order, across crashes: nothing acknowledged is lost."""
+"""Genuine messages are duplicated, delayed and reordered across crashes, and nothing acknowledged is lost."""
 
 import random
 from typing import Any
@@ -24,7 +24,7 @@ def quiet_logs() -> None:
 
 
 class RecordingCluster(core.Cluster):
-    """A cluster whose network keeps what it carried between nodes, and delivers it again when asked."""
+    """A cluster whose network records the messages between nodes, and replays them on request."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(3, partitions=1, seed=seed)
@@ -41,7 +41,7 @@ class RecordingCluster(core.Cluster):
         super().send_link(host, address, frames)
 
     def repeat(self, choose: random.Random, count: int) -> None:
-        """Deliver messages that were sent before, in any order, on the connections that there are now."""
+        """Deliver messages that were sent before, in any order, on the current connections."""
         for sender, address, frames in choose.sample(self.recorded, min(count, len(self.recorded))):
             route = self._links.get((sender.name + sender.peer_address, address))
             receiver = self.host_at(address)
@@ -56,7 +56,7 @@ class RecordingCluster(core.Cluster):
 
 
 def is_of_another_process(sender: core.Host, frames: list[bytes]) -> bool:
-    """Return whether a message introduces a process that is not the one which its machine runs."""
+    """Return whether a message is the hello of an earlier process of the sender."""
     message = PEER_CODEC.decode(frames[0])
     return isinstance(message, PeerHello) and (sender.node is None or message.nonce != sender.node.state.nonce)
 
@@ -77,16 +77,16 @@ def send(client: core.TestClient, host: core.Host, sequence: int) -> None:
 
 
 def answers(client: core.TestClient) -> dict[int, list[Any]]:
-    """Return the last answer to each append that was not left open."""
-    told: dict[int, list[Any]] = {}
+    """Return each append's successful answer, or else its last one."""
+    by_sequence: dict[int, list[Any]] = {}
     for _, message, _ in client.received:
         if isinstance(message, AppendsDone):
             for sequence, *answer in answers_by_number(message.answers):
-                if told.get(sequence, [None])[0] == Code.OK:
-                    assert answer[0] != Code.OK or answer == told[sequence], "answered twice, differently"
+                if by_sequence.get(sequence, [None])[0] == Code.OK:
+                    assert answer[0] != Code.OK or answer == by_sequence[sequence], "answered twice, differently"
                 else:
-                    told[sequence] = answer
-    return told
+                    by_sequence[sequence] = answer
+    return by_sequence
 
 
 STEPS = {  # what happens, and how often
@@ -102,7 +102,7 @@ STEPS = {  # what happens, and how often
 }
 
 
-class Story:
+class FuzzRun:
     """One run: steps drawn from a seed."""
 
     def __init__(self, seed: int) -> None:
@@ -156,15 +156,15 @@ class Story:
             send(self.client, host, self.sequence)
 
     def echo(self, turns: int, count: int = 2) -> None:
-        """Let time pass, elections perhaps, among echoes of what was said before."""
+        """Let time pass, possibly with elections, while old messages are replayed."""
         for _ in range(turns):
             self.cluster.repeat(self.choose, count)
             self.cluster.turns(1)
 
 
 @pytest.mark.parametrize("seed", range(1500 if LONG else 10))
-def test_messages_that_come_again_harm_nothing(seed: int) -> None:
-    story = Story(seed)
+def test_replayed_messages_do_no_harm(seed: int) -> None:
+    story = FuzzRun(seed)
 
     story.run(60)
 

@@ -1,4 +1,4 @@
-"""What a node is configured with, what it answers over HTTP, and what it finds in its data directory."""
+"""Fuzzing of a node's configuration, its HTTP API, and the rows in its data directory."""
 
 import asyncio
 import tempfile
@@ -67,9 +67,9 @@ WORDS = st.one_of(
     st.dictionaries(st.sampled_from([option.variable for option in OPTIONS]), WORDS),
 )
 def test_any_flags_and_variables_are_options_or_one_line_of_usage(flags: Any, environment: Any) -> None:
-    told = refusal(lambda: resolve(GIVEN | flags, environment), UsageError)
+    failure = refusal(lambda: resolve(GIVEN | flags, environment), UsageError)
 
-    assert told is None or "\n" not in told
+    assert failure is None or "\n" not in failure
 
 
 TOML_VALUES = st.one_of(
@@ -108,19 +108,19 @@ def test_any_configuration_file_is_options_or_one_line_of_usage(content: bytes) 
     [b"a = " + b"[" * 5000, b"partitions = " + b"9" * 5000, b"\xff", b"a = 1\na = 2", b"a.b = {" * 5000],
     ids=["deep", "long", "no text", "twice", "deep tables"],
 )
-def test_a_configuration_file_that_cannot_be_read_is_told_in_one_line(tmp_path: Path, content: bytes) -> None:
+def test_a_configuration_file_that_cannot_be_read_is_reported_in_one_line(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(content)
 
-    with pytest.raises(UsageError, match="is not TOML") as told:
+    with pytest.raises(UsageError, match="is not TOML") as raised:
         resolve(GIVEN, {"REWIND_CONFIG": str(path)})
 
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(raised.value)
 
 
 @pytest.mark.parametrize("address", ["_a:7071", "_a.b:7071", "_:1", "-a:1", ".:1"])
-def test_an_address_that_no_socket_dials_is_refused_and_one_that_came_otherwise_ends_nothing(address: str) -> None:
-    structlog.reset_defaults()  # other tests keep all lines but the worst from being written
+def test_an_undialable_address_is_refused_as_an_option_and_only_logged_by_the_transport(address: str) -> None:
+    structlog.reset_defaults()  # other tests filter out all but critical log lines
     transport = Transport("127.0.0.1:0", "127.0.0.1:0")
     try:
         with structlog.testing.capture_logs() as lines:
@@ -231,7 +231,7 @@ def feed(written: bytes) -> State:
 
 @search(100)
 @given(st.lists(st.binary(max_size=20), max_size=3), st.integers(0, 30))
-def test_snapshots_that_were_cut_short_are_not_taken(junk: list[bytes], cut: int) -> None:
+def test_truncated_snapshots_are_ignored(junk: list[bytes], cut: int) -> None:
     whole = b"".join(
         LENGTH.pack(len(packed)) + packed for packed in [msgpack.packb(snapshot(junk=each)) for each in junk]
     )
@@ -265,7 +265,7 @@ ANSWERS = st.one_of(
 )
 SESSION_ROWS = st.builds(layout.SessionRun, NUMBERS, NUMBERS, U32, NUMBERS, U32, NUMBERS, ANSWERS)
 BLOCK_KEY = layout.SEGMENT_KEY.pack(1, 1, 1)
-PAIRS = st.one_of(  # key, value, how it is read, what comes out
+PAIRS = st.one_of(  # key, value, decoder, expected row
     STATES.map(lambda state: (b"\0\1", layout.pack_state(b"\0\1", state), layout.unpack_state, state)),
     STREAM_ROWS.map(
         lambda row: (
@@ -281,7 +281,7 @@ PAIRS = st.one_of(  # key, value, how it is read, what comes out
 
 @search(300)
 @given(PAIRS)
-def test_a_row_comes_out_as_it_went_in(pair: Any) -> None:
+def test_a_row_round_trips(pair: Any) -> None:
     key, value, unpack, row = pair
 
     assert unpack(key, value) == row
@@ -289,7 +289,7 @@ def test_a_row_comes_out_as_it_went_in(pair: Any) -> None:
 
 @search(600)
 @given(PAIRS, st.data())
-def test_no_accident_to_a_row_or_its_key_goes_unnoticed(pair: Any, data: st.DataObject) -> None:
+def test_any_corruption_of_a_row_or_its_key_is_detected(pair: Any, data: st.DataObject) -> None:
     key, value, unpack, _ = pair
     damaged_key = data.draw(st.just(key) | mutations(st.just(key)) | st.binary(max_size=20))
     damaged = data.draw(mutations(st.just(value)) | st.binary(max_size=40) | st.just(value))
@@ -306,7 +306,7 @@ def test_no_accident_to_a_row_or_its_key_goes_unnoticed(pair: Any, data: st.Data
     st.binary(max_size=22),
     st.one_of(st.binary(max_size=60), RAW_VALUES, RAW_VALUES.map(lambda raw: bytes(20) + raw)),
 )
-def test_any_row_with_a_right_checksum_is_read_or_is_damage(unpack: Any, key: bytes, payload: bytes) -> None:
+def test_any_row_with_a_valid_checksum_is_read_or_is_corrupt(unpack: Any, key: bytes, payload: bytes) -> None:
     try:
         unpack(key, layout.seal(key, payload))
     except DamagedError:
@@ -324,7 +324,7 @@ ODD_ANSWERS = st.one_of(
 
 @search(500)
 @given(st.one_of(ODD_ANSWERS, RAW_VALUES.map(lambda raw: bytes(20) + raw), mutations(ODD_ANSWERS)))
-def test_any_answer_stored_for_a_session_can_be_counted_or_is_damage(payload: bytes) -> None:
+def test_any_answer_stored_for_a_session_can_be_counted_or_is_corrupt(payload: bytes) -> None:
     try:
         run = layout.unpack_session_run(SESSION_KEY, layout.seal(SESSION_KEY, payload))
     except DamagedError:
@@ -345,7 +345,7 @@ def one_row_each() -> MemoryEngine:
 
 
 @pytest.mark.parametrize("table", [layout.STREAMS, layout.FILTERS, layout.SEGMENTS, layout.POSITIONS])
-def test_no_flipped_bit_of_a_key_gives_a_name_or_a_position_that_never_was(table: str) -> None:
+def test_no_flipped_bit_of_a_key_gives_a_false_name_or_position(table: str) -> None:
     key, value = list(one_row_each().scan(table, b"", b"\xff" * 30))[-1]
     for bit in range(len(key) * 8):
         damaged = bytearray(key)
@@ -355,20 +355,20 @@ def test_no_flipped_bit_of_a_key_gives_a_name_or_a_position_that_never_was(table
         engine.put(table, [(bytes(damaged), value)])
         store = Store(engine)
 
-        told = found = None
+        failure = found = None
         try:
             if table == layout.POSITIONS:
                 found = [row.index for row in store.position_rows(1, 1, 0)]
             else:
                 found = segments_of(store, 1).names(1, "", None, 5)
         except DamagedError as error:
-            told = error
+            failure = error
 
-        assert told is not None or found == []  # in another partition or context it is not looked at
+        assert failure is not None or found == []  # in another partition or context it is not looked at
 
 
 @pytest.mark.parametrize("length", range(10))
-def test_a_key_too_short_to_be_one_is_damage_and_is_told_once(length: int) -> None:
+def test_a_truncated_key_is_reported_as_corrupt_once(length: int) -> None:
     engine = one_row_each()
     for table in (layout.STREAMS, layout.FILTERS, layout.SEGMENTS, layout.POSITIONS):
         key, value = list(engine.scan(table, b"", b"\xff" * 30))[-1]
@@ -390,7 +390,7 @@ def test_a_key_too_short_to_be_one_is_damage_and_is_told_once(length: int) -> No
 
 @search(200)
 @given(st.binary(max_size=12), st.booleans())
-def test_any_stored_format_is_known_newer_damaged_or_somebody_elses(value: bytes, sealed: bool) -> None:
+def test_any_stored_format_is_known_newer_corrupt_or_foreign(value: bytes, sealed: bool) -> None:
     engine = MemoryEngine()
     Store(engine)
     engine.put(layout.NODE, [(b"format", layout.seal(b"format", value) if sealed else value)])
@@ -402,7 +402,7 @@ def test_any_stored_format_is_known_newer_damaged_or_somebody_elses(value: bytes
     assert int.from_bytes(value) <= 1
 
 
-# A published snapshot is made of what other nodes said.
+# A published snapshot contains values reported by other nodes.
 
 
 @search(100)
@@ -415,6 +415,6 @@ def test_any_status_that_was_published_is_answered(status: Any) -> None:
         assert ask(application(state), "GET", path, [], b"", b"") in (200, 503)
 
 
-def test_a_value_nested_too_deeply_is_read_by_no_row() -> None:
+def test_a_value_nested_too_deeply_in_a_row_is_corrupt() -> None:
     with pytest.raises(DamagedError):
         layout.unpack_session_run(bytes(18), layout.seal(bytes(18), bytes(20) + nested(1100)))

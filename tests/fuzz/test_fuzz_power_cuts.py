@@ -1,9 +1,9 @@
-"""Power cuts between any two writes of an engine with a journal: what was committed is there, and nothing else.
+"""Power cuts between any two writes of an engine with a journal (write-ahead log): exactly the commits survive.
 
-After each step of the journal's and each commit of LMDB's the files are taken as a disk might have them: of each sector
-that was written and not synced, either state. What is found in them must be the last commit that was answered for, or
-the one under way. Now and then the power is really cut, and a new engine goes on with such files, its own steps watched
-as well. LMDB's files are taken as they are between its commits; what a power cut within one leaves is its own affair.
+After each step of the journal and each LMDB commit, the test copies the files as a disk might hold them: each sector
+that was written but not synced has either its old or its new content. The copy must contain the last acknowledged
+commit or the one in flight. Sometimes the power cut is real, and a new engine continues on such files, with its
+recovery checked in the same way. LMDB's files are copied only between its commits; LMDB handles a cut during one.
 """
 
 import os
@@ -21,7 +21,7 @@ from rewind_node.storage.offline_reader import open_offline
 
 SEEDS = range(8 * (LONG_FACTOR if LONG else 1))
 COMMITS = 100
-JOURNAL_BYTES = 6 << 10  # full after some commits: all that happens then happens often
+JOURNAL_BYTES = 6 << 10  # fills after a few commits, so that this case is frequent
 MAP_BYTES = 1 << 17
 TABLES = ("a", "b")
 
@@ -29,11 +29,11 @@ Content = dict[str, dict[bytes, bytes]]
 
 
 def nothing() -> None:
-    """Look at nothing."""
+    """Skip the check of a step."""
 
 
 class PowerCutError(BaseException):
-    """The machine is off. Nothing of the program may handle it."""
+    """A power cut. It is a `BaseException`, so that the engine cannot handle it."""
 
 
 class Disk:
@@ -70,7 +70,7 @@ class Disk:
         self.step()
 
     def after_a_power_cut(self) -> bytes:
-        """Return the journal as it may be found."""
+        """Return one possible content of the journal after a power cut."""
         synced = self._synced.ljust(len(self._written), b"\x00")[: len(self._written)]
         places = range(0, len(self._written), SECTOR_BYTES)
         sides = self._draw.choice([(synced,), (self._written,), (synced, self._written)])
@@ -78,11 +78,11 @@ class Disk:
 
 
 class Machine:
-    """An engine, what it must still have after a power cut, and how it is used."""
+    """An engine under random use, and the contents that it may have after a power cut."""
 
     def __init__(self, path: Path, seed: int, disk: Disk) -> None:
         self.draw = random.Random(seed)
-        self.looks = self.cuts = self._starts = 0
+        self.checks = self.cuts = self._starts = 0
         self._path = path
         self._disk = disk
         self._allowed: list[Content] = [{}]
@@ -119,7 +119,7 @@ class Machine:
             self.start()
 
     def stop_and_start(self) -> None:
-        """End the process in order, or in the middle of that, with something uncommitted."""
+        """Shut down cleanly with uncommitted changes, possibly interrupted by a power cut, and restart."""
         self._change()
         self._cut_due = self.draw.random() < 0.5
         try:
@@ -130,7 +130,7 @@ class Machine:
         self.start()
 
     def step(self) -> None:
-        """Look at what a power cut would leave now, or cut it."""
+        """Check what a power cut would leave now, and sometimes cut the power."""
         survivor = self._path / "survivor"
         self._take_files(survivor)
         self._disk.step = nothing
@@ -140,7 +140,7 @@ class Machine:
             found.close()
         self._disk.step = self.step
         shutil.rmtree(survivor)
-        self.looks += 1
+        self.checks += 1
         if self._cut_due and self.draw.random() < 0.3:
             self._cut_due = False
             self.cuts += 1
@@ -152,7 +152,7 @@ class Machine:
         (survivor / "journal").write_bytes(self._disk.after_a_power_cut())
 
     def _replace_files(self) -> None:
-        """Leave the engine as it is, and go on with what is found."""
+        """Abandon the engine, and continue with the files that a power cut leaves."""
         self._starts += 1
         directory = self._path / f"start-{self._starts}"
         self._take_files(directory)
@@ -197,11 +197,11 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
     monkeypatch.setattr("rewind_node.storage.journal.os", disk)
     begin = Journal.begin
 
-    def begin_after_a_look(journal: Journal) -> None:
+    def check_and_begin(journal: Journal) -> None:
         disk.step()  # LMDB has committed, and the journal does not know of it
         begin(journal)
 
-    monkeypatch.setattr(Journal, "begin", begin_after_a_look)
+    monkeypatch.setattr(Journal, "begin", check_and_begin)
     monkeypatch.setattr("rewind_node.storage.journal.MARKED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
     machine = Machine(tmp_path, seed, disk)
 
@@ -212,4 +212,4 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
 
     machine.engine.close()
     assert machine.cuts >= 1
-    assert machine.looks > 1.5 * COMMITS
+    assert machine.checks > 1.5 * COMMITS

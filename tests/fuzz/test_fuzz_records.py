@@ -1,4 +1,4 @@
-"""What is stored and sent inside messages: entries, records, events, memberships and founding records."""
+"""Fuzzing of stored and transmitted structures: entries, records, events, memberships and bootstrap records."""
 
 from typing import Any
 
@@ -65,14 +65,14 @@ ENTRIES = st.builds(
 
 @search(300)
 @given(ENTRIES)
-def test_an_entry_comes_out_as_it_went_in(entry: Entry) -> None:
+def test_an_entry_round_trips(entry: Entry) -> None:
     assert Entry.decode(entry.data) == entry
     assert read_place(entry.data) == (entry.first_position, entry.timestamp)
 
 
 @search(600)
 @given(st.data())
-def test_no_accident_to_an_entry_goes_unnoticed(data: st.DataObject) -> None:
+def test_any_corruption_of_an_entry_is_detected(data: st.DataObject) -> None:
     entry = data.draw(ENTRIES)
     damaged = data.draw(st.one_of(st.binary(max_size=200), mutations(st.just(entry.data))))
     if damaged == entry.data:
@@ -84,7 +84,7 @@ def test_no_accident_to_an_entry_goes_unnoticed(data: st.DataObject) -> None:
 
 @search(300)
 @given(st.data())
-def test_no_accident_to_a_header_goes_unnoticed_where_only_the_place_is_read(data: st.DataObject) -> None:
+def test_any_corruption_of_a_header_is_detected_when_only_the_header_is_read(data: st.DataObject) -> None:
     entry = data.draw(ENTRIES)
     damaged = data.draw(mutations(st.just(entry.data[:HEADER_BYTES])))
     if damaged[:HEADER_BYTES] == entry.data[:HEADER_BYTES]:
@@ -99,7 +99,7 @@ def test_no_accident_to_a_header_goes_unnoticed_where_only_the_place_is_read(dat
 
 @search(200)
 @given(st.lists(st.one_of(st.tuples(RUNS, st.binary(max_size=9)), REFUSALS), max_size=4))
-def test_records_come_out_as_they_went_in(written: list[tuple[Run, bytes] | Refusal]) -> None:
+def test_records_round_trip(written: list[tuple[Run, bytes] | Refusal]) -> None:
     packed = [pack_refusal(each) if isinstance(each, Refusal) else pack_run(*each) for each in written]
 
     for records in (iterate_body(b"".join(packed)), map(unpack_record, packed)):
@@ -126,7 +126,7 @@ def check_run(run: Run) -> None:
 
 @search(600)
 @given(st.one_of(st.binary(max_size=60), mutations(BODIES), st.lists(st.one_of(RECORDS, ODD_RECORDS)).map(b"".join)))
-def test_any_body_is_read_to_its_end_or_is_damage(body: bytes) -> None:
+def test_any_body_is_read_to_its_end_or_is_corrupt(body: bytes) -> None:
     end = 0
     try:
         for record in iterate_body(body):
@@ -141,18 +141,18 @@ def test_any_body_is_read_to_its_end_or_is_damage(body: bytes) -> None:
 
 @search(600)
 @given(PAYLOADS)
-def test_any_payload_is_a_run_that_can_be_applied_or_is_damage(payload: Any) -> None:
-    told = refusal(lambda: unpack_run(payload), DamagedError)
+def test_any_payload_is_a_run_that_can_be_applied_or_is_corrupt(payload: Any) -> None:
+    error = refusal(lambda: unpack_run(payload), DamagedError)
 
-    if told is None:
+    if error is None:
         check_run(unpack_run(payload))
 
 
 @search(400)
 @given(PAYLOADS)
-def test_any_payload_is_a_refusal_that_can_be_applied_or_is_damage(payload: Any) -> None:
-    told = refusal(lambda: unpack_refusal(payload), DamagedError)
-    if told is not None:
+def test_any_payload_is_a_refusal_that_can_be_applied_or_is_corrupt(payload: Any) -> None:
+    error = refusal(lambda: unpack_refusal(payload), DamagedError)
+    if error is not None:
         return
 
     read = unpack_refusal(payload)
@@ -162,7 +162,7 @@ def test_any_payload_is_a_refusal_that_can_be_applied_or_is_damage(payload: Any)
 
 @search(600)
 @given(st.one_of(st.binary(max_size=60), mutations(RECORDS), ODD_RECORDS))
-def test_any_record_is_read_or_is_damage(packed: bytes) -> None:
+def test_any_record_is_read_or_is_corrupt(packed: bytes) -> None:
     try:
         record = unpack_record(packed)
     except DamagedError:
@@ -173,7 +173,7 @@ def test_any_record_is_read_or_is_damage(packed: bytes) -> None:
 
 @search(400)
 @given(st.data())
-def test_no_accident_to_a_record_changes_what_it_says(data: st.DataObject) -> None:
+def test_no_corruption_silently_changes_a_record(data: st.DataObject) -> None:
     packed = data.draw(RECORDS)
     whole = unpack_record(packed)
     try:
@@ -185,26 +185,26 @@ def test_no_accident_to_a_record_changes_what_it_says(data: st.DataObject) -> No
 
 
 @pytest.mark.parametrize("payload", [5, None, {}, "a text of ten", b"ten bytes!", [], list(range(9)), {"a": 1}])
-def test_a_payload_that_is_no_array_is_damage_and_no_failure_of_ours(payload: Any) -> None:
+def test_a_payload_that_is_no_array_is_corrupt_and_no_internal_error(payload: Any) -> None:
     with pytest.raises(DamagedError):
         unpack_run(payload)
     with pytest.raises(DamagedError):
         unpack_refusal(payload[:5] if isinstance(payload, list) else payload)
 
 
-def test_a_record_that_is_a_map_is_damage() -> None:
+def test_a_record_that_is_a_map_is_corrupt() -> None:
     with pytest.raises(DamagedError):
         list(iterate_body(msgpack.packb({"kind": 1})))
 
 
 @pytest.mark.parametrize("stream", ["a" * 256, "ä" * 128, "€" * 255, "a\0b"])
-def test_a_run_of_a_stream_that_no_key_can_hold_is_damage(stream: str) -> None:
+def test_a_run_of_a_stream_that_no_key_can_hold_is_corrupt(stream: str) -> None:
     with pytest.raises(DamagedError):
         unpack_run([1, 1, 1, 0, ["a", stream], [1, 1], None, None])
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_a_run_with_a_number_below_0_is_damage(place: int) -> None:
+def test_a_run_with_a_number_below_0_is_corrupt(place: int) -> None:
     payload: list[Any] = [1, 1, 1, 0, ["a"], [1], None, None]
     payload[place] = -1
 
@@ -212,13 +212,13 @@ def test_a_run_with_a_number_below_0_is_damage(place: int) -> None:
         unpack_run(payload)
 
 
-def test_a_run_after_whose_versions_none_could_follow_is_damage() -> None:
+def test_a_run_whose_versions_overflow_is_corrupt() -> None:
     with pytest.raises(DamagedError):
         unpack_run([1, 1, 1, 0, ["a"], [UINT_MAX], [2], None])
 
 
 @pytest.mark.parametrize("place", range(3))
-def test_a_refusal_with_a_number_below_0_is_damage(place: int) -> None:
+def test_a_refusal_with_a_number_below_0_is_corrupt(place: int) -> None:
     payload: list[Any] = [1, 1, 1, "s", -1, 0]
     payload[place] = -1
 
@@ -248,13 +248,13 @@ EVENTS = events_of()
 
 @search(150)
 @given(EVENTS)
-def test_events_come_out_as_they_went_in(events: Events) -> None:
+def test_events_round_trip(events: Events) -> None:
     packed, count = pack_events(events), events.event_count
 
     assert check_events(packed, count) == unpack_columns(packed, count) == unpack_events(packed) == events
 
 
-def test_columns_that_a_later_version_adds_are_passed_over() -> None:
+def test_columns_that_a_later_version_adds_are_ignored() -> None:
     events = Events(b"i" * 16, ["T"], [bytes(600)], None)
 
     assert check_events(msgpack.packb([*events, [1], None]), 1) == events
@@ -262,7 +262,7 @@ def test_columns_that_a_later_version_adds_are_passed_over() -> None:
 
 @st.composite
 def odd_columns(draw: st.DrawFn) -> bytes:
-    """Draw events with a column, or an item of one, that is anything at all; some too long to be taken on trust."""
+    """Draw events with one arbitrary column or item, and with short or long data."""
     columns = [msgpack.packb(b"i" * 16), b"\x91\xa1T", b"\x91" + msgpack.packb(bytes(draw(st.sampled_from([0, 600]))))]
     columns.append(draw(st.sampled_from([b"\x91\xc0", b"\xc0"])))
     place = draw(st.integers(0, 3))
@@ -277,10 +277,10 @@ ANY_EVENTS = st.one_of(st.binary(max_size=60), mutations(EVENTS.map(pack_events)
 
 @search(600)
 @given(ANY_EVENTS, st.integers(1, 3))
-def test_any_events_keep_the_rules_or_are_refused_with_a_short_reason(packed: bytes, count: int) -> None:
-    told = refusal(lambda: check_events(packed, count), ProtocolError, InvalidArgumentError)
-    if told is not None:
-        assert len(told) < 2000
+def test_any_events_are_valid_or_are_refused_with_a_short_reason(packed: bytes, count: int) -> None:
+    error = refusal(lambda: check_events(packed, count), ProtocolError, InvalidArgumentError)
+    if error is not None:
+        assert len(error) < 2000
         return
 
     events = check_events(packed, count)
@@ -294,17 +294,17 @@ def test_any_events_keep_the_rules_or_are_refused_with_a_short_reason(packed: by
 @search(400)
 @given(ANY_EVENTS, st.integers(1, 3))
 def test_any_events_have_the_shape_of_columns_or_are_a_protocol_error(packed: bytes, count: int) -> None:
-    told = refusal(lambda: unpack_columns(packed, count), ProtocolError)
+    error = refusal(lambda: unpack_columns(packed, count), ProtocolError)
 
-    assert told is None or len(told) < 2000
-    if told is None:
+    assert error is None or len(error) < 2000
+    if error is None:
         events = unpack_columns(packed, count)
         assert all(events.slice(place, place + 1).event_count == 1 for place in range(count))
 
 
 @search(300)
 @given(ANY_EVENTS)
-def test_any_stored_events_are_read_or_are_damage(packed: bytes) -> None:
+def test_any_stored_events_are_read_or_are_corrupt(packed: bytes) -> None:
     try:
         events = unpack_events(packed)
     except DamagedError:
@@ -315,7 +315,7 @@ def test_any_stored_events_are_read_or_are_damage(packed: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [500, 5000, 60_000])
-def test_events_that_promise_much_and_hold_nothing_cost_little(size: int) -> None:
+def test_events_with_a_false_huge_length_use_little_memory(size: int) -> None:
     lies = nested_lies(size)
     in_metadata = (b"i" * 16 * 20, ["T"] * 20, [b""] * 20, [lies] * 20)
 
@@ -330,27 +330,27 @@ def test_events_that_promise_much_and_hold_nothing_cost_little(size: int) -> Non
 
 @pytest.mark.parametrize("item", EMPTIES)
 @pytest.mark.parametrize("count", [64, 10_000])
-def test_events_of_nothing_but_empty_things_are_refused_before_they_are_made(item: bytes, count: int) -> None:
-    """One in each byte: a few MiB would take a node seconds, and a hundred times their size."""
+def test_events_of_empty_containers_are_refused_before_they_are_allocated(item: bytes, count: int) -> None:
+    """With one container per byte, a few MiB would cost a node seconds and a hundred times their size in memory."""
     packed = full_of(item, count, 1 << 19)
 
     for events in (packed, raw_array([packed] * 2), raw_array([msgpack.packb(bytes(16 * count)), packed])):
-        told: list[str | None] = []
+        error: list[str | None] = []
         peak = peak_bytes(
-            lambda events=events, told=told: told.append(refusal(lambda: check_events(events, count), ProtocolError))
+            lambda events=events, error=error: error.append(refusal(lambda: check_events(events, count), ProtocolError))
         )
-        assert told != [None]
+        assert error != [None]
         assert peak < 4 * len(events) + FRAME_OVERHEAD_BYTES
 
 
-def test_metadata_of_nothing_but_empty_arrays_takes_no_room_of_its_own() -> None:
+def test_metadata_of_empty_arrays_uses_little_memory() -> None:
     metadata = b"\x81\xa1k\xdc" + (60_000).to_bytes(2) + b"\x90" * 60_000
     packed = pack_events(Events(b"i" * 16, ["T"], [b""], [metadata]))
 
     assert peak_bytes(lambda: check_events(packed, 1)) < 12 * len(packed)
 
 
-# Memberships, nodes, founding records.
+# Memberships, nodes, bootstrap records.
 
 MEMBERSHIPS = st.dictionaries(
     st.integers(1, UINT_MAX).map(ReplicaId),
@@ -361,7 +361,7 @@ MEMBERSHIPS = st.dictionaries(
 
 @search(150)
 @given(MEMBERSHIPS)
-def test_a_membership_comes_out_as_it_went_in(membership: Membership) -> None:
+def test_a_membership_round_trips(membership: Membership) -> None:
     assert Membership.unpack(membership.pack()) == membership
 
 
@@ -374,7 +374,7 @@ def test_a_membership_comes_out_as_it_went_in(membership: Membership) -> None:
         st.lists(RAW_VALUES, max_size=4).map(raw_array).map(lambda row: raw_array([row])),
     )
 )
-def test_any_membership_keeps_the_rules_or_is_damage(packed: bytes) -> None:
+def test_any_membership_is_valid_or_is_corrupt(packed: bytes) -> None:
     try:
         membership = Membership.unpack(packed)
     except DamagedError:
@@ -397,7 +397,7 @@ NODES = st.builds(
     ADDRESSES,
     st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=2),
 )
-FOUNDINGS = st.builds(
+BOOTSTRAP_RECORDS = st.builds(
     Founding,
     st.text("abc", min_size=1),
     st.integers(1, 1024),
@@ -407,8 +407,8 @@ FOUNDINGS = st.builds(
 
 
 @search(150)
-@given(FOUNDINGS)
-def test_a_founding_record_comes_out_as_it_went_in_and_places_an_odd_number_of_voters(founding: Founding) -> None:
+@given(BOOTSTRAP_RECORDS)
+def test_a_bootstrap_record_round_trips_and_assigns_an_odd_number_of_voters(founding: Founding) -> None:
     assert Founding.unpack(founding.pack()) == founding
 
     if len({node.id for node in founding.nodes}) == len(founding.nodes):
@@ -416,8 +416,8 @@ def test_a_founding_record_comes_out_as_it_went_in_and_places_an_odd_number_of_v
 
 
 @st.composite
-def odd_foundings(draw: st.DrawFn) -> bytes:
-    """Draw founding records with one field, of theirs or of a node, that is anything at all."""
+def odd_bootstrap_records(draw: st.DrawFn) -> bytes:
+    """Draw bootstrap records in which one field, of the record or of a node, is arbitrary."""
     node = [msgpack.packb(value) for value in draw(NODES).pack()]
     fields = [msgpack.packb(value) for value in ("c", 1, 1)]
     target = draw(st.sampled_from([node, fields]))
@@ -427,8 +427,12 @@ def odd_foundings(draw: st.DrawFn) -> bytes:
 
 
 @search(600)
-@given(st.one_of(st.binary(max_size=60), mutations(FOUNDINGS.map(Founding.pack)), odd_foundings(), RAW_VALUES))
-def test_any_founding_record_keeps_the_rules_or_is_a_protocol_error(packed: bytes) -> None:
+@given(
+    st.one_of(
+        st.binary(max_size=60), mutations(BOOTSTRAP_RECORDS.map(Founding.pack)), odd_bootstrap_records(), RAW_VALUES
+    )
+)
+def test_any_bootstrap_record_is_valid_or_is_a_protocol_error(packed: bytes) -> None:
     try:
         founding = check_record(packed)
     except ProtocolError:
@@ -455,7 +459,7 @@ def test_a_node_with_labels_beyond_all_limits_is_a_protocol_error(labels: dict[s
 
 @search(400)
 @given(NUMBERS, st.sampled_from([*RecordKind, 0, 99]), PAYLOADS)
-def test_any_record_of_partition_0_is_applied_or_is_damage(index: int, kind: int, payload: Any) -> None:
+def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: int, payload: Any) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
     cluster_map = ClusterMap(Founding("c", 1, 1, (node,)))
     try:
@@ -471,9 +475,9 @@ def test_any_record_of_partition_0_is_applied_or_is_damage(index: int, kind: int
 
 @search(400)
 @given(st.one_of(TEXTS, st.text(max_size=90), VALUES))
-def test_any_name_is_taken_or_refused_with_a_short_reason(name: Any) -> None:
+def test_any_name_is_accepted_or_refused_with_a_short_reason(name: Any) -> None:
     for check in (check_context_name, check_stream_name):
-        told = refusal(lambda check=check: check(name), InvalidArgumentError)
+        error = refusal(lambda check=check: check(name), InvalidArgumentError)
 
-        assert told is None or len(told) < 20_000
-        assert told is not None or 0 <= slot(name) <= 0xFFFF
+        assert error is None or len(error) < 20_000
+        assert error is not None or 0 <= slot(name) <= 0xFFFF

@@ -29,8 +29,8 @@ from rewind_node.storage.layout import U64_MAX, PositionRow
 from rewind_node.storage.store import GroupRow, ReplicaState, SessionRun, Store
 
 STEPS = 40
-SMALL_MAP_BYTES = 1 << 18  # so small that it has to grow on the way
-PLACES = (0, 255)  # few, so that operations meet; the next after 255 has another first byte
+SMALL_MAP_BYTES = 1 << 18  # so small that it has to grow during the test
+PLACES = (0, 255)  # few, so that operations collide; 256 differs from 255 in its first byte
 PARTITIONS = st.sampled_from(PLACES)
 CONTEXTS = st.sampled_from([255, (1 << 32) - 1])
 COUNTS = st.integers(1, 3)
@@ -45,7 +45,7 @@ REPLICA_STATES = st.builds(
 
 @dataclass
 class Model:
-    """What a store holds, in dictionaries; each key begins with the partition."""
+    """A store's contents as dictionaries. Each key begins with the partition."""
 
     values: dict[str, bytes] = field(default_factory=dict)
     states: dict[int, ReplicaState] = field(default_factory=dict)
@@ -65,7 +65,7 @@ class Model:
 
 
 class StoreModel(RuleBasedStateMachine):
-    """Compares after each step. A subclass makes the machine."""
+    """Compares the store with the model after each step. A subclass supplies the engine's machine."""
 
     make: Callable[[Path], Any]
 
@@ -221,7 +221,7 @@ class StoreModel(RuleBasedStateMachine):
         self.model.drop_indexes(partition)
         self.commit()
 
-    # What is found.
+    # Reads.
 
     @precondition(lambda self: any(self.model.logs.values()))
     @rule(data=st.data(), bytes_max=st.sampled_from([0, 1, 600, 3000, 12_000, 1 << 20]))

@@ -21,12 +21,12 @@ from rewind_node.storage.store import Store, StreamRow
 STEPS = 60
 CONTEXTS = (1, 7)
 NAMES = st.sampled_from(["a", "aa", "a\u00e4", "b", "c", "\U0010ffff", "z" * 255])
-FRESH = st.integers(1, 90)  # how many streams that nobody has seen a run begins
+FRESH = st.integers(1, 90)  # the number of new streams in a run
 COUNTS = st.integers(1, 3)
 
 
 class IndexModel(RuleBasedStateMachine):
-    """The log that leads to the index is kept, as a replica's is: what a crash loses is applied anew from the mark."""
+    """A stream index with its log. After a crash the log is replayed from the checkpointed index, as in a replica."""
 
     @initialize()
     def start(self) -> None:
@@ -34,7 +34,7 @@ class IndexModel(RuleBasedStateMachine):
         self.log: list[tuple[int, Run]] = []
         self.mark = self.durable_mark = 0
         self.applied = 0
-        self.frozen = 0  # the mark of the checkpoint under way
+        self.frozen = 0  # the applied index of the checkpoint in progress
         self.rows: dict[int, dict[str, list[StreamRow]]] = {context: defaultdict(list) for context in CONTEXTS}
         self.new_streams = 0
         self.store.commit()
@@ -135,12 +135,12 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
     run_state_machine_as_test(IndexModel, settings=settings(search(60), stateful_step_count=STEPS))
 
 
-def keep_in_order(index: StreamIndex) -> None:
+def compact(index: StreamIndex) -> None:
     while index.segments.untidy:
         index.segments.tidy(100)
 
 
-def test_a_stream_that_begins_anew_is_damage_when_its_rows_are_merged() -> None:
+def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged() -> None:
     store = Store(MemoryEngine())
     index = StreamIndex(1, store, 0)
     for number in range(1, segment_tree.MERGED_AT_ONCE + 1):
@@ -151,7 +151,7 @@ def test_a_stream_that_begins_anew_is_damage_when_its_rows_are_merged() -> None:
         index.thaw(number)
 
     with pytest.raises(DamagedError, match="stream 's' has a row at version 1"):
-        keep_in_order(index)
+        compact(index)
 
 
 def test_rows_of_one_hot_stream_are_written_in_slices() -> None:

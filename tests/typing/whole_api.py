@@ -1,7 +1,7 @@
-"""A user's program that calls everything there is, for mypy and pyright: it is checked, not run.
+"""A user's program that calls the whole public API. mypy and pyright check it; it is never run.
 
-`assert_type` says what each call gives. A `type: ignore` marks what users must be warned of; both checkers complain of
-one that is not needed, so a signature that became too wide is found as well.
+`assert_type` states each call's result type. A `type: ignore` marks a misuse that must be reported. Both checkers flag
+an unnecessary one, so a signature that has become too wide is found as well.
 """
 
 import asyncio

@@ -1,1 +1,1 @@
-"""What the tests in `tests/fuzz` share: how long to search, what to search with, and what to search in."""
+"""Shared settings, strategies and fixtures of the tests in `tests/fuzz`."""

@@ -1,6 +1,6 @@
-"""What other folders' tests have made for themselves: clusters, machines under an engine, a client without sockets.
+"""Helpers imported from other test folders: clusters, storage machines, and a client without sockets.
 
-They are loaded by their paths, because folders of tests are no packages.
+They are loaded by path, because test folders are not packages.
 """
 
 import sys

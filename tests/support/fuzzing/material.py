@@ -1,9 +1,9 @@
-"""What every fuzz test uses: how long to search, and the bytes to search with.
+"""Hypothesis settings and strategies that all fuzz tests share.
 
-`pytest` searches a little, the same each time. `HYPOTHESIS_PROFILE=long` searches for much longer, and elsewhere each
-time; what it finds is printed with the blob that reproduces it.
+By default each test tries a few examples, the same on every run. `HYPOTHESIS_PROFILE=long` tries many more, at random,
+and prints each failure with the blob that reproduces it.
 
-Make a strategy once, not within a composite: checking a new one takes longer than drawing from it.
+Create a strategy once, not inside a composite, because validating a new one takes longer than drawing from it.
 """
 
 import os
@@ -33,7 +33,7 @@ TEXTS = st.one_of(st.text(max_size=12), st.sampled_from(["", "\0", "a" * 255, "a
 
 
 def search(examples: int) -> settings:
-    """Return the settings of a fuzz test that tries so many examples, or a hundred times more in a long search."""
+    """Return the settings of a fuzz test that tries `examples` examples, or a hundred times more in a long run."""
     return settings(
         max_examples=examples * (LONG_FACTOR if LONG else 1),
         derandomize=not LONG,
@@ -44,7 +44,7 @@ def search(examples: int) -> settings:
 
 
 def refusal(attempt: Callable[[], object], *kinds: type[Exception]) -> str | None:
-    """Return what the error says that `attempt` raises, None where it raises none; any other kind is a failure."""
+    """Return the message of the error that `attempt` raises, or None. Errors of other kinds propagate."""
     try:
         attempt()
     except kinds as error:
@@ -53,7 +53,7 @@ def refusal(attempt: Callable[[], object], *kinds: type[Exception]) -> str | Non
 
 
 def peak_bytes(action: Callable[[], object]) -> int:
-    """Return how many bytes `action` needed at most at a time, beyond what there was before."""
+    """Return the peak number of bytes that `action` allocates."""
     tracemalloc.start()
     try:
         action()
@@ -62,7 +62,7 @@ def peak_bytes(action: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
-# Bytes that msgpack may meet.
+# Inputs for msgpack.
 
 SCALARS: st.SearchStrategy[Any] = st.one_of(
     st.none(), st.booleans(), NUMBERS, st.integers(-(1 << 63), -1), st.floats(), TEXTS, st.binary(max_size=12)
@@ -75,7 +75,7 @@ EXTENSIONS = st.one_of(  # which nobody sends
     st.builds(msgpack.ExtType, st.integers(0, 127), st.binary(max_size=4)),
     st.builds(msgpack.Timestamp, st.integers(0, 1 << 40), st.integers(0, 999_999_999)),
 )
-LIES = [  # headers of things that do not follow
+MALFORMED = [  # msgpack headers without their contents, and other invalid values
     b"\xdd\xff\xff\xff\xff",
     b"\xdc\xff\xff",
     b"\xdf\xff\xff\xff\xff",
@@ -89,20 +89,20 @@ LIES = [  # headers of things that do not follow
     b"\xa3\xed\xa0\x80",  # half a surrogate pair
     b"\xcb\x7f\xf8\x00\x00\x00\x00\x00\x00",  # not a number
     b"\xcb\x7f\xf0\x00\x00\x00\x00\x00\x00",  # infinity
-    b"\xc7\x0c\xff" + b"\xff" * 12,  # a timestamp of no time
+    b"\xc7\x0c\xff" + b"\xff" * 12,  # an invalid timestamp
     b"\x81\x01\x02",  # a map whose key is a number
 ]
 
 
 def nested(depth: int, header: bytes = b"\x91") -> bytes:
-    """Return an array in an array in an array."""
+    """Return arrays nested `depth` deep."""
     return header * depth + b"\xc0"
 
 
 RAW_VALUES: st.SearchStrategy[bytes] = st.one_of(
     VALUES.map(msgpack.packb),
     st.one_of(EXTENSIONS, st.lists(EXTENSIONS | SCALARS, max_size=4)).map(msgpack.packb),
-    st.sampled_from(LIES),
+    st.sampled_from(MALFORMED),
     st.builds(nested, st.sampled_from([10, 900, NESTING, 1023, 1100]), st.sampled_from([b"\x91", b"\x81\xa1k"])),
 )
 _INSERTED = st.binary(max_size=9) | RAW_VALUES
@@ -115,7 +115,7 @@ def raw_array(parts: list[bytes]) -> bytes:
 
 @st.composite
 def mutations(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
-    """Draw valid bytes with one to three accidents: bits flipped, cut short, repeated, or lies written into them."""
+    """Draw valid bytes with one to three mutations: a bit flip, truncation, repetition, insertion or overwrite."""
     data = bytearray(draw(valid))
     for _ in range(draw(st.integers(1, 3))):
         place = draw(st.integers(0, len(data)))
@@ -130,8 +130,8 @@ def mutations(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
             case "insert":
                 data[place:place] = draw(_INSERTED)
             case _:
-                lie = draw(st.sampled_from(LIES))
-                data[place : place + len(lie)] = lie
+                malformed = draw(st.sampled_from(MALFORMED))
+                data[place : place + len(malformed)] = malformed
     return bytes(data)
 
 
@@ -149,7 +149,7 @@ REPLICA_REPORTS = st.builds(
     voters=st.none() | TEXTS,
     in_sync=st.none() | TEXTS,
 )
-FITTING: dict[Any, st.SearchStrategy[Any]] = {  # what a field of each kind takes
+FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field type
     int: NUMBERS,
     str: st.text(max_size=20),
     bool: st.booleans(),
@@ -180,7 +180,7 @@ def classes_of(codec: Any) -> list[type[Any]]:
 
 
 def messages(kind: type[Any], **given: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """Draw messages of a class whose fields have the right types; `given` says more of some of them."""
+    """Draw messages of a class with well-typed fields. `given` overrides the strategies of some fields."""
     return st.builds(kind, **(_fitting(kind) | given))
 
 
@@ -192,7 +192,7 @@ def _fitting(kind: type[Any]) -> dict[str, st.SearchStrategy[Any]]:
 
 @cache
 def frames_with_a_wrong_field(kind: type[Any]) -> st.SearchStrategy[bytes]:
-    """Draw header frames in which one field, or the code, is anything at all."""
+    """Draw header frames in which one field, or the code, is an arbitrary value."""
     valid = messages(kind)
 
     @st.composite
@@ -217,11 +217,11 @@ def header_frames(codec: Any, kinds: list[type[Any]] | None = None) -> st.Search
 
 
 def nested_lies(size: int) -> bytes:
-    """Return arrays in arrays, each of which promises more items than msgpack is prepared to refuse at once."""
+    """Return nested array headers, each of which declares many items, but too few for msgpack to reject at once."""
     return (b"\xdd" + min(size, 10_000).to_bytes(4)) * (size // 5)
 
 
-EMPTIES = [b"\x90", b"\x80", b"\xc7\x00\x01"]  # an array, a map and an extension of nothing
+EMPTIES = [b"\x90", b"\x80", b"\xc7\x00\x01"]  # an empty array, map and extension
 
 
 def full_of(item: bytes, count: int, size: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Records as they stand in a log, right and wrong: what a faulty leader, or a forger, could have written."""
+"""Strategies for valid and invalid log records, such as a faulty leader or a forger could write."""
 
 from typing import Any
 
@@ -68,7 +68,7 @@ _GROUP_FIELDS: dict[int, Any] = {
 
 @st.composite
 def group_payloads(draw: st.DrawFn) -> list[Any]:
-    """Draw what a group's record holds, about positions up to 3; now and then a field is anything at all."""
+    """Draw a group record's payload for positions up to 3, occasionally with one arbitrary field."""
     code = draw(st.sampled_from([1, 1, 2, 2, 2, 2, 3, 4, 5]))
     payload = [code, 1, draw(st.sampled_from("aab")), *draw(_GROUP_FIELDS[code])]
     if draw(st.integers(0, 15)) == 15:
@@ -87,7 +87,7 @@ BODIES = st.lists(RECORDS, max_size=4).map(b"".join)
 
 @st.composite
 def odd_payloads(draw: st.DrawFn) -> list[Any]:
-    """Draw a run's or a refusal's fields with one or two that are anything at all."""
+    """Draw a run's or a refusal's fields with one or two that are arbitrary."""
     fields: list[Any] = list(draw(st.one_of(RUNS, REFUSALS)))
     for _ in range(draw(st.integers(1, 2))):
         fields[draw(st.integers(0, len(fields) - 1))] = draw(COLUMN)
@@ -95,7 +95,7 @@ def odd_payloads(draw: st.DrawFn) -> list[Any]:
 
 
 PAYLOADS = st.one_of(VALUES, st.lists(VALUES, min_size=6, max_size=9), odd_payloads())
-ODD_RECORDS = st.one_of(  # whole, and of a shape that no version writes
+ODD_RECORDS = st.one_of(  # complete, but of a shape that no version writes
     RAW_VALUES,
     PAYLOADS.map(lambda payload: msgpack.packb((1, 0, msgpack.packb(payload), b""))),
     st.lists(RAW_VALUES, max_size=5).map(raw_array),

@@ -1,4 +1,4 @@
-"""Arguments for the functions that have a native twin, by their names: one `USUAL` call each, and any `CALLS`."""
+"""Arguments for the functions with a native implementation: a typical call in `USUAL`, strategies in `CALLS`."""
 
 from array import array
 from collections.abc import Iterator
@@ -40,7 +40,7 @@ class Ids:
 
 @dataclass
 class Numbered:
-    """What is looked at of an `Append`, in a form that can be shown."""
+    """A stand-in for `Append` with the fields that are read, and a `repr`."""
 
     sequence: int
     single: Single | None
@@ -198,7 +198,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
 
 
 def at_limits(beyond: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
-    """Yield names and arguments of calls with something that is so many bytes beyond its limit."""
+    """Yield function names and arguments in which one value exceeds its limit by `beyond`."""
     stream = "s" * (STREAM_BYTES_MAX + beyond)
     yield "check_stream", (stream,)
     yield "are_plain_names", ([stream],)

@@ -1,4 +1,4 @@
-"""Appends one by one, for tests that speak the protocol by hand: into the columns that travel, and out of them."""
+"""Conversion between single appends and the wire's columns, for tests that send raw protocol messages."""
 
 from collections.abc import Sequence
 from itertools import accumulate
@@ -11,7 +11,7 @@ from rewind_cluster.columns import Events, pack_events, starts, unpack_events
 
 
 class AppendPart(NamedTuple):
-    """What one append wants of one stream. `events` are packed."""
+    """One append's part for one stream. `events` are packed."""
 
     stream: str
     expected: int
@@ -19,7 +19,7 @@ class AppendPart(NamedTuple):
 
 
 class AppendRequest(NamedTuple):
-    """One append. `open`: an earlier copy of it was sent and has not been answered."""
+    """One append. `open`: an earlier attempt was sent and has not been answered."""
 
     sequence: int
     open: bool
@@ -70,14 +70,14 @@ def unpack_batch(frames: Sequence[bytes]) -> list[AppendRequest]:
 
 
 def answers_by_number(answers: Sequence[Any]) -> list[list[Any]]:
-    """Return what `AppendsDone` tells, append by append: `[sequence, 0, [[version, position, timestamp], …]]` or as is.
+    """Return the answers of `AppendsDone` per append: `[sequence, 0, [[version, position, timestamp], …]]` or as is.
 
     The places are those of the last event of each part.
     """
-    told = []
+    by_number = []
     for answer in answers:
         if answer[1]:
-            told.append(list(answer))
+            by_number.append(list(answer))
             continue
         sequence, _, versions, position, timestamp, counts, parts = answer
         if isinstance(position, list):
@@ -88,12 +88,12 @@ def answers_by_number(answers: Sequence[Any]) -> list[list[Any]]:
                 [version, position + end - 1, timestamp + end - 1] for version, end in zip(versions, ends, strict=True)
             ]
         pieces = starts(parts, len(parts or versions))
-        told += [[number, 0, places[start:stop]] for number, (start, stop) in enumerate(pieces, sequence)]
-    return told
+        by_number += [[number, 0, places[start:stop]] for number, (start, stop) in enumerate(pieces, sequence)]
+    return by_number
 
 
 def again(answer: Sequence[Any]) -> list[Any]:
-    """Return what `answers_by_number` has told of one append as `AppendsDone` may tell it."""
+    """Convert one answer of `answers_by_number` back to the form of `AppendsDone`."""
     sequence, _, places = answer
     versions, positions, timestamps = (list(column) for column in zip(*places, strict=True))
     return [sequence, 0, versions, positions, timestamps, None, [len(places)]]

@@ -1,6 +1,6 @@
-"""The blocking and the asyncio store behind one set of names, so that a contract suite is written once.
+"""The blocking and the asyncio store behind one interface, so that a contract suite is written once.
 
-A suite adds what it calls besides. `pause` lets a moment pass, in loops that end by a condition or a deadline.
+A suite adds any further calls that it needs. `pause` sleeps briefly, for polling loops with a deadline.
 """
 
 import asyncio

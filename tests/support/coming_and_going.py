@@ -1,4 +1,4 @@
-"""The other end of a connection, for tests of sockets: a ROUTER that comes and goes."""
+"""The remote end of a connection, for socket tests: a ROUTER that can be stopped and restarted."""
 
 import zmq
 
@@ -6,7 +6,7 @@ PATIENCE_MS = 20_000
 
 
 class ComingAndGoing:
-    """A ROUTER that comes and goes at one address."""
+    """A ROUTER that can be stopped and restarted at one address."""
 
     def __init__(self) -> None:
         self.port = 0
@@ -14,11 +14,11 @@ class ComingAndGoing:
 
     @property
     def address(self) -> str:
-        """Where it is to be found."""
+        """Its address."""
         return f"127.0.0.1:{self.port}"
 
     def start(self) -> None:
-        """Come."""
+        """Bind the socket, to the same port as before if there was one."""
         self._context = zmq.Context()
         self.router = self._context.socket(zmq.ROUTER)
         if self.port:
@@ -27,10 +27,10 @@ class ComingAndGoing:
             self.port = self.router.bind_to_random_port("tcp://127.0.0.1")
 
     def stop(self) -> None:
-        """Go; whoever was connected is dropped."""
+        """Close the socket, which drops all connections."""
         self._context.destroy(0)
 
     def next(self) -> list[bytes]:
-        """Return the next message, and who sent it first."""
+        """Return the next message, with the sender's routing ID as its first frame."""
         assert self.router.poll(PATIENCE_MS)
         return self.router.recv_multipart()

@@ -1,11 +1,11 @@
-"""Logs made by hand, and bits flipped in what is stored, behind a node's back."""
+"""Hand-built logs, and corruption injected directly into a node's storage."""
 
 from rewind_cluster.entry import NO_DIGEST, Entry
 from rewind_node.storage.lmdb_engine import LmdbEngine
 
 
 def flip(host, table, key):
-    """Flip one bit of a stored value, behind the node's back."""
+    """Flip one bit of a stored value, directly in the engine."""
     value = bytearray(host.engine.get(table, key))
     value[len(value) // 2] ^= 1
     host.engine.put(table, [(key, bytes(value))])
@@ -13,7 +13,7 @@ def flip(host, table, key):
 
 
 def on_disk(engine, path):
-    """Return an engine on disk that holds what one in memory does."""
+    """Return an on-disk copy of an in-memory engine."""
     disk = LmdbEngine.open(path, map_bytes=1 << 22)
     for table in engine.tables():
         disk.create_table(table)

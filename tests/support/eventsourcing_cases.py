@@ -1,7 +1,7 @@
-"""The test cases that the library `eventsourcing` ships for stores, as they are, with what each asks to be told.
+"""The store test cases that the library `eventsourcing` ships, unchanged, with the hooks that each requires.
 
-A file that imports them gives the fixture `url`. The library's modules are imported and not their classes, or pytest
-would collect the abstract ones.
+A file that imports them provides the fixture `url`. The library's modules are imported instead of their classes,
+because pytest would otherwise collect the abstract ones.
 """
 
 import gc
@@ -151,7 +151,7 @@ class TestProjectionOfAggregates(OnRewind, projection.AggregateEventCountersProj
 
 
 class TestProjectionOfDecisions(OnRewind, projection.TaggedDecisionCountersProjectionTestCase):
-    """Only the view is Rewind's here: it keeps no applications with dynamic consistency boundaries."""
+    """Only the view is Rewind's here: it does not support applications with dynamic consistency boundaries."""
 
     view_class = Counters
     env: ClassVar = {

@@ -72,7 +72,7 @@ class FakeGroup:
         self.attempts = {each: count for each, count in self.attempts.items() if each not in self.settled}
 
     def charge(self, head: int) -> None:
-        """Count a failure against what the last owner may have had in hand; the next has nothing in hand yet."""
+        """Count a failure against the event that the previous owner may have been processing."""
         suspects = (each for each in range(1, head + 1) if each not in self.settled)
         found = next((each for each in suspects if not self.attempts.get(each, (0, False))[1]), None)
         if found is not None:
@@ -123,7 +123,7 @@ class FakeGroups:
         return AssignmentIs(message.request, sorted(assigned), len(members), next(unlike, ""))
 
     def assignment(self, context: int, name: str) -> dict[bytes, list[int]]:
-        """Return who should have what: fair shares, and whoever has something keeps it within its share."""
+        """Return each member's partitions: equal shares, in which members keep those that they already hold."""
         members = self.members.get((context, name), {})
         owned = next((at for number, at in self._cluster.contexts.values() if number == context), None)
         partitions = list(self._cluster.partitions) if owned is None else [owned]

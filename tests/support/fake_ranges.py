@@ -1,6 +1,6 @@
-"""What fake nodes tell of events by position: ranges, and subscriptions with credit and signs of life.
+"""Reads by position on fake nodes: ranges, and subscriptions with credit and heartbeats.
 
-A node may be told to see no further than a position, to say nothing, or to spoil what it sends.
+A test can make a node lag at a position, stay silent, or corrupt what it sends.
 """
 
 from collections.abc import Callable, Iterator
@@ -116,8 +116,8 @@ class FakeFeeds:
         self._node = node
         self.served: dict[tuple[bytes, int], FakeSubscription] = {}
         self.unconsumed_max = 0
-        self.mute = False  # says nothing of subscriptions, not even that it lives
-        self.muted: set[int] = set()  # partitions of whose subscriptions it says nothing
+        self.mute = False  # sends nothing for subscriptions, not even heartbeats
+        self.muted: set[int] = set()  # partitions for whose subscriptions it sends nothing
         self.ending: SubscriptionEnded | None = None  # what every new subscription is answered with
         self.spoil: Callable[[EventsAre, bytes], list[Frames]] | None = None  # what is sent in place of a message
 

@@ -1,4 +1,4 @@
-"""Nodes that start as copies of a process that has imported their code: imports are most of what a short node costs.
+"""A fork server for nodes, because imports are most of the cost of a short-lived node.
 
 Within `forked_nodes` a `Popen` of `python -P -m rewind_node` gets such a copy. It is the caller's own child, with the
 arguments, environment and streams that were asked for, and runs the shipped `__main__`. Any other command, and a node
@@ -6,7 +6,7 @@ that needs another interpreter state than the server has, is started in the usua
 
 Copies share the server's string hashes, limits and umask, and all die with the test's process.
 
-    test ── server       waits for orders, and forks twice for each, so that the test adopts the node
+    test ── server       waits for requests, and forks twice for each, so that the test adopts the node
         └── node
             └── spare    forked before the node has threads or files; becomes its admin process
 """
@@ -33,15 +33,15 @@ from rewind_node.local.local_cluster import PROGRAM as NODE
 from rewind_node.local.parent_death import PR_SET_PDEATHSIG, dying_with_this_process
 
 PR_SET_CHILD_SUBREAPER = 36
-ORDER_BYTES_MAX = 1 << 17
+REQUEST_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 8
-READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ")  # variables that a running interpreter does not look at again
+READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ")  # variables that the interpreter reads only at startup
 
 prctl = ctypes.CDLL(None).prctl
 
 
-class Order(NamedTuple):
-    """A program to become. `numbers`: those that its descriptors get, which are sent along."""
+class SpawnRequest(NamedTuple):
+    """A request to start a program. `numbers`: the target numbers of the descriptors that are sent with it."""
 
     command: list[str]
     directory: str
@@ -49,12 +49,12 @@ class Order(NamedTuple):
     numbers: list[int]
     new_session: bool
 
-    def send(self, line: socket.socket, descriptors: list[int]) -> None:
-        socket.send_fds(line, [json.dumps(self).encode()], descriptors)
+    def send(self, channel: socket.socket, descriptors: list[int]) -> None:
+        socket.send_fds(channel, [json.dumps(self).encode()], descriptors)
 
 
-def _divert(start: Callable[[Order, list[int]], int | None]) -> Any:
-    """Let `Popen` ask `start` first, which returns a child's ID or declines. Return what `Popen` called before."""
+def _patch_popen(start: Callable[[SpawnRequest, list[int]], int | None]) -> Any:
+    """Patch `Popen` to try `start` first, which returns a process ID or None. Return the original function."""
     usual = subprocess._fork_exec
 
     def fork_exec(*arguments: Any) -> int:
@@ -66,10 +66,10 @@ def _divert(start: Callable[[Order, list[int]], int | None]) -> Any:
         streams = {number: number if given == -1 else given for number, given in enumerate((stdin, stdout, stderr))}
         streams |= {number: number for number in kept if number != failures}
         environment = dict(os.environ if variables is None else (os.fsdecode(each).split("=", 1) for each in variables))
-        order = Order(
+        request = SpawnRequest(
             [*map(os.fsdecode, command)], os.path.realpath(directory or "."), environment, [*streams], session
         )
-        return start(order, [*streams.values()]) or usual(*arguments)
+        return start(request, [*streams.values()]) or usual(*arguments)
 
     subprocess._fork_exec = fork_exec
     return usual
@@ -82,109 +82,109 @@ def _start_settings(environment: dict[str, str]) -> dict[str, str]:
 @contextmanager
 def forked_nodes() -> Iterator[None]:
     """Have this process start its nodes from a server of its own."""
-    line, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    channel, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
     wrapper, settings, lock = dying_with_this_process([]), _start_settings(dict(os.environ)), Lock()
 
-    def start(order: Order, descriptors: list[int]) -> int | None:
-        command = order.command[len(wrapper) :] if order.command[: len(wrapper)] == wrapper else order.command
-        if tuple(command[: len(NODE)]) != NODE or _start_settings(order.environment) != settings:
+    def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
+        command = request.command[len(wrapper) :] if request.command[: len(wrapper)] == wrapper else request.command
+        if tuple(command[: len(NODE)]) != NODE or _start_settings(request.environment) != settings:
             return None
-        answer, answering = socket.socketpair()  # its own, which ends with a copy that fails
+        answer, answering = socket.socketpair()  # one per request, so that it closes if the fork fails
         with lock, answer:
-            prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only meanwhile: nobody here would reap other orphans
+            prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only temporarily: nothing here would reap other orphans
             try:
                 with answering:
-                    order._replace(command=command).send(line, [*descriptors, answering.fileno()])
-                return int(answer.recv(ORDER_BYTES_MAX))
+                    request._replace(command=command).send(channel, [*descriptors, answering.fileno()])
+                return int(answer.recv(REQUEST_BYTES_MAX))
             finally:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     with far_end:
         command = dying_with_this_process([sys.executable, "-P", __file__, str(far_end.fileno())])
-        # Pipes, for Python asks only once whether its streams can seek.
+        # Pipes, because Python checks only once whether its streams are seekable.
         server = subprocess.Popen(command, pass_fds=[far_end.fileno()], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    with server, line:
-        usual = _divert(start)
+    with server, channel:
+        usual = _patch_popen(start)
         try:
             yield
         finally:
             subprocess._fork_exec = usual
 
 
-def _receive(line: socket.socket) -> tuple[Order, list[int]]:
-    """Return the next order with its descriptors; end this process when no more can come."""
-    packed, descriptors, *_ = socket.recv_fds(line, ORDER_BYTES_MAX, DESCRIPTORS_MAX)
+def _receive(channel: socket.socket) -> tuple[SpawnRequest, list[int]]:
+    """Return the next request with its descriptors. Exit when the socket is closed."""
+    packed, descriptors, *_ = socket.recv_fds(channel, REQUEST_BYTES_MAX, DESCRIPTORS_MAX)
     if not packed:
         os._exit(0)
-    return Order(*json.loads(packed)), descriptors
+    return SpawnRequest(*json.loads(packed)), descriptors
 
 
-def _take_on(order: Order, descriptors: list[int]) -> None:
-    """Give this process what `Popen` would have given a new one."""
-    aside = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, max(order.numbers) + 1) for descriptor in descriptors]
+def _configure_process(request: SpawnRequest, descriptors: list[int]) -> None:
+    """Set this process's descriptors, directory, environment and arguments as `Popen` would have."""
+    aside = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, max(request.numbers) + 1) for descriptor in descriptors]
     for descriptor in descriptors:
         os.close(descriptor)
-    for descriptor, number in zip(aside, order.numbers, strict=True):
+    for descriptor, number in zip(aside, request.numbers, strict=True):
         os.dup2(descriptor, number)
         os.close(descriptor)
-    os.chdir(order.directory)
+    os.chdir(request.directory)
     os.environ.clear()
-    os.environ.update(order.environment)
-    sys.argv[1:] = order.command[len(NODE) :]
+    os.environ.update(request.environment)
+    sys.argv[1:] = request.command[len(NODE) :]
 
 
-def _serve(line: socket.socket) -> tuple[Order, list[int]]:
-    """Fork for each order. Returns only in the copies, once the test has adopted them."""
+def _serve(channel: socket.socket) -> tuple[SpawnRequest, list[int]]:
+    """Fork for each request. Return only in the forked nodes, once the test has adopted them."""
     test = os.getppid()
     while True:
-        order, descriptors = _receive(line)
+        request, descriptors = _receive(channel)
         if not os.fork():
             break
         os.wait()
         for descriptor in descriptors:
             os.close(descriptor)
-    go_between = os.getpid()
+    intermediate = os.getpid()
     if os.fork():
         os._exit(0)
-    while os.getppid() == go_between:
+    while os.getppid() == intermediate:
         time.sleep(0.001)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != test:
         os._exit(1)
-    if order.new_session:
+    if request.new_session:
         os.setsid()
-    with line, socket.socket(fileno=descriptors.pop()) as answering:
+    with channel, socket.socket(fileno=descriptors.pop()) as answering:
         answering.send(str(os.getpid()).encode())
-    return order, descriptors
+    return request, descriptors
 
 
 def _keep_a_spare() -> None:
-    """Fork what becomes this node's first admin process."""
-    line, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    """Fork the process that becomes this node's first admin process."""
+    channel, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if not (spare := os.fork()):
-        line.close()
+        channel.close()
         with far_end:
-            ordered = _receive(far_end)
-        _take_on(*ordered)
+            received = _receive(far_end)
+        _configure_process(*received)
         sys.exit(import_module(ADMIN[-1]).main())
     far_end.close()
 
-    def start(order: Order, descriptors: list[int]) -> int | None:
-        if tuple(order.command[: len(ADMIN)]) != ADMIN:
+    def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
+        if tuple(request.command[: len(ADMIN)]) != ADMIN:
             return None
         subprocess._fork_exec = usual
-        with line:
-            order.send(line, descriptors)
+        with channel:
+            request.send(channel, descriptors)
         return spare
 
-    usual = _divert(start)
+    usual = _patch_popen(start)
 
 
 if __name__ == "__main__":
     for module in ("rewind_node.cli", "rewind_node.server", ADMIN[-1]):
         import_module(module)
     gc.freeze()  # a collection would write to every page, which the copies share
-    _take_on(*_serve(socket.socket(fileno=int(sys.argv[1]))))
+    _configure_process(*_serve(socket.socket(fileno=int(sys.argv[1]))))
     if sys.argv[1:2] == ["run"]:
         _keep_a_spare()
     runpy.run_module(NODE[-1], run_name="__main__")

@@ -1,4 +1,4 @@
-"""Members of consumer groups in a lab: several in one core, each with an application that takes what comes."""
+"""Consumer group members for the client's `Lab`: several in one core, each with a scripted application."""
 
 from collections.abc import Iterable
 from contextlib import nullcontext
@@ -36,7 +36,7 @@ class Worker:
         return [each.event for each in self.taken]
 
     def take(self, count: int | None = None) -> list[Delivery]:
-        """Take what is handed out, all or so many, and leave it in hand."""
+        """Take all available deliveries, or up to `count`, without settling them."""
         taken = []
         while (count is None or len(taken) < count) and (held := self.deliveries.take()) is not None:
             taken.append(Delivery(self, self.deliveries, held))
@@ -44,7 +44,7 @@ class Worker:
         return taken
 
     def work(self) -> list[Delivery]:
-        """Take and acknowledge one after the other, as long as something is handed out or comes without time."""
+        """Take and acknowledge deliveries one by one, until no more arrive without time passing."""
         done = []
         while found := self.take(1):
             done += found
@@ -65,12 +65,12 @@ class Worker:
         self._lab.core.groups.leave(self.deliveries, self._lab.now_us)
 
     def end_with(self, error: BaseException, *, guess: bool = True) -> None:
-        """Leave as the end of a `with` block does that an exception leaves."""
+        """Leave the group as when an exception ends its `with` block."""
         self.deliveries.fail(error, Delivery, guess=guess)
         self.leave()
 
     def die(self) -> None:
-        """Vanish without a word."""
+        """Disappear without leaving the group, as in a crash."""
         self._lab.core.groups.forget(self.deliveries, self._lab.now_us)
 
 
@@ -83,7 +83,7 @@ def add(lab: Any, *streams: str, kind: str = "T", data: bytes = b"") -> None:
 
 
 def said(lab: Any, kind: type[Any]) -> list[Any]:
-    """Return what nodes heard of a kind."""
+    """Return the messages of one type that the nodes have received."""
     return [message for node in lab.cluster.nodes for message in node.hears if isinstance(message, kind)]
 
 

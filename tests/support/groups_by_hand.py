@@ -1,4 +1,4 @@
-"""Consumer groups for tests that speak the protocol by hand: a member, and what operators ask."""
+"""Raw consumer group requests for protocol tests: those of a member and those of an operator."""
 
 from typing import Any
 
@@ -51,7 +51,7 @@ class ByHand:
 
 
 class Member(ByHand):
-    """One member, as far as one partition goes. It remembers its epoch."""
+    """One member in one partition. It remembers its epoch."""
 
     def __init__(self, client: Any, partition: int, number: int = 1, group: str = GROUP) -> None:
         super().__init__(client, partition, group)
@@ -84,30 +84,30 @@ class Member(ByHand):
         epoch: int | None = None,
         host: Any = None,
     ) -> SettledIs | Code:
-        """Say how deliveries ended."""
+        """Send a settlement."""
         epoch = self.epoch if epoch is None else epoch
         fields = (self.group, epoch, list(settled), list(attempts), list(parks), list(replayed), release)
         return self.ask(SettleGroup, *fields, host=host)  # type: ignore[no-any-return] # the same
 
     def attend(self, coordinator: int, holds: Any = (), *, leaving: bool = False) -> list[int]:
-        """Ask the coordinator what to have."""
+        """Ask the coordinator for this member's partitions."""
         fields = (self.group, self.id, f"member {self.id[0]}", list(holds), leaving)
         answer = self.ask(AttendGroup, *fields, partition=coordinator)
         assert isinstance(answer, AssignmentIs), self.refusal
         return list(answer.partitions)
 
     def keep_alive(self, turns: int) -> None:
-        """Let time pass, with a sign of life each second."""
+        """Let time pass, with a heartbeat each second."""
         for _ in range(turns // PING_TURNS):
             self.client.cluster.turns(PING_TURNS)
             assert isinstance(self.settle(), SettledIs), self.refusal
 
 
 class Operator(ByHand):
-    """What operators ask."""
+    """An operator's requests."""
 
     def row(self) -> GroupRow | None:
-        """Return what is told of the group."""
+        """Return the group's row, or None if it does not exist."""
         answer = self.ask(ListGroups, self.group)
         assert isinstance(answer, GroupsAre), self.refusal
         rows = unpack_rows_of(GroupRow, answer.groups)
@@ -123,15 +123,15 @@ class Operator(ByHand):
         return unpack_rows_of(ParkedRow, answer.parked) if isinstance(answer, ParkedAre) else answer
 
     def replay(self, positions: Any = None, *, discard: bool = False) -> int | Code:
-        """Have parked events delivered once more."""
+        """Replay or discard parked events."""
         answer = self.ask(ReplayParked, self.group, positions, discard)
         return answer.count if isinstance(answer, GroupDone) else answer
 
     def reset(self, checkpoint: int) -> GroupDone | Code:
-        """Put the checkpoint elsewhere."""
+        """Move the group's checkpoint."""
         return self.ask(ResetGroup, self.group, checkpoint)  # type: ignore[no-any-return] # what `ask` returns
 
     def delete(self) -> int | Code:
-        """Forget the group."""
+        """Delete the group."""
         answer = self.ask(DeleteGroup, self.group)
         return answer.count if isinstance(answer, GroupDone) else answer

@@ -1,4 +1,4 @@
-"""A node's HTTP without a process: snapshots, requests to the application, and a server in the test's own loop."""
+"""A node's HTTP API in the test's process: snapshots, direct ASGI requests, and a server in the test's loop."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ def snapshot(*, reasons: tuple[str, ...] = (), tokens: Any = (), **status: objec
 
 
 def application(state: State, overhear: Callable[[Any], None] = lambda _: None, **options: Any) -> Application:
-    """Return the application before a node that has `CONTEXTS`, and finds nothing in them."""
+    """Return the application, backed by a fake node that has `CONTEXTS` and answers other lookups with 404."""
 
     def send(packed: bytes) -> None:
         overhear(said := LOOKUP_CODEC.decode(packed))
@@ -77,7 +77,7 @@ async def request(app: Application, target: str, method: str = "GET", scheme: st
 
 
 class Http:
-    """HTTP in this process, and connections to it."""
+    """An HTTP server in this process, and connections to it."""
 
     def __init__(self, app: Application, certificate: Certificate | None = None) -> None:
         self._server = Server(app, certificate)

@@ -1,6 +1,6 @@
-"""Changes of one vote or one member, which consensus allows beside the joint ones that the controller makes.
+"""Single-server membership changes, which the Raft core allows besides the controller's joint consensus.
 
-Whether a step may follow is for the leader to say, see `Membership.check_change`.
+The leader decides whether a step is allowed: see `Membership.check_change`.
 """
 
 from rewind_cluster.raft.membership import Membership

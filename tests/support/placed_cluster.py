@@ -1,4 +1,4 @@
-"""A map whose controller does what is due, and whose groups arrive in any order: no replica, no time, no network."""
+"""A cluster map with its controller, for placement tests. Moves finish in any order, without time or network."""
 
 from collections import Counter
 from random import Random
@@ -21,7 +21,7 @@ def node(name: str, level: int = levels.PROGRAM, node_id: str = "", **labels: st
 
 
 class PlacedCluster:
-    """Partition 0's log and map, and who answers."""
+    """Partition 0's log and map, and the state of the nodes as the controller sees it."""
 
     def __init__(self, *nodes: NodeInfo, partitions: int = 16, replicas: int = 3) -> None:
         self.map = ClusterMap(Founding("cluster", partitions, replicas, nodes))
@@ -30,7 +30,7 @@ class PlacedCluster:
         self.cuts: set[tuple[str, str]] = set()
         self.room: dict[str, int] = {}
         self.sizes: dict[int, int] = {}
-        self.complete: set[Any] = set()  # of partitions and replica IDs, and so is the next
+        self.complete: set[Any] = set()  # pairs of partition and replica ID, as in `lost`
         self.lost: set[Any] = set()
         self.copies = 0
         self.write(*self.map.first_changes())
@@ -56,7 +56,7 @@ class PlacedCluster:
         return Situation(self.map, (), **known, complete=self.complete, lost=self.lost, cuts=self.cuts)
 
     def step(self) -> list[Change]:
-        """Let the controller do what is due, and check what holds of each of its steps."""
+        """Let the controller make its next changes, and check the invariants of each."""
         changes = next_changes(self.situation)
         for change in changes:
             if isinstance(change, Place):
@@ -67,26 +67,26 @@ class PlacedCluster:
 
     def _check(self, place: Place) -> None:
         known = self.map.placement(place.partition).nodes
-        comers = set(place.nodes) - set(known)
+        added = set(place.nodes) - set(known)
         assert len(set(place.nodes)) == len(place.nodes)
         assert len(place.nodes) % 2 == 1
-        assert all(self.map.state(each) is NodeState.ACTIVE and each not in self.silent for each in comers)
-        self.copies += len(comers)
+        assert all(self.map.state(each) is NodeState.ACTIVE and each not in self.silent for each in added)
+        self.copies += len(added)
 
     def check_limits(self) -> None:
-        """Assert that no node gets or sends more copies than it should."""
+        """Assert that no node receives or sends more replicas at once than the limits allow."""
         into: Counter[str] = Counter()
         out: Counter[str] = Counter()
         for partition in self.map.moving:
             old = self.map.settled(partition)
-            comers = set(self.map.placement(partition).nodes) - set(old.nodes)
-            into.update(comers)
-            out[next(each for each in old.nodes if each not in self.silent)] += len(comers)
+            added = set(self.map.placement(partition).nodes) - set(old.nodes)
+            into.update(added)
+            out[next(each for each in old.nodes if each not in self.silent)] += len(added)
         assert max(into.values(), default=0) <= COPIES_IN_MAX
         assert max(out.values(), default=0) <= COPIES_OUT_MAX
 
     def run(self, random: Random) -> None:
-        """Go on until nothing is due and all groups have arrived."""
+        """Run until the controller has no more changes and all moves have finished."""
         for _ in range(STEPS_MAX):
             changes = self.step()
             self.check_limits()
@@ -95,7 +95,7 @@ class PlacedCluster:
                 self.settle(random.choice(moving))
             if not changes and not moving:
                 return
-        raise AssertionError("it does not end")
+        raise AssertionError("placement does not converge")
 
     def replicas(self) -> Counter[str]:
         return Counter(each for partition in self.map.partitions for each in self.map.placement(partition).nodes)

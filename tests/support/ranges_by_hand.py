@@ -1,4 +1,4 @@
-"""Ranges of events for tests that speak the protocol by hand: reading by position, and subscribing."""
+"""Raw reads by position and raw subscriptions, for protocol tests."""
 
 from typing import Any, NamedTuple
 
@@ -68,7 +68,7 @@ def events_in(frame: bytes, first: int, last: int, *, reverse: bool = False) -> 
 
 
 def read_all(client: Any, host: Any, partition: int, *, after: int | None = None, **wanted: Any) -> list[Seen]:
-    """Read to the end, range by range, and verify that they join."""
+    """Read to the end, range by range, and verify that the ranges are contiguous."""
     asked = {"context": 1, "count": 4096, "size": 1 << 20, "types": None, "prefix": "", "reverse": False, "fresh": True}
     asked |= wanted
     seen: list[Seen] = []
@@ -88,7 +88,7 @@ def read_all(client: Any, host: Any, partition: int, *, after: int | None = None
 
 
 class Subscriber:
-    """One subscription by hand: it verifies that ranges join, and consumes when it is told to."""
+    """A raw subscription. It verifies that ranges are contiguous, and returns credit only on request."""
 
     def __init__(self, client: Any, number: int = 1) -> None:
         self.client = client
@@ -115,13 +115,13 @@ class Subscriber:
         return self
 
     def resume(self, host: Any, partition: int, **wanted: Any) -> "Subscriber":
-        """Subscribe anew, at another host perhaps, from where this one has come to."""
+        """Subscribe again from the current position, possibly at another host."""
         self.number += 1000
         self.client.hello(host)
         return self.subscribe(host, partition, after=self.through, **wanted)
 
     def take(self) -> "Subscriber":
-        """Take in what has arrived."""
+        """Process the messages that have arrived."""
         left = []
         for sender, message, frames in self.client.received:
             if getattr(message, "subscription", None) != self.number or sender is not self.host:
@@ -142,11 +142,11 @@ class Subscriber:
         self.through, self.position = message.through, message.position
 
     def consume(self) -> None:
-        """Tell the node that everything taken in has been consumed."""
+        """Report to the node that all received events have been consumed."""
         self.client.send(self.host, Consumed(self.number, self.through))
 
     def follow(self, count: int, turns: int = 20_000) -> list[Seen]:
-        """Consume until so many events have arrived, or the subscription has ended."""
+        """Consume until `count` events have arrived, or the subscription has ended."""
         cluster = self.client.cluster
         for turn in range(turns):
             before = len(self.seen)

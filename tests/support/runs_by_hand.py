@@ -1,4 +1,4 @@
-"""Runs of appends as a client packs them, sent by hand to a host of the tests' clusters."""
+"""Runs of appends as a client packs them, sent as raw messages to a host of a test cluster."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -39,10 +39,10 @@ def send(
 
 
 def answers(client: Any, count: int) -> dict[int, Any]:
-    """Wait for so many answers and return them by number, without the code of what took effect."""
-    told: dict[int, Any] = {}
-    while len(told) < count:
+    """Wait for `count` answers and return them by sequence number: versions and positions, or an error code."""
+    by_number: dict[int, Any] = {}
+    while len(by_number) < count:
         message, _ = client.await_message(lambda message: isinstance(message, AppendsDone))
         for number, code, *rest in answers_by_number(message.answers):
-            told[number] = [place[:2] for place in rest[0]] if code == Code.OK else Code(code)
-    return dict(sorted(told.items()))
+            by_number[number] = [place[:2] for place in rest[0]] if code == Code.OK else Code(code)
+    return dict(sorted(by_number.items()))

@@ -1,4 +1,4 @@
-"""Rows of streams by hand: put into the store as checkpoints put them."""
+"""Hand-built stream index rows, written to the store as an index checkpoint writes them."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,7 +10,7 @@ Rows = Mapping[str, Sequence[StreamRow]]
 
 
 def segments_of(store: Store, applied: int = 0, partition: int = 1) -> StreamSegments:
-    """Return a partition's segments as they are found at a start, with the mark that they should lead to."""
+    """Return a partition's segments as loaded at startup, for the applied index `applied`."""
     return StreamSegments(partition, store.engine, applied)
 
 
@@ -27,5 +27,5 @@ def put_segment(segments: StreamSegments, rows: Rows, *, context: int = 1, throu
 
 
 def run_of(first_version: int, count: int, *, index: int = 1) -> list[StreamRow]:
-    """Return rows of one event each that follow each other, in entries that do, too."""
+    """Return consecutive rows of one event each, in consecutive entries."""
     return [StreamRow(first_version + number, 1, index + number, 0, 9) for number in range(count)]

@@ -1,16 +1,16 @@
-"""A slow line in simulated time: a message arrives when its last byte has, and the kernel tells of the bytes."""
+"""A slow network link in simulated time: a message arrives with its last byte, and the kernel reports progress."""
 
 from collections.abc import Sequence
 
 from rewind.core.connection import Traffic
 
 
-class Way:
+class Direction:
     """One direction: messages in order, each taking the time that its bytes take."""
 
     def __init__(self, bytes_per_s: int) -> None:
         self._bytes_per_s = bytes_per_s
-        self._under_way: list[tuple[int, list[bytes]]] = []
+        self._in_flight: list[tuple[int, list[bytes]]] = []
         self._free_us = 0
         self._bytes = 0
 
@@ -18,28 +18,28 @@ class Way:
         size = sum(map(len, frames))
         self._bytes += size
         self._free_us = max(now_us, self._free_us) + size * 1_000_000 // self._bytes_per_s
-        self._under_way.append((self._free_us, list(frames)))
+        self._in_flight.append((self._free_us, list(frames)))
 
     def take(self, now_us: int) -> list[list[bytes]]:
         """Return what has arrived."""
-        taken = [frames for at_us, frames in self._under_way if at_us <= now_us]
-        del self._under_way[: len(taken)]
+        taken = [frames for at_us, frames in self._in_flight if at_us <= now_us]
+        del self._in_flight[: len(taken)]
         return taken
 
     def next_us(self) -> int | None:
         """Return when the next message arrives."""
-        return self._under_way[0][0] if self._under_way else None
+        return self._in_flight[0][0] if self._in_flight else None
 
     def is_busy(self, now_us: int) -> bool:
         return now_us < self._free_us
 
     def carried(self, now_us: int) -> int:
-        """Return how many bytes have arrived, those of a message that is on its way among them."""
+        """Return how many bytes have arrived, including those of a partly transmitted message."""
         return self._bytes - max(0, self._free_us - now_us) * self._bytes_per_s // 1_000_000
 
 
 class SlowLine:
-    """The line to one address. `cut` stops it: both ends believe that the connection stands."""
+    """The link to one address. After `cut` nothing passes, but both ends believe that they are connected."""
 
     def __init__(self, bytes_per_s: int, now_us: int) -> None:
         self._bytes_per_s = bytes_per_s
@@ -48,11 +48,11 @@ class SlowLine:
         self.hang_up()
 
     def hang_up(self) -> None:
-        """Forget what is on its way: the connection has ended."""
-        self.up, self.down = Way(self._bytes_per_s), Way(self._bytes_per_s)
+        """Drop everything in flight, because the connection has closed."""
+        self.up, self.down = Direction(self._bytes_per_s), Direction(self._bytes_per_s)
 
     def cut(self, now_us: int) -> None:
-        """Let nothing pass any more."""
+        """Block all traffic from now on."""
         self._cut_us = now_us
 
     @property
@@ -60,7 +60,7 @@ class SlowLine:
         return self._cut_us is not None
 
     def traffic(self, now_us: int, *, is_stopped: bool) -> Traffic:
-        """Return what the client's kernel tells. `is_stopped`: the node's program is, and answers no heartbeats."""
+        """Return the client's kernel statistics. `is_stopped`: the node is suspended and answers no heartbeats."""
         seen_us = now_us if self._cut_us is None else self._cut_us
         # Heartbeats come back at once, unless they wait behind what is being sent.
         if self.down.is_busy(seen_us) or not (is_stopped or self.up.is_busy(seen_us)):

@@ -1,4 +1,4 @@
-"""Peers that do not belong to the cluster, and what they say, for tests of the core."""
+"""Unknown peers and their messages, for tests of the node's core."""
 
 import msgpack
 
@@ -7,15 +7,15 @@ from rewind_cluster.peer_messages import PEER_CODEC, PeerHello
 
 
 def peer_says(host, *messages, route=b"stranger"):
-    """Let an unknown peer send messages to a host, on a route of this name; a tuple is a header frame in the raw."""
-    route = b"\0" + route  # as ZeroMQ draws them
+    """Send messages to a host from an unknown peer on `route`. A tuple is sent as a raw header frame."""
+    route = b"\0" + route  # like the routing IDs that ZeroMQ generates
     for message in messages:
         frame = msgpack.packb(message) if isinstance(message, tuple) else PEER_CODEC.encode(message)
         host.inbox.append(lambda node, frame=frame: node.peer_protocol.received(route, [frame]))
 
 
 def peer_hello(cluster, node, *, clock=0, founding=None, cluster_id=None, seeds=None):
-    """Return the hello of a node that was started beside the cluster, or of one of its own on another connection."""
+    """Return the hello of a node outside the cluster, or of a member on another connection."""
     nonces = {host.node_id: host.state.nonce for host in cluster.hosts if host.node is not None}
     own = cluster.hosts[0].state.cluster_id if cluster_id is None else cluster_id
     seeds = list(cluster.seeds) if seeds is None else seeds

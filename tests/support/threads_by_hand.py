@@ -1,15 +1,15 @@
-"""Calls of a store that are made in threads of their own, because they are to wait."""
+"""Helpers that run blocking store calls in threads of their own."""
 
 import threading
 from collections.abc import Callable
 
 import rewind
 
-CallInThread = tuple[threading.Thread, list[object]]  # and what the call gave or raised, once it has ended
+CallInThread = tuple[threading.Thread, list[object]]  # the list receives the call's result or error
 
 
 def in_a_thread(call: Callable[[], object]) -> CallInThread:
-    """Make a call in a thread, which does not keep the tests from ending."""
+    """Make a call in a daemon thread."""
     ends: list[object] = []
 
     def run() -> None:
@@ -24,7 +24,7 @@ def in_a_thread(call: Callable[[], object]) -> CallInThread:
 
 
 def submit_with_callback(store: rewind.Store, stream: str, callback: Callable[[object], None]) -> None:
-    """Have the store's own thread call back after an append: a future that is done already would call in this one."""
+    """Submit an append whose callback runs in the store's thread; a finished future would run it in this one."""
     is_added = threading.Event()
     store._engine.tell(lambda _: is_added.wait())
     store.submit(stream, rewind.NewEvent("T", b"")).add_done_callback(callback)

@@ -1,4 +1,4 @@
-"""An event loop whose time passes as fast as its tasks allow: a sleep of an hour is over at once, and exactly."""
+"""An event loop on virtual time: a sleep of an hour returns at once, with the clock exactly an hour later."""
 
 import asyncio
 import selectors
@@ -9,7 +9,7 @@ Result = TypeVar("Result")
 
 
 class _Selector(selectors.SelectSelector):
-    """Does not wait, and tells how long it would have."""
+    """A selector that adds up its timeouts instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()

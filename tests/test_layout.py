@@ -1,4 +1,4 @@
-"""The layout: source files know each other in no circle and never through a wall, and no folder is crowded."""
+"""The layout: imports follow the layers and form no cycle, and no folder has too many entries."""
 
 import ast
 from collections.abc import Iterator
@@ -11,17 +11,54 @@ PACKAGES = ("cluster/rewind_cluster", "node/rewind_node", "client/rewind")
 TOP_FOLDERS = ("client", "cluster", "deploy", "node", "tests")  # beside them lie environments, builds and nodes' data
 ENTRIES_MAX = 30  # files and folders in a folder: more are not taken in at a glance
 
-WALLS = {  # what begins so imports nothing that begins so
-    "rewind_cluster": ("rewind", "rewind_node"),
-    "rewind_node": ("rewind",),
-    "rewind": ("rewind_node",),
-    "rewind_node.storage": ("rewind_node.clients", "rewind_node.partition", "rewind_node.peers", "rewind_node.state"),
-    "rewind_node.partition": ("rewind_node.peers", "rewind_node.replicas", "rewind_node.state"),
-    "rewind.core": ("rewind.aio", "rewind.bench", "rewind.blocking", "rewind.cli", "rewind.engine"),
-    "rewind.engine": ("rewind.aio", "rewind.bench", "rewind.blocking", "rewind.cli"),
-    "rewind.blocking": ("rewind.aio", "rewind.bench", "rewind.cli"),
-    "rewind.aio": ("rewind.bench", "rewind.blocking", "rewind.cli"),
+# The folders and top-level modules of each package, a layer per line, the highest first. Each may import only from the
+# lines below its own, and from `SHARED`.
+LAYERS = {
+    "rewind_node": (
+        "__main__",
+        "cli",
+        "server testing local",
+        "loop",
+        "core admin",
+        "clients",
+        "health",
+        "access placement",
+        "peers",
+        "state",
+        "trackers",
+        "partition transport",
+        "keys",
+        "connections storage",
+        "config",
+        "base __init__",
+    ),
+    "rewind": (
+        "__init__ __main__ bench",
+        "cli eventsourcing",
+        "aio blocking",
+        "engine",
+        "core",
+        "group_failures group_status otel packing",
+        "events urls",
+        "arguments credentials tokens",
+        "errors",
+        "new_events tracing",
+    ),
+    "rewind_cluster": (
+        "control_group planning",
+        "cluster_map",
+        "founding next_step",
+        "placements",
+        "control_records group_records",
+        "access batches group_messages ranges",
+        "client_messages records",
+        "columns peer_messages raft",
+        "wire",
+        "entry names settings",
+        "clock domains errors fast levels status terminal __init__",
+    ),
 }
+SHARED = "rewind_cluster"  # the only package that the others may import
 BELOW_RAFT = {"rewind_cluster.clock", "rewind_cluster.entry", "rewind_cluster.errors", "rewind_cluster.wire"}
 
 
@@ -73,21 +110,36 @@ def test_no_files_import_each_other_in_a_circle(graph: dict[str, set[str]]) -> N
     assert [sorted(circle) for circle in circles] == []
 
 
-def test_rooms_know_only_what_lies_below_them(graph: dict[str, set[str]]) -> None:
-    def is_within(name: str, room: str) -> bool:
-        return name == room or name.startswith(f"{room}.")
+def part_of(module: str) -> tuple[str, str]:
+    """Return a module's package, and the folder or top-level module of the package that contains it."""
+    package, part, *_ = *module.split("."), "__init__"
+    return package, part
 
-    broken = [
-        f"{name} imports {other}"
-        for room, forbidden in WALLS.items()
-        for name in graph
-        if is_within(name, room)
-        for other in graph[name]
-        if any(is_within(other, each) for each in forbidden)
+
+def test_each_folder_and_top_level_module_is_in_one_layer(graph: dict[str, set[str]]) -> None:
+    listed = [(package, part) for package, layers in LAYERS.items() for layer in layers for part in layer.split()]
+
+    assert sorted(listed) == sorted({part_of(module) for module in graph})
+
+
+def test_imports_lead_only_to_lower_layers(graph: dict[str, set[str]]) -> None:
+    def depth(package: str, part: str) -> int:
+        return next((number for number, layer in enumerate(LAYERS[package]) if part in layer.split()), -1)
+
+    def may_import(importer: tuple[str, str], imported: tuple[str, str]) -> bool:
+        if importer[0] != imported[0]:
+            return imported[0] == SHARED
+        return importer == imported or depth(*importer) < depth(*imported)
+
+    forbidden = [
+        f"{module} imports {other}"
+        for module, others in graph.items()
+        for other in sorted(others)
+        if not may_import(part_of(module), part_of(other))
     ]
 
     assert len(graph) > 150
-    assert broken == []
+    assert forbidden == []
 
 
 def test_consensus_imports_only_what_is_listed_for_it(graph: dict[str, set[str]]) -> None:

@@ -32,10 +32,10 @@ from rewind_cluster import levels
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.clients.clients import Frames
+from rewind_node.config.options import Plan
+from rewind_node.connections.frames import Frames
+from rewind_node.core.node import Node
 from rewind_node.loop import turn
-from rewind_node.node import Node
-from rewind_node.peers.founding import Plan
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 

@@ -1,6 +1,6 @@
 """The `rewind-node` command: run a server, or a local cluster, or watch one survive, or look into a data directory.
 
-Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.exits`), never a
+Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.base.exits`), never a
 traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
 """
 
@@ -17,12 +17,13 @@ import structlog
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.terminal import shown_error, shown_json, shown_lines
-from rewind_node import config_text, logs
-from rewind_node.exits import INTERNAL_ERROR, NodeExit
-from rewind_node.log_writer import standard_error_taken_over, wrap_plain_lines
-from rewind_node.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
+from rewind_node.base import logs
+from rewind_node.base.exits import INTERNAL_ERROR, NodeExit
+from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
+from rewind_node.base.version import VERSION
+from rewind_node.config import config_text
+from rewind_node.config.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
 from rewind_node.storage.errors import StorageError
-from rewind_node.version import VERSION
 
 PROGRAM = "rewind-node"
 INTERRUPTED = 130  # what a shell reports of a program that Ctrl-C ended
@@ -104,7 +105,7 @@ def run(**flags: object) -> int:
 @click.option("--cancel", is_flag=True, help="Take --add back: delete the new secret.")
 def key(file: Path, **flags: bool) -> None:
     """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation."""
-    from rewind_node.access import key_file  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.keys import key_file  # noqa: PLC0415 - see the module's docstring
 
     steps = {"add": key_file.add, "swap": key_file.swap, "drop": key_file.drop, "cancel": key_file.cancel}
     step, *others = [step for flag, step in steps.items() if flags[flag]] or [key_file.make]

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from rewind_node.admin.lookup_desk import LookupDesk
-from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
-from rewind_node.node import Node
+from rewind_node.connections.frames import Frames, OnClientMessage, OnMessage
+from rewind_node.core.node import Node
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport

@@ -20,29 +20,26 @@ import structlog
 from rewind_cluster import fast, levels
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.access.key_file import KeyFile
-from rewind_node.access.keyring import Keyring
-from rewind_node.access.watched_files import WatchedFiles
-from rewind_node.addresses import split
-from rewind_node.admin.http_options import http_options
 from rewind_node.admin.lookup_desk import LookupDesk
-from rewind_node.admin.process import AdminProcess
-from rewind_node.admin.snapshots import snapshot
+from rewind_node.admin.process import AdminProcess, snapshot
+from rewind_node.base.log_writer import lines_lost
+from rewind_node.base.version import VERSION
+from rewind_node.config.addresses import split
+from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_options
+from rewind_node.config.watched_files import WatchedFiles
+from rewind_node.core.node import FOUNDING_KEY, Node
 from rewind_node.health.group_report import measure_groups
 from rewind_node.health.self_check import SelfCheck
-from rewind_node.log_writer import lines_lost
+from rewind_node.keys.key_file import KeyFile
+from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
-from rewind_node.node import FOUNDING_KEY, Node
-from rewind_node.options import Bootstrap, NodeOptions
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.copies import lift_note
-from rewind_node.peers.founding import Plan
+from rewind_node.peers.clone_detection import lift_note
 from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
-from rewind_node.version import VERSION
 
 NODE_ID_KEY = "node-id"
 GC_ALLOCATIONS = 100_000  # containers made and not freed between two looks for cycles: several turns at full load

@@ -11,30 +11,29 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.access.keyring import Keyring
-from rewind_node.access.sightings import Sightings
-from rewind_node.admin.metrics import Metrics
-from rewind_node.clients.clients import Outbox
-from rewind_node.health.activity import Activity
-from rewind_node.health.history import History
-from rewind_node.health.sync import Sync
+from rewind_node.base.metrics import Activity, Metrics
+from rewind_node.config.options import Plan
+from rewind_node.connections.clients import Outbox
+from rewind_node.connections.peers import Peers
+from rewind_node.keys.key_usage import KeyUsage
+from rewind_node.keys.keyring import Keyring
 from rewind_node.partition.control_partition import ControlPartition
-from rewind_node.partition.leaders import Leaders
 from rewind_node.partition.range_reader import RangeReader
+from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
-from rewind_node.peers.founding import Plan
-from rewind_node.peers.peers import Peers
-from rewind_node.peers.wall_clocks import WallClocks
-from rewind_node.placement.backlog import Backlog
-from rewind_node.placement.pace import Pace
-from rewind_node.placement.silences import Silences
-from rewind_node.placement.sizes import Sizes
-from rewind_node.repair import Repair
 from rewind_node.storage.store import Store
+from rewind_node.trackers.catch_up import Backlog, Sizes, TransferRate
+from rewind_node.trackers.failure_detector import FailureDetector
+from rewind_node.trackers.history import History
+from rewind_node.trackers.in_sync import InSyncReplicas
+from rewind_node.trackers.leaders import Leaders
+from rewind_node.trackers.wall_clocks import WallClocks
 
 NO_SEED_YET = "no seed has founded a cluster yet"
 
 Pick = Callable[[int, int], int]
+
+NOT_CURRENT = "this node is not ready yet: it has not caught up with the cluster's users and contexts; retry"
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +59,7 @@ class State:
     version: str  # of this program
 
     keyring: Keyring = field(default_factory=Keyring)
-    sightings: Sightings = field(default_factory=Sightings)
+    sightings: KeyUsage = field(default_factory=KeyUsage)
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
     founding: Founding | None = None
@@ -71,11 +70,11 @@ class State:
     repairs: dict[int, Repair] = field(default_factory=dict)  # of damaged replicas, which are not among the above
     touched: dict[int, Replica] = field(default_factory=dict)  # those that take part in this turn
 
-    sync: Sync = field(default_factory=Sync)
+    sync: InSyncReplicas = field(default_factory=InSyncReplicas)
     history: History = field(default_factory=History)
-    silences: Silences = field(default_factory=Silences)
+    silences: FailureDetector = field(default_factory=FailureDetector)
     sizes: Sizes = field(default_factory=Sizes)
-    pace: Pace = field(default_factory=Pace)
+    pace: TransferRate = field(default_factory=TransferRate)
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
     reached: dict[int, int] = field(default_factory=dict)  # the last place that a group led from here has reached
     room: int | None = None  # bytes that this node can take, its reserve left alone, None where that is not known
@@ -115,3 +114,20 @@ class State:
             return self.founding.placement(partition)
         settled = self.map.settled(partition).replicas
         return Membership({replica: Member(node, voter=True) for node, replica in settled.items()})
+
+
+def is_map_current(state: State) -> bool:
+    """Return whether this node has applied all that partition 0's leader had committed by its last report.
+
+    A node that joins begins with the map of the bootstrap, and one that restarts with the map that it had. Until it has
+    caught up with partition 0, "unknown" may only mean "not read yet", and clients are asked to retry.
+    """
+    control = state.control
+    if control is None or state.me.id not in control.map.nodes:
+        return False
+    raft = control.raft
+    if control.leading:
+        return raft.log.term_at(control.applied) == raft.term
+    report = state.peers.reports.get(state.leaders.of(CONTROL)[1])
+    rows = report.replicas if report is not None else ()
+    return any(row.partition == CONTROL and control.applied >= row.commit for row in rows)

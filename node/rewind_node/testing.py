@@ -25,16 +25,15 @@ from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.clients.clients import ANYBODY, Caller, Frames, OnClientMessage, OnMessage
+from rewind_node.base.version import VERSION
+from rewind_node.config.options import DEFAULTS, Plan
+from rewind_node.connections.frames import ANYBODY, Caller, Frames, OnClientMessage, OnMessage
+from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
-from rewind_node.node import MAINTENANCE_INTERVAL_US, Node
-from rewind_node.options import DEFAULTS
-from rewind_node.peers.founding import Plan
 from rewind_node.storage.data_directory import bring_to_format
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
-from rewind_node.version import VERSION
 
 __all__ = ["MemoryCluster"]
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from rewind_node.admin.metrics import DEFINITIONS, Metrics
 from rewind_node.admin.prometheus import SnapshotCollector
-from rewind_node.options import resolve
+from rewind_node.base.metrics import DEFINITIONS, Metrics
+from rewind_node.config.options import resolve
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 SNAPSHOT = {"ready": True, "status": {}, "metrics": Metrics().snapshot()}

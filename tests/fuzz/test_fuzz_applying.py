@@ -20,7 +20,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.records import RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
 from rewind_node.partition.applying import SLICE_ROWS, EventIndex
-from rewind_node.partition.overlay import Overlay
+from rewind_node.partition.uncommitted_state import UncommittedState
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store
 
@@ -170,7 +170,7 @@ def test_any_entry_can_be_added_to_the_uncommitted_state_or_is_corrupt(entry: En
     index = EventIndex(1, Store(MemoryEngine()), 0)
     index.sessions.opened(1)
     try:
-        overlay = Overlay(index, [entry])
+        overlay = UncommittedState(index, [entry])
     except DamagedError:
         return
     assert overlay.tail_bytes == len(entry.data)

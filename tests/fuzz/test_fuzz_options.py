@@ -17,12 +17,12 @@ from segments_by_hand import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.founding import ADDRESS
-from rewind_node import addresses
 from rewind_node.admin.http import take_snapshots
 from rewind_node.admin.process import LENGTH
 from rewind_node.admin.routes import State
-from rewind_node.exits import UsageError
-from rewind_node.options import OPTIONS, resolve
+from rewind_node.base.exits import UsageError
+from rewind_node.config import addresses
+from rewind_node.config.options import OPTIONS, resolve
 from rewind_node.storage import layout
 from rewind_node.storage.data_directory import check_format, read_format
 from rewind_node.storage.errors import StorageFailedError, UnknownFormatError

@@ -44,7 +44,7 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.peers.founding import check_record
+from rewind_node.peers.bootstrap import check_record
 
 U32 = st.integers(0, (1 << 32) - 1)
 ENTRIES = st.builds(

@@ -34,11 +34,11 @@ from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import slot
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.access.keyring import Keyring
-from rewind_node.clients.clients import ANYBODY, BULK_SUFFIX, Frames
+from rewind_node.config.options import Plan
+from rewind_node.connections.frames import ANYBODY, BULK_SUFFIX, Frames
+from rewind_node.core.node import Node
+from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import turn
-from rewind_node.node import Node
-from rewind_node.peers.founding import Plan
 from rewind_node.state import State
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store

@@ -10,9 +10,9 @@ import lmdb
 import pytest
 
 from rewind_node import __main__ as program
-from rewind_node.exits import UsageError
+from rewind_node.base.exits import UsageError
+from rewind_node.config.options import resolve
 from rewind_node.local.demo_histories import Histories
-from rewind_node.options import resolve
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.errors import StorageFailedError
 from rewind_node.storage.journal import JOURNAL_BYTES, JournalState, read_journal
@@ -95,7 +95,7 @@ def test_the_last_line_of_a_json_log_is_json(
 def test_warnings_and_tracebacks_of_threads_are_json_in_a_json_log(tmp_path: Path) -> None:
     code = """if True:
         import threading, warnings, structlog
-        from rewind_node import log_writer, logs
+        from rewind_node.base import log_writer, logs
         with log_writer.standard_error_taken_over():
             logs.configure("info", "json", node="n1")
             structlog.get_logger().info("started")

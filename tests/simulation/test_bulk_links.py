@@ -5,9 +5,9 @@ from simulator.flavours import draw_plan
 from simulator.network import Network
 from simulator.run import run
 
-from rewind_node.clients.clients import BULK_SUFFIX
-from rewind_node.peers import bulk_links
-from rewind_node.peers.peers import BulkLink, Link, Peers
+from rewind_node.connections import peers
+from rewind_node.connections.frames import BULK_SUFFIX
+from rewind_node.connections.peers import BulkLink, Link, Peers
 
 SMALL_BYTES = 300  # an append of one event
 
@@ -27,7 +27,7 @@ def test_every_promise_holds_while_entries_and_heartbeats_take_different_ways(
         for each in (address, address + BULK_SUFFIX):
             listen(network, host, each, port)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(bulk_links, "BULK_BYTES", SMALL_BYTES)
+    monkeypatch.setattr(peers, "BULK_BYTES", SMALL_BYTES)
     monkeypatch.setattr(Peers, "open_bulk", open_counted)
     monkeypatch.setattr(Network, "listen", listen_twice)
 

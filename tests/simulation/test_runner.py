@@ -18,7 +18,7 @@ from simulator.story import story
 
 from rewind.core.subscriptions import Feeds
 from rewind_cluster.raft import electorate
-from rewind_node.node import Node
+from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 
 SIMULATE = Path(__file__).parents[1] / "support" / "simulate.py"

@@ -20,7 +20,7 @@ from maintenance.steady_load import Slice, figures_between
 from rewind.bench.plan import Where
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalCluster, LocalNode
-from rewind_node.placement.departures import GRACE_US
+from rewind_node.placement.replica_lifecycle import GRACE_US
 
 GRACE_S = GRACE_US / 1e6  # between a replica's end and the deletion of its data
 SAMPLE_S = 1.0

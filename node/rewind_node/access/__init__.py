@@ -1,1 +1,1 @@
-"""Who comes in and may do what: the key file, the handshake, the check of each message, users, and what is told."""
+"""Access control: authorization of each message, user administration, and the status of keys and users."""

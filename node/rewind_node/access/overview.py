@@ -10,8 +10,8 @@ from rewind_cluster.access.keys import fingerprint
 from rewind_cluster.access.users import User, UserKey
 from rewind_cluster.status import KeyStatus, NodeKeys, Status
 from rewind_node.access.rotation import new_key, next_step
-from rewind_node.access.sightings import AccessReport
 from rewind_node.access.user_files import UserFiles, connections, named, renewal_lines
+from rewind_node.keys.key_usage import AccessReport
 from rewind_node.state import State
 
 _IF_OURS = "if that is the cluster to join; otherwise take the address out of `seeds`"

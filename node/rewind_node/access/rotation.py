@@ -11,9 +11,9 @@ from typing import NamedTuple
 from rewind_cluster.access.keys import ClusterKey, fingerprint
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.status import RotationStep
-from rewind_node.access.keyring import Stage
-from rewind_node.access.sightings import AccessReport
 from rewind_node.access.user_files import UserFiles, named
+from rewind_node.keys.key_usage import AccessReport
+from rewind_node.keys.keyring import Stage
 from rewind_node.state import State
 
 Reports = Mapping[str, AccessReport]  # by node ID

@@ -1,4 +1,4 @@
-"""Contexts, streams and events as JSON, put together from lookups. Who may ask is `guard`'s to say.
+"""Contexts, streams and events as JSON, put together from lookups. Who may ask is `authorization`'s to say.
 
 Names stand in the query, never in the path: a stream may be called `..` or `a//b`, which proxies would tidy up.
 """

@@ -14,7 +14,7 @@ import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from rewind_node.admin.certificates import Certificate
+from rewind_node.keys.certificates import Certificate
 
 CONNECTIONS_MAX = 64  # monitors and a few browsers, and as many that have not begun; beyond it the stalest is closed
 KEEP_ALIVE_S = 5  # from an answer to the next question

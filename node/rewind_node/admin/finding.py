@@ -23,8 +23,7 @@ from rewind_node.admin.lookups import (
     PartitionLookup,
 )
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.map_freshness import NOT_CURRENT, is_map_current
-from rewind_node.state import State
+from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 OPENED_BYTES_MAX = 128 * 1024  # of records in one lookup, the last excepted: an eighth of what a client's read may take
 PREVIEW_BYTES = 160  # of an event's data in a list: a line of a wide screen

@@ -18,12 +18,12 @@ from contextlib import suppress
 import msgpack
 
 from rewind_node.admin.asking import Asking
-from rewind_node.admin.certificates import Certificate
 from rewind_node.admin.channel import LENGTH
 from rewind_node.admin.connections import Server
-from rewind_node.admin.http_options import HttpOptions
 from rewind_node.admin.routes import Application, State
-from rewind_node.log_writer import standard_error_taken_over, wrap_plain_lines
+from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
+from rewind_node.config.options import HttpOptions
+from rewind_node.keys.certificates import Certificate
 
 MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means that the pipe lost its rhythm
 UNSENT_BYTES_MAX = 1024 * 1024  # to a node that reads nothing; what comes then is dropped

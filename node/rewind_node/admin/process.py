@@ -3,7 +3,7 @@
 HTTP has a process of its own so that no parsing, no slow reader and no busy Python thread ever takes a microsecond from
 the node's loop. The loop only writes a snapshot of its state into a pipe, now and then:
 
-    4 bytes, big-endian: length     then so many bytes: one msgpack map, see `snapshots`
+    4 bytes, big-endian: length     then so many bytes: one msgpack map, see `snapshot`
 
 Streams and events are too many for that: the process asks for them, over a `Channel`.
 
@@ -26,11 +26,14 @@ from typing import Any, Self
 import msgpack
 import structlog
 
-from rewind_node.addresses import join
-from rewind_node.admin.certificates import read_certificate
 from rewind_node.admin.channel import LENGTH, Channel
-from rewind_node.admin.http_options import HttpOptions
-from rewind_node.exits import AddressUnavailableError
+from rewind_node.base.exits import AddressUnavailableError
+from rewind_node.config.addresses import join
+from rewind_node.config.options import HttpOptions
+from rewind_node.health.readiness import reasons_not_ready
+from rewind_node.health.status import status
+from rewind_node.keys.certificates import read_certificate
+from rewind_node.state import NOT_CURRENT, State, is_map_current
 from rewind_node.transport.listening import listen
 
 PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
@@ -39,6 +42,7 @@ RESTART_INTERVAL_S = 5.0  # a process that cannot live is not worth more of the 
 STOP_PATIENCE_S = 1.0  # it has nothing to save, so it is killed if it does not end at once
 BIND_PATIENCE_S = 3.0  # the process of a node that was killed just now takes a moment to notice and let go
 BIND_RETRY_S = 0.05
+# The module keeps this name, because a running node starts it again after another version was installed over its own.
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node.admin.http")
 
 log = structlog.get_logger()
@@ -169,3 +173,25 @@ class AdminProcess:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
+    """Return all that HTTP answers without asking.
+
+    `appended`: by node ID, how many events it has committed as a leader, and when, by the monotonic clock here.
+
+    Most snapshots have no status document, because building it twice a second would be a third of an idle node's work,
+    and more with many partitions. The HTTP process asks for one when a request needs it.
+    """
+    reasons = reasons_not_ready(state)
+    reports = state.peers.current_reports(state.now_us)
+    appended = {node: [each.appended, each.heard_us] for node, each in reports.items() if each.appended is not None}
+    return {
+        "ready": not reasons,
+        "reasons": reasons,
+        **({"status": status(state)} if with_status else {}),
+        "metrics": state.metrics.snapshot(),
+        "tokens": list(state.map.access.tokens.values()) if state.map else [],
+        "tokens_behind": "" if is_map_current(state) else NOT_CURRENT,
+        "appended": {**appended, state.me.id: [state.metrics.events_appended, state.now_us]},
+    }

@@ -8,7 +8,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from rewind_node.admin.metrics import DEFINITIONS, PREFIX, Definition
+from rewind_node.base.metrics import DEFINITIONS, PREFIX, Definition
 
 
 class SnapshotCollector(Collector):

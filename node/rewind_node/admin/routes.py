@@ -10,12 +10,16 @@ GET /                a page that shows all this
 """
 
 import asyncio
+import base64
+import hashlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from pathlib import Path
+from string import Template
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.exposition import choose_encoder
@@ -29,11 +33,14 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rewind_node.admin import browsing
 from rewind_node.admin.asking import SILENT, Asking
-from rewind_node.admin.guard import Guard
-from rewind_node.admin.http_options import HttpOptions
-from rewind_node.admin.page import NOTHING_ALLOWED, dashboard
+from rewind_node.admin.authorization import HttpAuthorizer
 from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.admin.throughput import STEP_S, Throughput
+from rewind_node.config.options import HttpOptions
+
+DASHBOARD_FOLDER = Path(__file__).with_name("dashboard")
+SCRIPTS = ("elements.js", "chart.js", "cluster.js", "data.js", "events.js", "start.js")
+NOTHING_ALLOWED = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
 SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it hangs, whatever it may say
 STATUS_WAIT_S = 1.0  # for a status document that was asked for; an idle loop takes 0.1 s to notice
@@ -48,6 +55,35 @@ HEADERS = {
 }
 
 Browse = Callable[[Asking, browsing.Query], Awaitable[dict[str, Any]]]
+
+
+class Page(NamedTuple):
+    """A page and its `Content-Security-Policy`."""
+
+    html: str
+    policy: str
+
+
+def dashboard(scheme: str) -> Page:
+    """Return the dashboard. `scheme`: by which it links to those of the other nodes.
+
+    Its policy names its style and its script by their digests. So even a text that got into the page as markup would
+    run nothing, and load nothing from anywhere.
+    """
+    style, script = _read("style.css"), "\n".join(map(_read, SCRIPTS))
+    return Page(
+        Template(_read("page.html")).substitute(style=style, script=script, scheme=scheme),
+        f"{NOTHING_ALLOWED}; connect-src 'self'; img-src data:; "
+        f"style-src {_digest(style)}; script-src {_digest(script)}",
+    )
+
+
+def _read(name: str) -> str:
+    return (DASHBOARD_FOLDER / name).read_text("utf-8")
+
+
+def _digest(text: str) -> str:
+    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
 class State:
@@ -106,7 +142,7 @@ class Application:
     def __init__(self, state: State, node: Asking, options: HttpOptions, node_pid: int) -> None:
         self._state = state
         self._node = node
-        self._guard = Guard(options, lambda: state.snapshot, node.log)
+        self._guard = HttpAuthorizer(options, lambda: state.snapshot, node.log)
         self._page = dashboard("https" if options.tls else "http")
         self._browsing = asyncio.Semaphore(BROWSING_MAX)
         self._registry = CollectorRegistry()

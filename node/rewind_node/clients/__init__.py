@@ -1,1 +1,1 @@
-"""Clients of a node: connections, and what is said on them."""
+"""Request handlers for clients: subscriptions, consumer groups and operator commands."""

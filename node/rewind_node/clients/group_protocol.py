@@ -36,7 +36,7 @@ from rewind_cluster.group_messages import (
     unpack_wanted,
 )
 from rewind_cluster.names import PARTITIONS_MAX, slot
-from rewind_node.clients.clients import Client
+from rewind_node.connections.clients import Client
 from rewind_node.partition.contexts import absence
 from rewind_node.partition.group_requests import GroupDesk
 from rewind_node.partition.replica import PendingRead

@@ -14,9 +14,9 @@ from rewind_cluster.planning.forecast import Forecast
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.planning.remarks import remarks_on
 from rewind_node.access.user_files import UserFiles
-from rewind_node.clients.clients import Client
+from rewind_node.connections.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
-from rewind_node.placement.situation import current_situation
+from rewind_node.placement.controller import current_situation
 from rewind_node.state import State
 
 PACE_ASSUMED = 50_000_000  # bytes a second of a copy beside a busy cluster's appends, until one has been seen

@@ -17,20 +17,24 @@ from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolEr
 from rewind_cluster.names import APPEND_EVENTS_MAX, MESSAGE_BYTES_MAX
 from rewind_cluster.raft.messages import NOBODY
 from rewind_cluster.ranges import (
+    CLIENT_WINDOWS_BYTES_MAX,
     SIGN_OF_LIFE_INTERVAL_US,
+    WINDOW_BYTES_MAX,
     Consumed,
+    EventsAre,
     Subscribe,
     SubscriptionEnded,
     Unsubscribe,
     pack_rows,
 )
-from rewind_node.clients.clients import Client
-from rewind_node.clients.subscription import Subscription
+from rewind_node.connections.clients import Client
 from rewind_node.partition.contexts import DELETED, absence
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
 from rewind_node.state import State
+
+MESSAGE_COST_BYTES = 512  # what a message counts beside its rows: it bounds how many small ones a window holds
 
 SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a sign of life a second
 CLIENT_SUBSCRIPTIONS_MAX = 4096  # on one connection: four for each partition of the largest cluster
@@ -42,6 +46,73 @@ LIVE_COST_MAX = 1024 * 1024  # in one turn for those that were caught up: about 
 PAST_COST_MAX = 512 * 1024  # and for the others: about 2 ms, at 3 to 6 ms per MiB
 SIGN_INTERVAL_US = 100_000  # between messages that only tell how far a filter has seen
 LEADERLESS_MAX_US = 3_000_000  # longer than any election: a replica that sees no leader is cut off, another may not be
+
+
+class Subscription:
+    """A subscription as this node serves it.
+
+    `through`: everything up to there was read here; `told`: the client knows that, so `told <= through`.
+    """
+
+    __slots__ = (
+        "_sent",
+        "_unconsumed_bytes",
+        "_window_bytes",
+        "client",
+        "context",
+        "ended",
+        "number",
+        "partition",
+        "queued",
+        "selection",
+        "sent_us",
+        "sign_us",
+        "through",
+        "told",
+    )
+
+    def __init__(self, client: Client, message: Subscribe, selection: Selection) -> None:
+        self.client = client
+        self.number = message.subscription
+        self.partition = message.partition
+        self.context = message.context
+        self.selection = selection
+        self.through = self.told = message.after
+        self.queued = False  # it waits in line to be served
+        self.ended = False
+        self.sent_us: int | None = None  # when the last message was sent, None before the first
+        self.sign_us: int | None = None  # when the last one without rows was
+        self._window_bytes = max(1, min(message.window_bytes, WINDOW_BYTES_MAX))
+        self._sent: deque[tuple[int, int]] = deque()  # not consumed: (through, bytes)
+        self._unconsumed_bytes = 0
+
+    def room(self, sharing: int) -> int:
+        """Return the bytes of rows that may be sent now; `sharing`: how many subscriptions its connection has."""
+        window_bytes = min(self._window_bytes, CLIENT_WINDOWS_BYTES_MAX // sharing)
+        return window_bytes - self._unconsumed_bytes - MESSAGE_COST_BYTES
+
+    @property
+    def idle(self) -> bool:
+        """Whether nothing is sent and not consumed: then a row goes out however large it is."""
+        return not self._sent
+
+    def tell(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
+        """Return the header of the message that is sent now, and count it."""
+        message = EventsAre(self.number, self.told, self.through, position, clock)
+        self.told = self.through
+        self.sent_us = now_us
+        if rows_bytes:
+            size = rows_bytes + MESSAGE_COST_BYTES
+            self._sent.append((self.through, size))
+            self._unconsumed_bytes += size
+        else:
+            self.sign_us = now_us
+        return message
+
+    def consumed(self, through: int) -> None:
+        """Take credit back for what the client has consumed."""
+        while self._sent and self._sent[0][0] <= through:
+            self._unconsumed_bytes -= self._sent.popleft()[1]
 
 
 class Subscriptions:

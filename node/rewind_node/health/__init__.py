@@ -1,1 +1,1 @@
-"""Health: whether this node is ready, and whether the cluster can lose any one node."""
+"""Health: reports between nodes, readiness, the status document, and whether the cluster can lose any one node."""

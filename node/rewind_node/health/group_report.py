@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from rewind_cluster.group_messages import NO_MEMBER
 from rewind_cluster.peer_messages import GroupReport, MembersReport
 from rewind_cluster.status import GroupStatus
+from rewind_node.connections.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.peers import PeerReport
 from rewind_node.state import State
 
 REPORTED_MAX = 4096  # rows in a report, all groups of forty full partitions: with the longest names a fifth of a header

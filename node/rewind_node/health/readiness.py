@@ -11,10 +11,10 @@ from rewind_cluster.planning.obstacles import partition_list
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_node.access.overview import rebuff_lines
-from rewind_node.admin.work import told_names
-from rewind_node.health.sync import FRESH_US
-from rewind_node.peers.peers import REPORT_AGE_MAX_US
+from rewind_node.connections.peers import REPORT_AGE_MAX_US
+from rewind_node.health.work import told_names
 from rewind_node.state import State
+from rewind_node.trackers.in_sync import FRESH_US
 
 NOT_ADDED = "this node is not a member of the cluster yet: the leader of partition 0 has to add it"
 

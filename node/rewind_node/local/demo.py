@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from random import SystemRandom
@@ -21,11 +22,11 @@ from typing import IO, Any
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+from rich.table import Table
 
-from rewind_node.exits import NodeExit
+from rewind_node.base.exits import NodeExit
 from rewind_node.local.demo_events import write_events
-from rewind_node.local.demo_histories import Histories
-from rewind_node.local.demo_report import Outcome, report
+from rewind_node.local.demo_histories import Comparison, Histories
 from rewind_node.local.leader_loss import LeaderLoss
 from rewind_node.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalCluster, ended_like_by_ctrl_c
 from rewind_node.local.parent_death import dying_with_this_process
@@ -189,3 +190,47 @@ def _export(command: Client, console: Console) -> Histories:
         except ValueError as error:
             raise DemoError(f"rewind export: {error}") from None
     return histories
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """How a demo went. `summary` is the import's; `killed` is None if the import was over too soon."""
+
+    summary: dict[str, Any]
+    killed: str | None
+    led: tuple[int, ...]
+    expected: Histories
+    actual: Histories
+    comparison: Comparison
+
+
+def report(outcome: Outcome, console: Console) -> None:
+    """Print the outcome as a table, and its verdict as a sentence."""
+    led = f"{outcome.killed} (led {', '.join(map(str, outcome.led))})" if outcome.killed else "none: over too soon"
+    gap_ms = outcome.summary.get("write_gap_ms")
+    table = Table(box=None, show_header=False, padding=(0, 2))
+    table.add_column(style="dim")
+    table.add_column(justify="right")
+    for label, value in (
+        ("events in", f"{outcome.expected.events:,}"),
+        ("streams", f"{outcome.expected.streams:,}"),
+        ("seconds", f"{outcome.summary.get('seconds', 0.0):.1f}"),
+        ("leader killed", led),
+        ("write gap", "unknown" if gap_ms is None else f"{gap_ms:,.0f} ms"),
+        ("events back", f"{outcome.actual.events:,}"),
+        ("lost", _count(outcome.comparison.lost)),
+        ("duplicated", _count(outcome.comparison.duplicated)),
+        ("streams out of order", _count(outcome.comparison.out_of_order)),
+    ):
+        table.add_row(label, value)
+    console.print()
+    console.print(table)
+    console.print()
+    if outcome.comparison.clean:
+        console.print("[bold green]Nothing was lost, and nothing happened twice.[/]")
+    else:
+        console.print("[bold red]What came back is not what went in.[/]")
+
+
+def _count(number: int) -> str:
+    return "0" if number == 0 else f"[bold red]{number:,}[/]"

@@ -19,9 +19,9 @@ from rich.console import Console
 from rich.table import Table
 
 from rewind_cluster.terminal import shown_text
-from rewind_node.exits import AddressUnavailableError
+from rewind_node.base.exits import AddressUnavailableError
+from rewind_node.base.log_writer import stream_to
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeEndedError, ended_like_by_ctrl_c
-from rewind_node.log_writer import stream_to
 
 RESTART_DELAY_S = 1.0
 WATCH_INTERVAL_S = 0.1

@@ -31,13 +31,13 @@ from rewind_cluster.records import (
     pack_session,
     unpack_session,
 )
-from rewind_node.clients.clients import Burst, Client, Outbox
+from rewind_node.connections.clients import Burst, Client, Outbox
+from rewind_node.partition.append_validation import AppendValidator, Judged, WrongPartitionError
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
-from rewind_node.partition.judging import Judge, Judged, WrongPartitionError
-from rewind_node.partition.overlay import Draft, Ended, Overlay, Pending, TailSession, Waiters
 from rewind_node.partition.sessions import answer_of
 from rewind_node.partition.stream_reader import FINGERPRINT_BYTES, Part, StoredRuns, StreamReader, fingerprints
+from rewind_node.partition.uncommitted_state import Draft, Ended, Pending, TailSession, UncommittedState, Waiters
 from rewind_node.partition.version_conflicts import Conflict, Conflicts
 
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
@@ -75,8 +75,8 @@ class Appender:
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
         self._opening: list[tuple[Client, int]] = []
-        self._overlay = Overlay(index, tail)
-        self._judge = Judge(index, self._overlay, cluster_map)
+        self._overlay = UncommittedState(index, tail)
+        self._judge = AppendValidator(index, self._overlay, cluster_map)
 
     @property
     def tail_bytes(self) -> int:

@@ -9,7 +9,7 @@ The state is kept in memory and goes to the store in checkpoints, see `rewind_no
 `checkpointed` is the index that the store's rows lead to; entries after it are applied anew after a restart.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,7 +29,6 @@ from rewind_cluster.records import (
     unpack_run,
 )
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
-from rewind_node.partition.marks import MarkTable
 from rewind_node.partition.position_index import PositionIndex
 from rewind_node.partition.sessions import SessionKey, SessionTable, done, marked, wrong_version
 from rewind_node.partition.stream_index import StreamIndex
@@ -41,6 +40,40 @@ CHECKPOINT_ROWS_MIN = 4096  # of a partition, however many there are
 SLICE_ROWS = 256  # put into the store in one turn
 MERGE_PACE = 4  # rows merged for each that is applied: a row rises a level for each power of eight of checkpoints that
 # there have been, so that merging keeps up with 4,096 of them
+
+
+class MarkTable:
+    """The tracking marks of one partition: named numbers that only rise, set by appends.
+
+    The table is a function of the log alone. It is kept in memory, and what has changed goes to the store with the
+    checkpoint. A leader judges marks before it logs them, so a record that does not raise its marks is damage.
+
+    The applied marks of one partition.
+    """
+
+    def __init__(self, rows: Iterable[MarkRow]) -> None:
+        self._values: dict[int, dict[str, int]] = {}  # by context and name
+        self._changed: set[tuple[int, str]] = set()  # since the last checkpoint
+        for row in rows:
+            self._values.setdefault(row.context, {})[row.name] = row.value
+
+    def of(self, context: int) -> Mapping[str, int]:
+        """Return the marks of a context, to look at."""
+        return self._values.get(context, {})
+
+    def apply(self, context: int, marks: Mapping[str, int]) -> None:
+        """Take in the marks of one record, or raise `DamagedError`."""
+        values = self._values.setdefault(context, {})
+        for name, value in marks.items():
+            if value <= values.get(name, 0):
+                raise DamagedError(f"the log sets mark {name!r} to {value}, and it stands at {values[name]} here")
+            values[name] = value
+            self._changed.add((context, name))
+
+    def take_rows(self) -> list[MarkRow]:
+        """Return the rows to put into the store, since the last call."""
+        changed, self._changed = self._changed, set()
+        return [MarkRow(context, name, self._values[context][name]) for context, name in sorted(changed)]
 
 
 class Applied(msgspec.Struct, frozen=True):

@@ -23,7 +23,7 @@ from rewind_cluster.errors import ClusterError, InvalidArgumentError
 from rewind_cluster.founding import NODES_MAX, NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.clients.clients import Client, Outbox
+from rewind_node.connections.clients import Client, Outbox
 from rewind_node.partition.applying import apply_to_map
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.storage.store import Store

@@ -39,8 +39,8 @@ from rewind_cluster.ranges import (
     TimeIs,
     pack_rows,
 )
-from rewind_node.admin.metrics import Metrics
-from rewind_node.clients.clients import Burst, Client, Outbox
+from rewind_node.base.metrics import Metrics
+from rewind_node.connections.clients import Burst, Client, Outbox
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.contexts import ends_of_groups

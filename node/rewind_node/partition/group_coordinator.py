@@ -9,8 +9,10 @@ A new leader knows nobody. Until everyone had time to attend it leaves members w
 nothing away, so that a change of leaders moves no partitions.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
+from os.path import commonprefix
 
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.group_messages import (
@@ -25,7 +27,6 @@ from rewind_cluster.group_messages import (
     unpack_numbers,
     unpack_wanted,
 )
-from rewind_node.partition.group_assignment import assign, entitled
 from rewind_node.partition.group_table import GroupKey
 
 
@@ -113,3 +114,42 @@ def _find_unlike(wanted: Wanted | None, members: Iterable[Member]) -> str:
         if None not in (wanted, each.wanted) and each.wanted != wanted:
             return f"{each.label} wants {each.wanted}"
     return ""
+
+
+def entitled(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
+    """Return the members that pass over nothing that another wants; all, if each does. None: it is not known."""
+    known = {each for each in wanted.values() if each is not None}
+    lists = [each.types for each in known if each.types is not None]
+    types = frozenset(chain.from_iterable(lists)) if len(lists) == len(known) else None
+    everything = Wanted(types, commonprefix([each.prefix for each in known]))  # noqa: RUF071 - no paths
+    widest = {each for each in known if each.covers(everything)}
+    return {member for member, each in wanted.items() if not widest or each is None or each in widest}
+
+
+def assign(partitions: Iterable[int], members: Mapping[bytes, Sequence[int]]) -> dict[bytes, list[int]]:
+    """Return each member's share of the partitions. `members`: what each has now, those first who joined first.
+
+    Every member gets as many partitions as any other, or one less. A member keeps what it has up to that share; what is
+    left over goes, in order, to those who have the least. Nothing else decides, so asking twice gives the same answer.
+
+    A member passes over what it does not want, for the whole group. So where members want different events, as while a
+    new version of a program replaces the old one, only those get partitions that want all that any member wants, if
+    there are such.
+    """
+    if not members:
+        return {}
+    left = dict.fromkeys(partitions)
+    share, more = divmod(len(left), len(members))
+    kept: dict[bytes, list[int]] = {}
+    # Those who have the most may keep one more than others, as many of them as the sum allows.
+    for member in sorted(members, key=lambda member: -len(members[member])):
+        room = share + (1 if more else 0)
+        kept[member] = [partition for partition in sorted(members[member]) if partition in left][:room]
+        for partition in kept[member]:
+            del left[partition]
+        if len(kept[member]) > share:
+            more -= 1
+    for partition in sorted(left):
+        poorest = min(members, key=lambda member: len(kept[member]))
+        kept[poorest].append(partition)
+    return {member: sorted(kept[member]) for member in members}

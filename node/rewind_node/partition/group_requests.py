@@ -45,7 +45,7 @@ from rewind_cluster.group_messages import (
     unpack_waits,
 )
 from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset, Settle, pack_operation
-from rewind_node.clients.clients import Client, Outbox
+from rewind_node.connections.clients import Client, Outbox
 from rewind_node.partition.appender import ENTRY_BODY_BYTES_TARGET
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.group_coordinator import Coordinator

@@ -333,7 +333,7 @@ class Replica(ABC):
     def quarantine(self, why: str) -> None:
         """Take this replica out of voting, leading and serving: a byte of it is not what it was.
 
-        The node then repairs what is stored, see `rewind_node.repair`, and loads the replica anew.
+        The node then repairs what is stored, see `rewind_node.partition.repair`, and loads the replica anew.
         """
         if self.damage is None:
             self.damage = why

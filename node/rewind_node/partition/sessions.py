@@ -14,7 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from rewind_cluster.client_messages import Code
 from rewind_cluster.entry import Entry
 from rewind_cluster.records import Marking, Run
-from rewind_node.clients.clients import Answer
+from rewind_node.connections.clients import Answer
 from rewind_node.storage.store import SessionRun
 
 SESSIONS_MAX = 4096  # per partition; with a full window each they take some 100 MB, with a usual one a few

@@ -9,19 +9,21 @@ rows are the same bytes. So an append costs next to nothing here, and a checkpoi
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice, repeat, takewhile
+from itertools import chain, islice, repeat, takewhile
 from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import twinned
 from rewind_cluster.records import Run
-from rewind_node.partition.sample_sort import SampleSort
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
 from rewind_node.storage.stream_blocks import ROW, new_row
+
+BUCKET_NAMES = 2048  # on average; sorting as many takes less than a millisecond
+SAMPLES_A_BUCKET = 8  # so that few buckets are much larger than the average, whatever the names
 
 VERSION_MAX = (1 << 64) - 1
 ROWS_AT_ONCE = 256  # handed on with one call
@@ -33,6 +35,40 @@ Table = dict[str, Held]  # by stream
 Slice = tuple[Sequence[bytes], Sequence[bytes]]  # the streams of some rows, and the rows
 _NOTHING: Table = {}
 _CONTINUING = ROW.pack(2, 0, 0, 0, 0)  # packed rows from here on do not begin their stream
+
+
+class SampleSort:
+    """Different names on their way into order. Those given must not change until all of them are taken.
+
+    Sorting what is large a slice at a time: a sample says where to cut, names are dealt into buckets, each is sorted.
+
+    A checkpoint sorts up to a quarter of a million names, which at once would stall a turn for a tenth of a second.
+    Theory: Frazer and McKellar, "Samplesort: A Sampling Approach to Minimal Storage Tree Sorting", 1970.
+    """
+
+    def __init__(self, names: Collection[str]) -> None:
+        self._rest = iter(names)
+        step = max(1, BUCKET_NAMES // SAMPLES_A_BUCKET)
+        self._bounds = sorted(islice(names, 0, None, step))[SAMPLES_A_BUCKET::SAMPLES_A_BUCKET]
+        self._buckets: list[list[str]] = [[] for _ in range(len(self._bounds) + 1)]
+        self.dealt = False
+
+    def deal(self, count_max: int) -> int:
+        """Deal up to so many names and return how many it were; fewer were the last, and `dealt` says so."""
+        names = list(islice(self._rest, count_max))
+        _deal(names, self._bounds, self._buckets)
+        self.dealt = len(names) < count_max
+        return len(names)
+
+    def in_order(self) -> Iterator[str]:
+        """Return the names in order, to be taken when all are dealt. Each bucket is sorted when its turn comes."""
+        return chain.from_iterable(map(sorted, self._buckets))
+
+
+@twinned()
+def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None:
+    for name in names:
+        buckets[bisect_right(bounds, name)].append(name)
 
 
 @dataclass(slots=True)

@@ -16,10 +16,10 @@ from typing import NamedTuple
 from rewind_cluster.errors import TooLargeError
 from rewind_cluster.names import MARKS_MAX
 from rewind_cluster.records import Refusal
-from rewind_node.clients.clients import Answer
-from rewind_node.partition.overlay import Waiter
+from rewind_node.connections.clients import Answer
 from rewind_node.partition.sessions import wrong_version
 from rewind_node.partition.stream_reader import DuplicateIdError, Part, StoredRuns, StreamReader
+from rewind_node.partition.uncommitted_state import Waiter
 
 
 class Mismatch(NamedTuple):

@@ -1,1 +1,1 @@
-"""Other nodes: connections to them, and what is said on them."""
+"""Cluster formation: bootstrap, joining, peer discovery, and the detection of clones and other clusters."""

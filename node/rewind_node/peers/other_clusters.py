@@ -23,9 +23,9 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
 from rewind_cluster.peer_messages import PeerHello
-from rewind_node.exits import ForeignClusterError
-from rewind_node.peers.peers import Link
-from rewind_node.peers.whereabouts import members_at
+from rewind_node.base.exits import ForeignClusterError
+from rewind_node.connections.peers import Link
+from rewind_node.peers.peer_discovery import members_at
 from rewind_node.state import State
 
 SEEDS_KEY = "seeds"  # in the store: the seeds with which this node last met its cluster

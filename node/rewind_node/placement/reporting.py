@@ -1,13 +1,11 @@
 """This node's replicas, as the rows of its report."""
 
-from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import ReplicaReport
 from rewind_cluster.raft.elections import Role
-from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import NEVER_US
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.replica_ids import highest_id
+from rewind_node.placement.replica_lifecycle import own_id
 from rewind_node.state import State
 
 
@@ -60,17 +58,6 @@ def in_sync_nodes(state: State, leader: Replica) -> list[str]:
     """Return the nodes whose replicas are in sync with a leader on this node."""
     heard_since_us = state.now_us - state.options.election_timeout_ms * US_PER_MS
     return state.sync.in_sync_nodes(leader.partition, leader.raft, heard_since_us)
-
-
-def own_id(state: State, partition: int) -> ReplicaId:
-    """Return the ID of the replica here: where its state is lost, the last one that this node was given."""
-    if partition in state.replicas:
-        return state.replicas[partition].raft.replica
-    if state.repairs[partition].replica:
-        return ReplicaId(state.repairs[partition].replica)
-    assert state.founding is not None
-    founded = state.founding.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
-    return ReplicaId(highest_id(state.store, partition)) or founded
 
 
 def unheard_nodes(state: State) -> list[str]:

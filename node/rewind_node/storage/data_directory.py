@@ -28,7 +28,6 @@ from rewind_node.storage.journal import JOURNAL_FILE, sync_directory
 from rewind_node.storage.layout import FORMAT_KEY, LEVEL_5_RECORDS, NODE, WHOLE_ENTRIES, format_row, unseal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
-from rewind_node.storage.remote_files import remote_type
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables, TablesReader
 
@@ -39,6 +38,12 @@ DRAFT = "shard-0.new"
 DISCARDED = "shard-0.discarded"
 LOCK = "lock"
 PID_BYTES_MAX = 32
+
+MOUNTS = Path("/proc/self/mountinfo")  # proc_pid_mountinfo(5)
+REMOTE = frozenset({"9p", "afs", "beegfs", "ceph", "cifs", "coda", "glusterfs", "lustre", "ncpfs", "nfs", "nfs4",
+                    "orangefs", "pvfs2", "smb3", "smbfs", "virtiofs"})  # fmt: skip
+REMOTE_FUSE = frozenset({"blobfuse", "blobfuse2", "ceph", "ceph-fuse", "curlftpfs", "davfs", "gcsfuse", "glusterfs",
+                         "goofys", "juicefs", "mountpoint-s3", "rclone", "s3fs", "sshfs", "vmhgfs-fuse"})  # fmt: skip
 
 
 class DataDirectoryLock:
@@ -227,3 +232,25 @@ def _creating(path: Path) -> Iterator[None]:
             f"the data directory {path} cannot be created: {error.strerror}: {error.filename}; "
             "choose another, or mend its permissions"
         ) from error
+
+
+def remote_type(directory: Path, mounts: Path | None = None) -> str:
+    """Return the type of the remote file system that a directory is on; nothing where it is on none.
+
+    LMDB is not made for a file system that another machine serves, because it maps its file.
+
+    What cannot be found out counts as local: a node must start without `/proc`, and on file systems that nobody here
+    knows.
+    """
+    try:
+        device = directory.stat().st_dev  # that of the file system, also behind a bind mount
+        lines = (mounts or MOUNTS).read_text(errors="replace").splitlines()
+    except OSError:
+        return ""
+    wanted = f"{os.major(device)}:{os.minor(device)}"
+    for line in lines:
+        mount, _, system = line.partition(" - ")
+        if mount.split()[2:3] == [wanted]:
+            kind = system.partition(" ")[0]
+            return kind if kind in REMOTE or kind.removeprefix("fuse.") in REMOTE_FUSE else ""
+    return ""

@@ -28,7 +28,6 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
 from rewind_node.storage import dropping, layout
-from rewind_node.storage.apart import run_apart
 from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_database, read_format
 from rewind_node.storage.errors import StorageFailedError
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
@@ -36,6 +35,7 @@ from rewind_node.storage.log_end import log_end
 from rewind_node.storage.log_pieces import whole
 from rewind_node.storage.offline_reader import open_offline
 from rewind_node.storage.stream_blocks import Block
+from rewind_node.storage.subprocess_isolation import run_isolated
 
 Line = dict[str, Any]
 
@@ -57,7 +57,7 @@ def dump(path: Path, write: Callable[[str], object]) -> None:
     `StorageFailedError`.
     """
     try:
-        run_apart(partial(_dump, path), write)
+        run_isolated(partial(_dump, path), write)
     except DamagedError as error:
         write(_written(_damage(None, None, None, error)))
         raise StorageFailedError(f"{path} cannot be read to its end, as the last line tells: {error}") from error

@@ -14,7 +14,7 @@ import os
 import resource
 from collections.abc import Callable
 
-from rewind_node.exits import UsageError
+from rewind_node.base.exits import UsageError
 from rewind_node.transport.listening import QUEUE_MAX
 
 DESCRIPTORS_WANTED = 8192  # the most clients that a node serves, twice: they may connect anew before the old ones end

@@ -16,8 +16,8 @@ from zmq.utils.monitor import parse_monitor_message
 
 from rewind_cluster.access.dialling import Approach
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_node.access.keyring import Keyring
-from rewind_node.clients.clients import BULK_SUFFIX, Frames
+from rewind_node.connections.frames import BULK_SUFFIX, Frames
+from rewind_node.keys.keyring import Keyring
 from rewind_node.transport.poller import Poller
 from rewind_node.transport.resolver import Resolver
 

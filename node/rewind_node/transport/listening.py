@@ -10,7 +10,7 @@ import os
 import socket
 from struct import pack
 
-from rewind_node.exits import AddressUnavailableError, UsageError
+from rewind_node.base.exits import AddressUnavailableError, UsageError
 
 QUEUE_MAX = 100  # connections that wait to be accepted
 HOPELESS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6

@@ -11,7 +11,7 @@ from typing import Any
 
 import zmq
 
-from rewind_node.clients.clients import Frames
+from rewind_node.connections.frames import Frames
 
 DRAIN_MESSAGES_MAX = 256  # taken from one socket in one turn: what arrives meanwhile forms the next
 NOBLOCK, NOBLOCK_MORE, POLLIN = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.POLLIN)  # enums are slow

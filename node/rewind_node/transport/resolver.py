@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from rewind_node import addresses
+from rewind_node.config import addresses
 
 AGAIN_S = 0.5  # between lookups of a name that is not reached: a container comes back under another address
 TURN_S = 2.0  # for one of a name's addresses to be reached, before the next is tried

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable
 import zmq
 
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_node.access.gate import CLIENTS, PEERS, Gate
-from rewind_node.access.keyring import Keyring
-from rewind_node.clients.clients import Frames, OnClientMessage, OnMessage
-from rewind_node.exits import AddressUnavailableError, NodeExit
+from rewind_node.base.exits import AddressUnavailableError, NodeExit
+from rewind_node.connections.frames import Frames, OnClientMessage, OnMessage
+from rewind_node.keys.keyring import Keyring
+from rewind_node.transport.authentication import CLIENTS, PEERS, Authenticator
 from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links
 from rewind_node.transport.listening import QUEUE_MAX, admit, listen
 from rewind_node.transport.poller import Poller
@@ -67,7 +67,7 @@ class Transport:
         self._keyring = keyring = keyring or Keyring()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2 if keyring.locks_clients else 1)
         self._context.setsockopt(zmq.AFFINITY, FIRST_THREAD)
-        self._gate = Gate(self._context, keyring) if keyring.keys else None
+        self._gate = Authenticator(self._context, keyring) if keyring.keys else None
         for option, value in TCP_OPTIONS:
             self._context.setsockopt(option, value)  # of all sockets made from here on
         self._poller = Poller()
@@ -141,7 +141,7 @@ class Transport:
             self._links.follow_keys(on_down)
         self._links.receive(ready, on_up, on_down, on_message)
 
-    def _keep_gate(self, gate: Gate, ready: set[object]) -> None:
+    def _keep_gate(self, gate: Authenticator, ready: set[object]) -> None:
         """Answer handshakes, and take note of those that failed."""
         if gate.questions in ready:
             for question in self._poller.messages(gate.questions):

@@ -12,7 +12,7 @@ from rewind_cluster.planning.forecast import Forecast
 from rewind_cluster.planning.obstacles import obstacles
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.planning.remarks import remarks_on
-from rewind_node.admin.work import work_of
+from rewind_node.health.work import work_of
 
 PACE = 50_000_000
 SILENT_US = 6_000_000

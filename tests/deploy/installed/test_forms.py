@@ -25,7 +25,7 @@ from deploy_files import (
     resource,
 )
 
-from rewind_node.options import resolve
+from rewind_node.config.options import resolve
 
 PROGRAMS = Path(sys.executable).parent
 # Three pods. A deleted one is missing at the first poll, not ready at the second, and the cluster is not well at the

@@ -7,7 +7,7 @@ from rewind_cluster import levels
 from rewind_cluster.access.keys import ClusterKey, new_secret
 from rewind_cluster.access.users import ClientFile
 from rewind_cluster.client_messages import Operate, OperateDone
-from rewind_node.clients.clients import Caller
+from rewind_node.connections.frames import Caller
 
 KEY = ClusterKey.of("ab" * 32)
 

@@ -9,10 +9,10 @@ from rewind_cluster.access.keys import new_secret
 from rewind_cluster.client_messages import Code, FindContext, Hello, Refused
 from rewind_node.admin.finding import find_contexts
 from rewind_node.admin.lookups import FindContexts
+from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import State
-from rewind_node.admin.snapshots import snapshot
-from rewind_node.clients.clients import Caller
-from rewind_node.peers.map_freshness import is_map_current
+from rewind_node.connections.frames import Caller
+from rewind_node.state import is_map_current
 
 
 def refusal(client, host):

@@ -10,8 +10,8 @@ import pytest
 from rewind_cluster.access.dialling import Rebuff
 from rewind_cluster.access.keys import ClusterKey, fingerprint, new_secret
 from rewind_cluster.access.users import LoadedFile
-from rewind_node.access import key_file
 from rewind_node.access.overview import key_attention, key_status, rebuff_lines, security_lines
+from rewind_node.keys import key_file
 
 REPORTS_MS = 1200  # until every node has reported once more
 

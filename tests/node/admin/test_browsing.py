@@ -19,13 +19,13 @@ from rewind_node.admin.asking import Asking
 from rewind_node.admin.browsing import PAGE
 from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.admin.finding import PREVIEW_BYTES
-from rewind_node.admin.http_options import HttpOptions
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, Found
+from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import BROWSING_MAX, Application, State
-from rewind_node.admin.snapshots import snapshot
-from rewind_node.peers.peers import LOOKUPS_MAX
-from rewind_node.status import status
+from rewind_node.config.options import HttpOptions
+from rewind_node.connections.peers import LOOKUPS_MAX
+from rewind_node.health.status import status
 
 REPORTED_TURNS = 1100  # until each node has told the others
 

@@ -13,13 +13,13 @@ from http_by_hand import LIVEZ, OK, PATIENCE_S, Http, application, snapshot, unt
 
 from rewind_node.admin import connections
 from rewind_node.admin.asking import Asking
-from rewind_node.admin.certificates import Certificate, read_certificate
 from rewind_node.admin.connections import CONNECTIONS_MAX, TLS_HANDSHAKE
-from rewind_node.admin.http_options import HttpOptions
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.routes import Application, State
-from rewind_node.exits import UsageError
+from rewind_node.base.exits import UsageError
+from rewind_node.config.options import HttpOptions
+from rewind_node.keys.certificates import Certificate, read_certificate
 
 STATUS = LIVEZ.replace(b"livez", b"api/status")
 unfinished = pytest.mark.parametrize(

@@ -2,8 +2,8 @@ import re
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from rewind_node.admin.metrics import DEFINITIONS, Histogram, Metrics
 from rewind_node.admin.prometheus import SnapshotCollector
+from rewind_node.base.metrics import DEFINITIONS, Histogram, Metrics
 
 
 def exposed(metrics: Metrics | dict[str, object] | None, age_s: float = 0.5) -> list[str]:

@@ -8,10 +8,10 @@ from http_by_hand import request
 
 from rewind_node.admin import routes
 from rewind_node.admin.asking import Asking
-from rewind_node.admin.http_options import HttpOptions
 from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import Application, State
-from rewind_node.admin.snapshots import snapshot
+from rewind_node.config.options import HttpOptions
 
 
 class Web:

@@ -9,7 +9,7 @@ from rewind_cluster import levels
 from rewind_cluster.client_messages import Code, Failed, Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_node.health.readiness import reasons_not_ready
-from rewind_node.status import status
+from rewind_node.health.status import status
 
 LOOKS_MAX = 1200  # two minutes
 

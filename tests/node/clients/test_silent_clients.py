@@ -35,7 +35,7 @@ def test_the_state_of_a_client_that_is_gone_ends_within_seconds(cluster, client)
 
 
 def test_a_client_that_is_silent_for_longer_than_any_message_takes_is_forgotten(cluster, client, monkeypatch):
-    monkeypatch.setattr("rewind_node.clients.client_protocol.SILENCE_US_MAX", 5_000_000)
+    monkeypatch.setattr("rewind_node.core.client_protocol.SILENCE_US_MAX", 5_000_000)
     host = cluster.hosts[0]
     client.hello(host)
 

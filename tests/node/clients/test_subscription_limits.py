@@ -14,7 +14,7 @@ from rewind_cluster.ranges import (
     Unsubscribe,
 )
 from rewind_node.clients import subscriptions as module
-from rewind_node.clients.subscription import MESSAGE_COST_BYTES
+from rewind_node.clients.subscriptions import MESSAGE_COST_BYTES
 
 STREAM = "order-1"
 DATA_BYTES = 10_000

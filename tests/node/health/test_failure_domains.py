@@ -3,7 +3,7 @@
 from rewind_cluster import levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.founding import Founding, NodeInfo
-from rewind_node.health.failure_domains import domain_risks
+from rewind_node.health.attention import domain_risks
 
 
 def risks(zones, voters, level=levels.PROGRAM):

@@ -10,7 +10,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.names import CONTROL
 from rewind_node.health import reports
 from rewind_node.health.readiness import reasons_not_ready
-from rewind_node.status import status
+from rewind_node.health.status import status
 from rewind_node.storage.data_directory import read_format
 
 DELAY_MS = 10_000  # the manual's bound on how long a signal may be out of date

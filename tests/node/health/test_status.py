@@ -4,9 +4,9 @@ import pytest
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PEER_CODEC, PeerStatus
+from rewind_node.connections.peers import REASON_SHOWN_MAX, REASONS_TOLD_MAX
 from rewind_node.health.readiness import confirmation_lifetime_us
-from rewind_node.peers.peers import REASON_SHOWN_MAX, REASONS_TOLD_MAX
-from rewind_node.status import status
+from rewind_node.health.status import status
 
 FULL = "too little free disk space: appends are refused; free some"
 

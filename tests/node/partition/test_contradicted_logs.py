@@ -9,8 +9,9 @@ from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
-from rewind_node import damaged_replicas, repair
-from rewind_node.repair import Repair
+from rewind_node.core import damaged_replicas
+from rewind_node.partition import repair
+from rewind_node.partition.repair import Repair
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import ReplicaState, Store

@@ -19,10 +19,11 @@ from rewind_cluster.peer_messages import FetchEntries
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.ranges import Subscribe, SubscriptionEnded
-from rewind_node import damaged_replicas, repair
-from rewind_node import replicas as replicas_module
-from rewind_node.repair import Repair
-from rewind_node.status import status
+from rewind_node.core import damaged_replicas
+from rewind_node.core import replicas as replicas_module
+from rewind_node.health.status import status
+from rewind_node.partition import repair
+from rewind_node.partition.repair import Repair
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import ReplicaState, Store
 

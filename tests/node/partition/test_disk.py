@@ -4,7 +4,7 @@ import pytest
 from damage_by_hand import flip
 
 from rewind_cluster.client_messages import Code
-from rewind_node.status import status
+from rewind_node.health.status import status
 
 
 def stored(host, partition):

@@ -20,8 +20,7 @@ from rewind_cluster.group_messages import (
     unpack_rows_of,
 )
 from rewind_cluster.names import slot
-from rewind_node.partition.group_assignment import assign
-from rewind_node.partition.group_coordinator import Coordinator
+from rewind_node.partition.group_coordinator import Coordinator, assign
 
 PATIENCE_TURNS = COORDINATOR_PATIENCE_US // 1000
 EXPIRY_TURNS = MEMBER_EXPIRY_US // 1000

@@ -16,7 +16,7 @@ from rewind_cluster.group_messages import (
 )
 from rewind_cluster.group_records import Claim, pack_operation
 from rewind_cluster.records import iterate_body, unpack_record
-from rewind_node.clients.clients import Client, Outbox
+from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_groups
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.group_requests import GroupDesk

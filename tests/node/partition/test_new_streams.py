@@ -7,7 +7,7 @@ from runs_by_hand import answers, run_of, send
 
 from rewind_cluster.client_messages import Code, CreateContext
 from rewind_cluster.names import STREAM_BYTES_MAX
-from rewind_node.partition.judging import Judge
+from rewind_node.partition.append_validation import AppendValidator
 
 PARTITION = 1
 
@@ -27,14 +27,14 @@ def begin(names, expected=0):
 def judged(monkeypatch):
     """Return a counter of how runs were judged: at once (True) or one by one (False)."""
     told = Counter()
-    at_once = Judge._are_new
+    at_once = AppendValidator._are_new
 
     def are_new(*arguments):
         answer = at_once(*arguments)
         told[answer] += 1
         return answer
 
-    monkeypatch.setattr(Judge, "_are_new", are_new)
+    monkeypatch.setattr(AppendValidator, "_are_new", are_new)
     return told
 
 
@@ -60,7 +60,7 @@ def both_ways(make_cluster, monkeypatch):
 
     def play_both(*bursts):
         shipped = play(make_cluster, *bursts)
-        monkeypatch.setattr(Judge, "_are_new", lambda *_: False)
+        monkeypatch.setattr(AppendValidator, "_are_new", lambda *_: False)
         return shipped, play(make_cluster, *bursts)
 
     return play_both

@@ -7,10 +7,11 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.control_records import NodeState, StateChange
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CONTROL
-from rewind_node.options import Bootstrap
-from rewind_node.peers.founding import NEVER_BOOTSTRAPS, Founder, Plan, Seed
+from rewind_node.config.options import Bootstrap, Plan
+from rewind_node.connections.peers import Seed
+from rewind_node.health.status import status
+from rewind_node.peers.bootstrap import NEVER_BOOTSTRAPS, Bootstrapper
 from rewind_node.peers.other_clusters import CLAIM_US, BootstrapRevoked
-from rewind_node.status import status
 
 
 @pytest.fixture
@@ -201,6 +202,6 @@ def test_the_bootstrap_record_spreads_the_first_voters_of_partition_0_over_zones
     )
     plan = Plan(tuple(each.peer_address for each in (me, *others)), 2, 3)
 
-    founding = Founder(me, plan).found({each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id")
+    founding = Bootstrapper(me, plan).found({each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id")
 
     assert set(founding.places(CONTROL).nodes) == {"n1", "n3", "n4"}

@@ -10,10 +10,10 @@ from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import MEMBER_FIELDS
 from rewind_cluster.records import RecordKind, iterate_body
-from rewind_node.admin.work import UNREAD
+from rewind_node.health.status import status
+from rewind_node.health.work import UNREAD
+from rewind_node.partition.repair import Repair
 from rewind_node.placement import controller
-from rewind_node.repair import Repair
-from rewind_node.status import status
 from rewind_node.storage.layout import RAFT, U16
 
 

@@ -10,12 +10,12 @@ from rewind_cluster.control_records import SettingChange
 from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
-from rewind_node.exits import RemovedNodeError
-from rewind_node.peers.peers import Speaker
-from rewind_node.peers.whereabouts import unlogged
-from rewind_node.placement import departures, leads
-from rewind_node.placement.situation import current_situation
-from rewind_node.status import status
+from rewind_node.base.exits import RemovedNodeError
+from rewind_node.connections.peers import Speaker
+from rewind_node.health.status import status
+from rewind_node.peers.peer_discovery import unlogged
+from rewind_node.placement import leader_transfer, replica_lifecycle
+from rewind_node.placement.controller import current_situation
 from rewind_node.storage.layout import RAFT, U16
 
 
@@ -100,7 +100,7 @@ def is_well(cluster):
 
 
 def test_a_fourth_and_a_fifth_node_get_replicas_and_leads_and_then_all_is_well(make_cluster, named, monkeypatch):
-    monkeypatch.setattr(leads, "STEADY_US", 2_000_000)
+    monkeypatch.setattr(leader_transfer, "STEADY_US", 2_000_000)
     cluster = make_cluster(3, partitions=5, level=levels.PLACES).start()
     first, partitions, work = cluster.hosts[0], range(1, 6), []
 
@@ -142,7 +142,7 @@ def test_a_new_node_whose_disk_is_full_for_a_while_gets_its_share_afterwards(ela
 
 
 def test_five_megabytes_that_a_node_gave_away_are_deleted_within_a_second(elastic, named, monkeypatch):
-    monkeypatch.setattr(departures, "GRACE_US", 0)
+    monkeypatch.setattr(replica_lifecycle, "GRACE_US", 0)
     client = elastic.client()
     streams = {elastic.partition_of(f"order-{number}"): f"order-{number}" for number in range(20)}
     for stream in streams.values():

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.log import RaftLog
-from rewind_node.repair import FETCH_ENTRIES, Repair
+from rewind_node.partition.repair import FETCH_ENTRIES, Repair
 from rewind_node.storage.layout import U64
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.store import ReplicaState, Store

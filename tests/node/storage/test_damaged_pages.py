@@ -10,7 +10,7 @@ import pytest
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.repair import Repair
+from rewind_node.partition.repair import Repair
 from rewind_node.storage import layout
 from rewind_node.storage.layout import U64
 from rewind_node.storage.lmdb_engine import LmdbEngine

@@ -10,13 +10,7 @@ from pathlib import Path
 import pytest
 
 from rewind_node.storage import data_directory
-from rewind_node.storage.data_directory import (
-    FORMAT_KEY,
-    FORMAT_VERSION,
-    DataDirectory,
-    DataDirectoryLock,
-    read_format,
-)
+from rewind_node.storage.data_directory import FORMAT_KEY, FORMAT_VERSION, DataDirectory, DataDirectoryLock, read_format
 from rewind_node.storage.errors import DataDirectoryInUseError, StorageError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.journal import JOURNAL_BYTES
 from rewind_node.storage.layout import format_row

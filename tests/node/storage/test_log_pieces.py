@@ -10,7 +10,7 @@ import pytest
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.repair import Repair
+from rewind_node.partition.repair import Repair
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.storage.log_pieces import KEY, PIECE_BYTES, REST_BYTES
 from rewind_node.storage.store import ReplicaState, Store

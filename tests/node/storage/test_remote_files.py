@@ -7,9 +7,8 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-from rewind_node.storage import remote_files
-from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.remote_files import remote_type
+from rewind_node.storage import data_directory
+from rewind_node.storage.data_directory import DataDirectory, remote_type
 
 
 @pytest.fixture
@@ -52,7 +51,7 @@ def test_a_node_on_a_remote_file_system_warns_once_and_starts(
 ) -> None:
     structlog.reset_defaults()  # whatever tests before this one have left
     mounts.write_text(mount(tmp_path, "nfs4"))
-    monkeypatch.setattr(remote_files, "MOUNTS", mounts)
+    monkeypatch.setattr(data_directory, "MOUNTS", mounts)
 
     with capture_logs() as logs:
         DataDirectory.open(tmp_path / "node").close()
@@ -67,7 +66,7 @@ def test_a_node_on_a_disk_of_its_own_says_nothing(
     tmp_path: Path, mounts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounts.write_text(mount(tmp_path, "ext4"))
-    monkeypatch.setattr(remote_files, "MOUNTS", mounts)
+    monkeypatch.setattr(data_directory, "MOUNTS", mounts)
 
     with capture_logs() as logs:
         DataDirectory.open(tmp_path / "node").close()

@@ -13,7 +13,7 @@ import structlog.testing
 import zmq
 from coming_and_going import PATIENCE_MS, ComingAndGoing
 
-from rewind_node.clients.clients import BULK_SUFFIX
+from rewind_node.connections.frames import BULK_SUFFIX
 from rewind_node.transport.transport import CLIENT_BACKLOG_BYTES, Transport
 
 PATIENCE_S = 20.0

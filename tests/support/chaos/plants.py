@@ -12,13 +12,13 @@ from pathlib import Path
 from planted.plant import Change, Plant, planted
 
 from rewind.core.inbox import Inbox
+from rewind_node.base.log_writer import LogWriter
+from rewind_node.connections.peers import Peers
+from rewind_node.core.node import Node
+from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.health.attention import attention
-from rewind_node.log_writer import LogWriter
 from rewind_node.loop import turn
-from rewind_node.node import Node
 from rewind_node.partition.replica import Replica
-from rewind_node.peers.peer_protocol import PeerProtocol
-from rewind_node.peers.peers import Peers
 from rewind_node.storage.journal import Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine
 from rewind_node.transport.descriptor_reserve import DescriptorReserve

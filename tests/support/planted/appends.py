@@ -6,8 +6,8 @@ from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.overlay import Overlay
 from rewind_node.partition.stream_reader import StreamReader, fingerprints
+from rewind_node.partition.uncommitted_state import UncommittedState
 
 PLANTS = (
     Plant(
@@ -135,7 +135,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                Overlay.applied,
+                UncommittedState.applied,
                 """
                 - for pending, settled in zip(waiters.pending, applied.settled, strict=True):
                 + for pending, settled in zip(waiters.pending, applied.settled):

@@ -6,8 +6,7 @@ from rewind.core.fanout import Follower, SharedFeed
 from rewind.core.feed import Beginning, Feed
 from rewind.core.inbox import Inbox
 from rewind.core.rows import Cursor
-from rewind_node.clients.subscription import Subscription
-from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.clients.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.selection import _cut
 

@@ -3,10 +3,10 @@
 from simulator.flavours import FLAVOURS
 
 from planted.plant import Change, Plant
+from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.partition.appender import Appender
-from rewind_node.peers.copies import Copies
-from rewind_node.peers.peer_protocol import PeerProtocol
-from rewind_node.peers.whereabouts import unlogged
+from rewind_node.peers.clone_detection import CloneDetector
+from rewind_node.peers.peer_discovery import unlogged
 
 ALL = tuple(flavour.name for flavour in FLAVOURS)
 NOBODY_MEETS_ITSELF = Change(
@@ -46,14 +46,14 @@ PLANTS = (
         (
             NOBODY_MEETS_ITSELF,
             Change(
-                Copies.may_speak,
+                CloneDetector.may_speak,
                 """
                 - if link is None:
                 + if True:
                 """,
             ),
             Change(
-                Copies._is_elder_than_speaker,
+                CloneDetector._is_elder_than_speaker,
                 """
                 - if speaker is None or speaker.nonce == message.nonce:
                 + if True:
@@ -70,7 +70,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Copies._end,
+                CloneDetector._end,
                 """
                 - if for_good and not self._is_alone:
                 + if False:

@@ -3,9 +3,9 @@
 from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_node.partition.append_validation import AppendValidator
 from rewind_node.partition.appender import Appender
-from rewind_node.partition.judging import Judge
-from rewind_node.partition.marks import MarkTable
+from rewind_node.partition.applying import MarkTable
 
 PLANTS = (
     Plant(
@@ -16,7 +16,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Judge.marked,
+                AppendValidator.marked,
                 """
                 - return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
                 + if stale and single.streams:

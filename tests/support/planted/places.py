@@ -9,14 +9,13 @@ from rewind_cluster.placements import PartitionPlaces
 from rewind_cluster.planning.balancing import _levellings
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
-from rewind_node.peers.admission import judge
-from rewind_node.peers.peer_protocol import PeerProtocol
-from rewind_node.placement.departures import Departures
-from rewind_node.placement.readiness import complete_replicas
-from rewind_node.placement.replica_ids import keep_id
-from rewind_node.placement.silences import Silences
-from rewind_node.placement.steps import follow_places
-from rewind_node.replicas import pass_on_log
+from rewind_node.core.peer_protocol import PeerProtocol
+from rewind_node.core.replicas import pass_on_log
+from rewind_node.peers.joining import judge
+from rewind_node.placement.reconfiguration import follow_places
+from rewind_node.placement.replica_lifecycle import ReplicaDeletion, keep_id
+from rewind_node.placement.replica_progress import complete_replicas
+from rewind_node.trackers.failure_detector import FailureDetector
 
 ALL = tuple(flavour.name for flavour in FLAVOURS)
 
@@ -226,7 +225,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Departures.make_way,
+                ReplicaDeletion.make_way,
                 """
                 - del self._going[partition]
                 """,
@@ -242,7 +241,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Silences.begin,
+                FailureDetector.begin,
                 """
                 - self._since_us = now_us
                 + self._since_us = 0

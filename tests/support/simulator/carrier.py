@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
-from rewind_node.clients.clients import OnMessage
+from rewind_node.connections.frames import OnMessage
 from rewind_node.transport.poller import DRAIN_MESSAGES_MAX
 from simulator.connection import DIALLER, LISTENER, Dial, Frames
 

@@ -18,7 +18,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.raft import Raft
-from rewind_node.status import reasons_not_ready, status
+from rewind_node.health.status import reasons_not_ready, status
 from simulator.findings import FALSELY_READY, FALSELY_WELL, Finding
 from simulator.host import Host
 from simulator.world import World

@@ -13,10 +13,10 @@ from rewind_cluster import levels
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.exits import NodeExit, RemovedNodeError
+from rewind_node.base.exits import NodeExit, RemovedNodeError
+from rewind_node.config.options import Plan
+from rewind_node.core.node import FOUNDING_KEY, Node
 from rewind_node.loop import SPACE_INTERVAL_US, Stopping, turn
-from rewind_node.node import FOUNDING_KEY, Node
-from rewind_node.peers.founding import Plan
 from rewind_node.server import NODE_ID_KEY
 from rewind_node.storage.data_directory import bring_to_format
 from rewind_node.storage.errors import StorageError

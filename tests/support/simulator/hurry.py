@@ -12,21 +12,23 @@ from unittest.mock import patch
 from rewind_cluster.raft import reserve
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.placement import controller, departures, heirs, leads, readiness, silences, situation
+from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
+from rewind_node.trackers import failure_detector
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
-    (silences, "SILENT_US", 2_500_000),
-    (situation, "SILENT_US", 2_500_000),
+    (failure_detector, "SILENT_US", 2_500_000),
+    (controller, "SILENT_US", 2_500_000),
     (controller, "VOTE_SILENCE_US", 4_000_000),
     (controller, "RISE_AFTER_US", 2_000_000),
-    (departures, "GRACE_US", 2_000_000),
-    (leads, "STEADY_US", 3_000_000),
+    (replica_lifecycle, "GRACE_US", 2_000_000),
+    (leader_transfer, "STEADY_US", 3_000_000),
 )
-SHORT_RUN_US = ((departures, "GRACE_US", 1_000_000), (leads, "STEADY_US", 1_000_000))  # waits that only cost time there
+# Waits that only cost time in short runs.
+SHORT_RUN_US = ((replica_lifecycle, "GRACE_US", 1_000_000), (leader_transfer, "STEADY_US", 1_000_000))
 MINIATURE_LAG_MAX = 4
 MINIATURE_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256, inflight_appends_max=8)
 MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
-    *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (heirs, readiness, situation)),
+    *((module, "HEIR_LAG_MAX", MINIATURE_LAG_MAX) for module in (leader_transfer, replica_progress, controller)),
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),
     (reserve, "HELD_BYTES_MAX", 512),
 )

@@ -18,7 +18,7 @@ from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.readiness import ready_replicas
+from rewind_node.placement.replica_progress import ready_replicas
 from rewind_node.state import State
 from rewind_node.storage import dropping
 from simulator.findings import (

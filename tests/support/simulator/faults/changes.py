@@ -13,8 +13,8 @@ from rewind_cluster.entry import HEADER_BYTES
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
+from rewind_node.core.replicas import create_replica
 from rewind_node.partition.replica import Replica
-from rewind_node.replicas import create_replica
 from simulator.faults.promises import has_majority, is_missing
 from simulator.host import Host
 from simulator.world import World

@@ -17,7 +17,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
-from rewind_node.placement.situation import current_situation
+from rewind_node.placement.controller import current_situation
 from simulator.faults.misfortunes import Misfortune
 from simulator.faults.promises import may_lose, may_lose_at_once
 from simulator.host import Host

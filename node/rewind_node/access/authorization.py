@@ -1,0 +1,120 @@
+"""The guard of the clients' port: whose a connection is, whether it may send each message, and when that ends.
+
+Where the port is open a connection has no user, and may do everything.
+"""
+
+from typing import Any
+
+import msgspec
+
+from rewind_cluster.access.keys import SECRETS_MAX, is_key
+from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPORTED_MAX, LoadedFile
+from rewind_cluster.batches import unpack_runs
+from rewind_cluster.client_messages import AppendBatch, ClusterKeysAre, Code, Failed, Hello
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.names import CONTEXT_NAME
+from rewind_cluster.ranges import Subscribe, SubscriptionEnded
+from rewind_node.access.permissions import CHECKS, Denial
+from rewind_node.base.logs import Audit
+from rewind_node.connections.clients import Burst, Client
+from rewind_node.connections.frames import Caller, Frames
+from rewind_node.keys.key_usage import PROGRAM_SHOWN_MAX
+from rewind_node.state import NOT_CURRENT, State, is_map_current
+
+UNKNOWN_KEY = "this node does not know the client's key: ask for a new file: rewind user renew"
+
+
+class Authorizer:
+    """What stands between clients' messages and their handlers."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._audit = Audit(state.log)
+
+    def audit(self, event: str, client: Client | None, **details: str) -> None:
+        """Write a line about a client into the log."""
+        if client is not None:
+            user = client.user.name if client.user else ""
+            details |= {"user": user, "host": client.caller.host, "program": client.program[:PROGRAM_SHOWN_MAX]}
+        self._audit.note(self._state.now_us, event, **details)
+
+    def knows(self, caller: Caller) -> bool:
+        """Return whether a caller may have a state."""
+        keyring = self._state.keyring
+        return not keyring.locks_clients or keyring.user_of(caller.key) is not None
+
+    def admit(self, route: bytes, hello: Hello, caller: Caller) -> Client:
+        """Return the state of a connection whose caller is known.
+
+        Its sessions belong to its user and its ID together. An open port takes the client's word for the user, so that
+        they go on while a cluster's ports are locked one after the other, or opened again.
+        """
+        state = self._state
+        user = state.keyring.user_of(caller.key) if state.keyring.locks_clients else None
+        file = _file_in(hello)
+        name = user.name if user else file.user if file else ""
+        client = Client(route, hello.program, state.now_us, f"{name}:{hello.client}" if name else hello.client)
+        client.caller, client.user, client.file = caller, user, file
+        if state.keyring.keys:
+            state.sightings.saw(client, state.keyring, state.wall_us)
+            self.audit("a client connected", client)
+        return client
+
+    def consent(self, client: Client, hello: Hello) -> bytes:
+        """Return what shows a holder of the cluster key that this port is open on purpose."""
+        if client.user is not None or client.file is None or client.file.user != ADMINISTRATOR:
+            return b""
+        return b"".join(key.consent(hello.client) for key in self._state.keyring.known)
+
+    def tell_keys(self, client: Client) -> None:
+        """Tell a client the cluster's public keys, so that it finds its way in after they were changed."""
+        if client.user is not None and client.file is not None:
+            self._state.outbox.send(client, ClusterKeysAre(list(self._state.keyring.public)))
+
+    def permits(self, client: Client, message: Any, frames: Frames) -> bool:
+        """Return whether a user may send a message; if not, it has been answered."""
+        cluster_map = self._state.map
+        assert cluster_map is not None
+        assert client.user is not None
+        check = CHECKS.get(type(message))
+        if check is None:
+            raise ProtocolError(f"no user may send {type(message).__name__}")
+        denial = check(client.user, cluster_map, message)
+        if denial is not None:
+            self._deny(client, message, frames, denial)
+            return False
+        number = getattr(message, "context", 0)
+        if number not in client.contexts and number in cluster_map.contexts:
+            client.contexts.add(number)
+            self.audit("a client uses a context", client, context=cluster_map.contexts[number].name)
+        return True
+
+    def _deny(self, client: Client, message: Any, frames: Frames, denial: Denial) -> None:
+        state = self._state
+        if denial[0] is Code.ACCESS_DENIED and not is_map_current(state):
+            denial = Code.NOT_READY, NOT_CURRENT
+        code, text = denial
+        if code is Code.ACCESS_DENIED:
+            self.audit("denied a request", client, reason=text)
+        if isinstance(message, AppendBatch):
+            if message.partition in state.replicas:  # see `Client.refused`
+                client.refused[message.partition] = max(message.epoch, client.refused.get(message.partition, -1))
+            burst = Burst(client, message.partition, message.session, message.epoch)
+            state.outbox.refuse(burst, unpack_runs(frames), denial, denial)
+        elif isinstance(message, Subscribe):
+            state.outbox.send(client, SubscriptionEnded(message.subscription, code, text))
+        else:
+            state.outbox.send(client, Failed(message.request, code, text, "", 0))
+
+
+def _file_in(hello: Hello) -> LoadedFile | None:
+    """Return what a client says of its file, None where it says nothing that could be so."""
+    try:
+        file = msgspec.msgpack.decode(hello.credentials or b"", type=LoadedFile)
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        return None
+    is_named = file.user == ADMINISTRATOR or CONTEXT_NAME.match(file.user)
+    has_keys = len(file.cluster_keys) <= SECRETS_MAX + 1 and all(map(is_key, (file.key, *file.cluster_keys)))
+    servers = file.servers or ()
+    is_small = len(servers) <= SERVERS_REPORTED_MAX and all(len(each) <= ADDRESS_MAX for each in servers)
+    return file if is_named and has_keys and is_small else None

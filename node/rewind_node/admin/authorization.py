@@ -1,0 +1,174 @@
+"""Who is answered over HTTP. Each route but the probes calls one of the checks here before it does anything else.
+
+                            status, page      metrics                      events
+    open node               a name of ours    anybody                      a name of ours
+    secure, on loopback     a name of ours    a name of ours, or open      a token that may read the context
+    secure, beyond it       TLS and a token   TLS and a token, or open     TLS and such a token
+
+A node with a certificate wants TLS in each line. What counts is where the node listens, not where a request comes from:
+behind a proxy on the same machine all come from loopback. Tokens are looked up anew for each request.
+"""
+
+import base64
+import re
+from collections.abc import Callable, Iterable, Mapping
+from hmac import compare_digest
+from http import HTTPStatus
+from typing import Any, NoReturn
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+
+from rewind_cluster.access.users import Token, token_digest
+from rewind_node.config.options import HttpOptions
+
+ASK_BROWSER = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
+ASK_PAGE = 'Bearer realm="Rewind"'  # a browser leaves this to the page, where a token can be exchanged for a better one
+UNKNOWN_NAME = (
+    "nothing is told under this name, which no node of the cluster has: open the page by a node's own address, "
+    "or through HTTPS, or give the name to a node as --http-advertise"
+)
+NO_CERTIFICATE = (
+    "without TLS this node answers only /livez and /readyz: give it --http-cert and --http-key, or, for /metrics, "
+    "--metrics-open"
+)
+NOT_ENCRYPTED = "this node answers that over TLS only: ask with https:// in place of http://"
+EVENTS_ARE_LOCAL = (
+    "this node serves clients on its own machine only, so it shows no events to others: give it a --key and use a "
+    "token, or put --http-listen on loopback"
+)
+
+IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # no name ends in a number
+PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")  # nobody can buy these
+ADDRESSES = ("address", "peer_address", "http_address")
+
+
+class HttpAuthorizer:
+    """The checks; each raises `HTTPException`. `snapshot` returns the node's last, `log` takes a line for its log."""
+
+    def __init__(
+        self, options: HttpOptions, snapshot: Callable[[], dict[str, Any] | None], log: Callable[..., None]
+    ) -> None:
+        self._options = options
+        self._snapshot = snapshot
+        self._log = log
+        self._is_closed = options.is_secure and options.beyond_loopback
+
+    def trusts(self, request: Request) -> bool:
+        """Return whether a probe may be told why the node is not ready: the reasons name nodes and addresses."""
+        if self._is_closed:
+            return _is_encrypted(request) and self._token(request) is not None
+        return not self._options.is_secure or self._is_our_name(request)
+
+    def check_status(self, request: Request) -> None:
+        """Let a request for the state of the cluster pass."""
+        self._check_encrypted(request)
+        if self._is_closed:
+            self._check_token(request, ASK_BROWSER, "rewind token add NAME")
+        elif not self._is_our_name(request) and self._token(request) is None:
+            self._refuse(request, HTTPStatus.MISDIRECTED_REQUEST, UNKNOWN_NAME)
+
+    def check_page(self, request: Request) -> None:
+        """Let a request for what an open node tells under any name pass."""
+        (self.check_status if self._options.is_secure else self._check_encrypted)(request)
+
+    def check_metrics(self, request: Request) -> None:
+        """Let a request for the metrics pass."""
+        if not self._options.metrics_open:
+            self.check_page(request)
+
+    def check_reader(self, request: Request) -> Token | None:
+        """Let a request pass that may read something; return its token, None where the node wants none."""
+        if self._options.is_secure:
+            self._check_encrypted(request)
+            return self._check_token(request, ASK_PAGE, "rewind token add NAME --read CONTEXT")
+        self.check_status(request)
+        if self._options.beyond_loopback and not self._options.clients_beyond_loopback:
+            self._refuse(request, HTTPStatus.FORBIDDEN, EVENTS_ARE_LOCAL)
+        return None
+
+    def check_events(self, request: Request, context: str) -> None:
+        """Let a request for a context's streams or events pass. A refusal does not tell whether the context exists."""
+        token = self.check_reader(request)
+        if token is None:
+            return
+        if not token.may_read(context):
+            text = f"the token {token.name} may not read {context}: rewind token add NAME --read {context}"
+            self._refuse(request, HTTPStatus.FORBIDDEN, text)
+        self._log("a token reads a context", audit=True, name=token.name, context=context, address=_address(request))
+
+    def _check_encrypted(self, request: Request) -> None:
+        if (self._is_closed or self._options.tls) and not _is_encrypted(request):
+            self._refuse(request, HTTPStatus.FORBIDDEN, NOT_ENCRYPTED if self._options.tls else NO_CERTIFICATE)
+
+    def _check_token(self, request: Request, challenge: str, command: str) -> Token:
+        snapshot = self._snapshot()
+        if snapshot is None:  # a 401 would make a browser forget a good token
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "the node has not reported yet")
+        token = self._token(request)
+        if token is None and _secret(request) and snapshot["tokens_behind"]:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
+        if token is None:
+            why = "this node does not know the token" if _secret(request) else "this wants a token"
+            text = f"{why}; an administrator makes one: {command}"
+            self._refuse(request, HTTPStatus.UNAUTHORIZED, text, {"WWW-Authenticate": challenge})
+        return token
+
+    def _token(self, request: Request) -> Token | None:
+        snapshot, secret = self._snapshot(), _secret(request)
+        if snapshot is not None and secret:
+            given = token_digest(secret)
+            for name, digest, contexts in snapshot["tokens"]:
+                if compare_digest(digest, given):
+                    return Token(name, digest, tuple(contexts))
+        return None
+
+    def _is_our_name(self, request: Request) -> bool:
+        snapshot = self._snapshot()
+        nodes = snapshot["status"].get("nodes", ()) if snapshot else ()
+        return _is_encrypted(request) or is_known(request.headers, nodes)
+
+    def _refuse(self, request: Request, status: int, text: str, headers: dict[str, str] | None = None) -> NoReturn:
+        self._log("refused a request over HTTP", audit=True, address=_address(request), reason=text)
+        raise HTTPException(status, text, headers)
+
+
+def _is_encrypted(request: Request) -> bool:
+    return request.scope.get("scheme") == "https"
+
+
+def _address(request: Request) -> str:
+    return request.client.host if request.client else ""
+
+
+def _secret(request: Request) -> str:
+    """Return the text of the token that a request brings, or ""."""
+    scheme, _, given = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() != "basic":
+        return given.strip() if scheme.lower() == "bearer" else ""
+    try:
+        return base64.b64decode(given).partition(b":")[2].decode().strip()
+    except ValueError:
+        return ""
+
+
+def is_known(headers: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> bool:
+    """Whether a request came under a name of ours. `nodes`: the cluster's, as the status has them.
+
+    A page on the Internet can have its own name lead to any address that its reader's browser reaches, and may then
+    read what answers there as if it were its own ("DNS rebinding"). It cannot choose the name that the browser sends
+    along, so the status is told only under names that no such page can have.
+    """
+    # Browsers send this, which no page can forge, only where they spoke TLS, or to their own machine. This came in
+    # plain, so there is a proxy, with a certificate for its name.
+    if "sec-fetch-site" in headers:
+        return True
+    host = _host(headers.get("host", ""))
+    if "." not in host or host.endswith(PRIVATE_ENDINGS) or IPV4.match(host):
+        return True
+    return any(host == _host(str(node.get(address))) for node in nodes for address in ADDRESSES)
+
+
+def _host(address: str) -> str:
+    """Return the host of `host`, `host:port` or `[ipv6]:port`; nothing of an IPv6 address, which is no name."""
+    return "" if address.startswith("[") else address.lower().partition(":")[0].removesuffix(".")

@@ -1,0 +1,1 @@
+"""Utilities for all layers: exit codes, logging, metrics and the version."""

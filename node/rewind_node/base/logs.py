@@ -1,0 +1,128 @@
+"""Logging: structlog to standard error, one line each, as text for people or JSON for machines.
+
+What is below the level costs one comparison. Results never come here, logs never go to standard output. Other
+libraries' logging is left alone: nothing in the node uses any that speaks without being asked. That nobody waits for a
+line to be written is `log_writer`'s to see to.
+"""
+
+import logging
+import sys
+import traceback
+from typing import Any, TextIO, cast
+
+import structlog
+
+from rewind_cluster.terminal import shown_json, shown_lines, shown_text
+from rewind_node.base.log_writer import LogWriter, wrap_plain_lines
+
+AUDIT_QUIET_US = 60_000_000  # for which the same line is not written again
+AUDIT_LINES_MAX = 600  # of one kind in that time, however many addresses somebody has
+
+
+class _Quoted:
+    """A text that a terminal would not only show. It is written as Python writes it: quoted, with escapes."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return repr(self._text)
+
+
+class _StandardError:
+    """Standard error as it is when a line is written. Loggers are kept for good, what `sys.stderr` names may change."""
+
+    def write(self, text: str) -> None:
+        sys.stderr.write(text)
+
+    def flush(self) -> None:
+        sys.stderr.flush()
+
+
+def configure(level: str, log_format: str, **bound: Any) -> None:
+    """Set up logging for this process. `bound` is in every line, for example the node's name."""
+    processors: list[structlog.typing.Processor] = [
+        _binder(bound),
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True),
+    ]
+    # No traceback shows the values of variables: they may hold an application's data.
+    if log_format == "json":
+        wrap_plain_lines(**bound)
+        tracebacks = structlog.tracebacks.ExceptionDictTransformer(show_locals=False)
+        processors += [
+            structlog.processors.ExceptionRenderer(tracebacks),
+            structlog.processors.JSONRenderer(ensure_ascii=False),
+            _escape,
+        ]
+    else:
+        plain = _escaped_traceback
+        processors += [_quote, structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=plain)]
+    structlog.configure(
+        processors=processors,
+        wrapper_class=structlog.make_filtering_bound_logger(getattr(logging, level.upper())),
+        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _StandardError())),
+        cache_logger_on_first_use=True,
+    )
+    writer = getattr(sys.stderr, "buffer", None)
+    if isinstance(writer, LogWriter):
+        writer.notice = lambda lost: _render(
+            processors, "lines are missing here: they could not be written", lines=lost
+        )
+
+
+def _render(processors: list[structlog.typing.Processor], event: str, **details: Any) -> str:
+    """Return a warning as a logger would write it."""
+    rendered: Any = {"event": event, **details}
+    for processor in processors:
+        rendered = processor(None, "warning", rendered)
+    return f"{rendered}\n"
+
+
+def _quote(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+    """Names and reasons may be other nodes' and users' texts."""
+    return {
+        key: _Quoted(value) if isinstance(value, str) and shown_text(value) != value else value
+        for key, value in event.items()
+    }
+
+
+def _escape(_logger: Any, _method: str, line: Any) -> str:
+    return shown_json(line)
+
+
+def _escaped_traceback(output: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
+    output.write("\n" + shown_lines("".join(traceback.format_exception(*exc_info))).rstrip("\n"))
+
+
+def _binder(bound: dict[str, Any]) -> structlog.typing.Processor:
+    def bind(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        return {**bound, **event}
+
+    return bind
+
+
+class Audit:
+    """Log lines about who came, and who was refused. They have `audit=true`, and nobody can flood the log with them.
+
+    Writes each line once a minute at most, and counts those that it leaves out.
+    """
+
+    def __init__(self, log: Any) -> None:
+        self._log = log
+        self._since_us = 0
+        self._written: dict[str, set[tuple[str, ...]]] = {}  # by event
+        self._left_out = 0
+
+    def note(self, now_us: int, event: str, **details: str) -> None:
+        """Write a line, unless it has just been written."""
+        if now_us - self._since_us >= AUDIT_QUIET_US:
+            if self._left_out:
+                self._log.info("left out lines that were repeats, or too many", lines=self._left_out, audit=True)
+            self._since_us, self._written, self._left_out = now_us, {}, 0
+        written, line = self._written.setdefault(event, set()), tuple(details.values())
+        if line in written or len(written) >= AUDIT_LINES_MAX:
+            self._left_out += 1
+        else:
+            written.add(line)
+            self._log.info(event, **details, audit=True)

@@ -1,0 +1,243 @@
+"""What a node counts and measures, each with its name, unit and help text, in one place.
+
+The loop counts with plain attributes, without locks: `metrics.events_appended += 3`. Once a second or so it hands a
+`snapshot()` to the admin process, which serves it to Prometheus. Names are Prometheus's: prefix, unit last, `_total`
+for counters. Reasons are words of our own code, never text that came over the wire, so their number is bounded; groups
+are named `context/group`, and their number has a limit. Reasons are exposed from the start, as 0: what appears only
+when it first happens is missed by whoever looks for an increase.
+"""
+
+from bisect import bisect_left
+from collections import defaultdict, deque
+from dataclasses import dataclass, field, fields
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+from rewind_cluster import fast
+from rewind_cluster.client_messages import Code
+from rewind_cluster.peer_messages import ActivityReport
+
+PREFIX = "rewind_"
+
+REFUSALS = tuple(code.name.lower() for code in Code if code is not Code.OK)
+HANDSHAKES_REFUSED = (
+    "access",
+    "cluster",
+    "copy",
+    "founding",
+    "malformed",
+    "name",
+    "overloaded",
+    "partitions",
+    "version",
+)
+
+# From a turn that found nothing to do up to a disk that hangs; doubling, so that 17 buckets span five decades.
+SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))
+
+ACTIVITY_STEP_US = 10_000_000
+ACTIVITY_STEPS = 6
+
+
+class Histogram:
+    """How often a duration fell into each bucket. `bounds` are upper ones, in seconds; one more bucket has no bound."""
+
+    __slots__ = ("bounds", "counts", "sum")
+
+    def __init__(self, bounds: tuple[float, ...] = SECONDS_BOUNDS) -> None:
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.sum = 0.0
+
+    def observe(self, value: float) -> None:
+        """Count one duration, in seconds."""
+        self.counts[bisect_left(self.bounds, value)] += 1
+        self.sum += value
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """What Prometheus is told of a metric. `label` names the key of one that is counted per key, `known` some keys."""
+
+    kind: str  # "counter", "gauge" or "histogram"
+    name: str
+    help: str
+    label: str = ""
+    known: tuple[str, ...] = ()
+
+
+def _counter(name: str, text: str, label: str = "", known: tuple[str, ...] = ()) -> dict[str, Definition]:
+    return {"definition": Definition("counter", PREFIX + name, text, label, known)}
+
+
+def _gauge(name: str, text: str, label: str = "") -> dict[str, Definition]:
+    return {"definition": Definition("gauge", PREFIX + name, text, label)}
+
+
+def _histogram(name: str, text: str) -> dict[str, Definition]:
+    return {"definition": Definition("histogram", PREFIX + name, text)}
+
+
+def _zeros() -> dict[str, int]:
+    return defaultdict(int)
+
+
+@dataclass(slots=True)
+class Metrics:
+    """One node's numbers since it started."""
+
+    events_appended: int = field(
+        default=0,
+        metadata=_counter("events_appended_total", "Events that this node took as leader and that are committed."),
+    )
+    append_requests: int = field(
+        default=0, metadata=_counter("append_requests_total", "Appends received from clients, retries included.")
+    )
+    refusals: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_counter("refusals_total", "Requests of clients that were refused.", "reason", REFUSALS),
+    )
+    handshakes_refused: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_counter(
+            "handshakes_refused_total", "Clients and peers refused at the door.", "reason", HANDSHAKES_REFUSED
+        ),
+    )
+    commits: int = field(default=0, metadata=_counter("store_commits_total", "Store transactions, each with an fsync."))
+    commit_seconds: Histogram = field(
+        default_factory=Histogram,
+        metadata=_histogram("store_commit_seconds", "Time of a store transaction's commit, fsync included."),
+    )
+    turn_seconds: Histogram = field(
+        default_factory=Histogram,
+        metadata=_histogram("turn_seconds", "Time of one turn of the loop, without the wait for messages."),
+    )
+    leader_changes: int = field(
+        default=0, metadata=_counter("leader_changes_total", "Times that this node saw a partition get another leader.")
+    )
+    elections_started: int = field(
+        default=0, metadata=_counter("elections_started_total", "Times that this node campaigned for a partition.")
+    )
+    peer_disconnects: int = field(
+        default=0, metadata=_counter("peer_disconnects_total", "Connections to other nodes that dropped.")
+    )
+    events_pushed: int = field(
+        default=0, metadata=_counter("events_pushed_total", "Events sent to subscriptions by this node.")
+    )
+    subscriptions: int = field(
+        default=0, metadata=_gauge("subscriptions", "Partitions of subscriptions served by this node.")
+    )
+    group_lag_events: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_gauge(
+            "group_lag_events", "Events that a consumer group has not settled, in partitions led here.", "group"
+        ),
+    )
+    group_parked_events: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_gauge(
+            "group_parked_events", "Events that a consumer group has parked, in partitions led here.", "group"
+        ),
+    )
+    group_partitions_idle: dict[str, int] = field(
+        default_factory=_zeros,
+        metadata=_gauge(
+            "group_partitions_idle",
+            "Partitions led here of which no member of the group that lives has a claim.",
+            "group",
+        ),
+    )
+    clients_connected: int = field(default=0, metadata=_gauge("clients_connected", "Clients that are connected."))
+    partitions_led: int = field(
+        default=0, metadata=_gauge("partitions_led", "Partitions led by this node, partition 0 included.")
+    )
+    storage_free_bytes: int = field(
+        default=0, metadata=_gauge("storage_free_bytes", "Free space on the file system that holds the data.")
+    )
+    store_bytes: int = field(default=0, metadata=_gauge("store_bytes", "Size of the store on disk."))
+    uncommitted_tail_bytes: int = field(
+        default=0, metadata=_gauge("uncommitted_tail_bytes", "Entries in logs led here that await a majority.")
+    )
+    warnings: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(("certificate", "clock", "restart"), 0),
+        metadata=_gauge("warnings", "Warnings of this node about itself, as `rewind status` shows them.", "topic"),
+    )
+    certificate_expiry: dict[str, int] = field(
+        default_factory=dict,
+        metadata=_gauge("certificate_expiry_timestamp_seconds", "When the TLS certificate expires.", "listener"),
+    )
+    timestamps_ahead: int = field(
+        default=0, metadata=_gauge("timestamps_ahead_seconds", "How far event timestamps are ahead of the clock.")
+    )
+    native: int = field(
+        default=int(fast.NATIVE is not None),
+        metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),
+    )
+    log_lines_lost: int = field(
+        default=0, metadata=_counter("log_lines_lost_total", "Lines of this node's log that nobody took.")
+    )
+
+    def snapshot(self) -> dict[str, dict[str, Any]]:
+        """Return all numbers in the form the admin process takes: counters, gauges and histograms by name."""
+        snapshot: dict[str, dict[str, Any]] = {"counters": {}, "gauges": {}, "histograms": {}}
+        for attribute, definition in _ATTRIBUTES:
+            value = getattr(self, attribute)
+            if isinstance(value, Histogram):
+                value = {"buckets": list(value.bounds), "counts": list(value.counts), "sum": value.sum}
+            elif definition.label:
+                counts = dict.fromkeys(definition.known, 0) | value
+                value = [[{definition.label: key}, count] for key, count in counts.items()]
+            snapshot[definition.kind + "s"][definition.name] = value
+        return snapshot
+
+
+_ATTRIBUTES: tuple[tuple[str, Definition], ...] = tuple(
+    (row.name, row.metadata["definition"]) for row in fields(Metrics)
+)
+DEFINITIONS = {definition.name: definition for _, definition in _ATTRIBUTES}
+
+
+class _Sample(NamedTuple):
+    at_us: int
+    commit_counts: list[int]
+    commit_s: float
+    refusals: dict[str, int]
+    cpu_s: float
+
+
+class Activity:
+    """A node's load over the last minute, for dashboards that have no Prometheus behind them.
+
+    Differences of the node's counters. `cpu_s` and `memory_bytes` are set by the process that runs the node.
+    """
+
+    def __init__(self, metrics: Metrics, now_us: int) -> None:
+        self.cpu_s = 0.0
+        self.memory_bytes = 0
+        self._metrics = metrics
+        self._samples = deque([self._sample(now_us)], maxlen=ACTIVITY_STEPS + 1)
+
+    def advance(self, now_us: int) -> None:
+        """Move the window on if a step is over."""
+        if now_us - self._samples[-1].at_us >= ACTIVITY_STEP_US:
+            self._samples.append(self._sample(now_us))
+
+    def report(self, now_us: int) -> ActivityReport:
+        """Return the load since the start of the window."""
+        first, now = self._samples[0], self._sample(now_us)
+        counts = list(accumulate(new - old for old, new in zip(first.commit_counts, now.commit_counts, strict=True)))
+        bounds, commits = self._metrics.commit_seconds.bounds, counts[-1]
+        p99_s = bounds[min(bisect_left(counts, commits * 0.99), len(bounds) - 1)]
+        refusals = {reason: count - first.refusals.get(reason, 0) for reason, count in now.refusals.items()}
+        return ActivityReport(
+            commit_us=round((now.commit_s - first.commit_s) / commits * 1e6) if commits else None,
+            commit_p99_us=round(p99_s * 1e6) if commits else None,
+            refusals={reason: count for reason, count in refusals.items() if count},
+            clients=self._metrics.clients_connected,
+            cpu_permille=round((now.cpu_s - first.cpu_s) * 1e9 / max(now_us - first.at_us, 1_000_000)),
+            memory_bytes=self.memory_bytes,
+        )
+
+    def _sample(self, now_us: int) -> _Sample:
+        commits = self._metrics.commit_seconds
+        return _Sample(now_us, list(commits.counts), commits.sum, dict(self._metrics.refusals), self.cpu_s)

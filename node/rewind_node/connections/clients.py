@@ -1,0 +1,135 @@
+"""Clients as the core sees them: the state of each connection, and the outbox of what is to be sent to them.
+
+Nothing is sent from here. The loop takes what a turn has gathered; the answers to a client's appends to one partition
+leave as one message, whichever entries they waited for.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rewind_cluster.batches import AppendRun
+from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed
+from rewind_cluster.wire import Frame
+from rewind_node.connections.frames import ANYBODY, Frames
+
+if TYPE_CHECKING:
+    from rewind_cluster.access.users import LoadedFile, User
+
+Answer = list[Any]  # what stands in `AppendsDone`, its sequence number first
+
+
+class Client:
+    """One client's connection: its state from `Hello` until it ends.
+
+    `refused` holds, by partition, the newest epoch of which an append was refused for routing or load: the rest of that
+    epoch is refused as well, so that appends that were pipelined in order are taken in order or not at all. `id` is
+    what the client's sessions are known by, "" where it does not say.
+    """
+
+    __slots__ = (
+        "_bursts",
+        "asked_after_us",
+        "caller",
+        "contexts",
+        "ended",
+        "file",
+        "heard_us",
+        "id",
+        "program",
+        "refused",
+        "route",
+        "since_us",
+        "user",
+    )
+
+    def __init__(self, route: bytes, program: str, now_us: int, client_id: str = "") -> None:
+        self.route = route
+        self.id = client_id
+        self.program = program
+        self.caller = ANYBODY
+        self.user: User | None = None  # None at an open port, where everybody may do everything
+        self.file: LoadedFile | None = None
+        self.contexts: set[int] = set()  # that its user has used
+        self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
+        self.since_us = self.heard_us = self.asked_after_us = now_us
+        self.refused: dict[int, int] = {}
+        self._bursts: dict[int, Burst] = {}  # the newest of each partition
+
+    def may_use(self, owner: str) -> bool:
+        """Return whether a session is this client's. Those of clients without an ID are anybody's, at an open port."""
+        return owner == self.id or (not owner and self.user is None)
+
+    def burst(self, partition: int, session: int, epoch: int) -> "Burst":
+        """Return the burst that a batch belongs to, so that its answers go out with those of the batches before."""
+        burst = self._bursts.get(partition)
+        if burst is None or burst.session != session or burst.epoch != epoch:
+            burst = self._bursts[partition] = Burst(self, partition, session, epoch)
+        return burst
+
+
+class Burst:
+    """The appends of one session that a client sends in one epoch, and the answers that are ready to be sent."""
+
+    __slots__ = ("answers", "client", "epoch", "partition", "session")
+
+    def __init__(self, client: Client, partition: int, session: int, epoch: int) -> None:
+        self.client = client
+        self.partition = partition
+        self.session = session
+        self.epoch = epoch
+        self.answers: list[Answer] = []
+
+
+class Outbox:
+    """Messages to clients, in order, and the answers of appends gathered by batch. `refusals` counts them by reason."""
+
+    def __init__(self, refusals: dict[str, int]) -> None:
+        self._refusals = refusals
+        self._messages: list[tuple[bytes, Frames]] = []
+        self._answered: list[Burst] = []
+        self.bytes = 0  # of the opaque frames that are queued, and of what was opened to make them
+
+    def send(self, client: Client, message: object, *frames: Frame) -> None:
+        """Queue one message."""
+        if client.ended:
+            return
+        if isinstance(message, Failed):
+            self._refusals[Code(message.code).name.lower()] += 1
+        self.bytes += sum(map(len, frames))
+        self._messages.append((client.route, [CLIENT_CODEC.encode(message), *frames]))
+
+    def charge(self, size: int) -> None:
+        """Count bytes that were read for answers, in vain perhaps, like those of the answers themselves."""
+        self.bytes += size
+
+    def send_to_route(self, route: bytes, message: object) -> None:
+        """Queue one message to a connection without a state."""
+        self._messages.append((route, [CLIENT_CODEC.encode(message)]))
+
+    def answer(self, burst: Burst, answer: Answer) -> None:
+        """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
+        if answer[1]:
+            self._refusals[Code(answer[1]).name.lower()] += 1
+        if not burst.answers:
+            self._answered.append(burst)
+        burst.answers.append(answer)
+
+    def refuse(self, burst: Burst, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]) -> None:
+        """Queue the refusal, its code and what belongs to it, of the first append of runs, and that of all `others`."""
+        for run in runs:
+            for sequence in run.sequences:
+                self.answer(burst, [sequence, *refusal])
+                refusal = others
+
+    def take(self, clock: int) -> list[tuple[bytes, Frames]]:
+        """Return all that is queued, as (routing ID, frames)."""
+        if not self._messages and not self._answered:
+            return []
+        self.bytes = 0
+        messages, self._messages = self._messages, []
+        answered, self._answered = self._answered, []
+        for burst in answered:
+            message = AppendsDone(burst.partition, burst.session, burst.epoch, burst.answers, clock)
+            messages.append((burst.client.route, [CLIENT_CODEC.encode(message)]))
+            burst.answers = []
+        return messages

@@ -1,0 +1,426 @@
+"""Other nodes: the links that this node dials, the routes on which others have dialled it, and the handshake of both.
+
+A link carries this node's messages to one address; a route brings another node's. Neither is used before its handshake:
+cluster ID and protocol version are checked on both sides, and a stranger is refused with a reason. Raft messages are
+sent to a node by its ID, never to whoever happens to answer at its address.
+
+Several links may lead to one node: it is dialled as a seed and as a member, and the two addresses may be spelled
+differently. The first that was welcomed carries what is sent to the node; when it drops, another takes over. So a node
+counts as dropped when its last link has.
+
+Several processes may say that they are one node. Of each node one is heard, its `Speaker`, and all routes are that
+process's; `rewind_node.peers.clone_detection` decides which it is.
+
+A link may have a *bulk link* beside it, a second connection to the same address, so that heartbeats never queue behind
+large appends. `choose_link` says what passes there; it lives no longer than the link that it is beside.
+
+A leader's appends may take longer on a slow line than a follower waits before it doubts its leader, or than a silent
+connection is believed in. So once much is under way to a follower, its appends pass on a bulk link, which may be busy
+for minutes; heartbeats, votes and answers stay on the link beside it, which tells within moments whether the node is
+there.
+
+A follower refuses entries that overtake those before them, and is sent them again. So a partition's entries stay on the
+bulk link for as long as that lives, empty appends between them too. Only probes pass beside it: one is under way at a
+time, and it is small.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.founding import ADDRESS, NODES_MAX, NodeInfo
+from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
+from rewind_cluster.peer_messages import (
+    PEER_CODEC,
+    ActivityReport,
+    GroupReport,
+    MembersReport,
+    PeerHello,
+    PeerRefused,
+    PeerStatus,
+    PeerWelcome,
+    ReplicaReport,
+)
+from rewind_cluster.raft.messages import Envelope
+from rewind_cluster.raft.progress import NEVER_US, PROBE
+from rewind_cluster.raft.raft import Raft
+from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
+from rewind_node.config.options import Plan
+from rewind_node.connections.frames import BULK_SUFFIX, Frames
+
+REASONS_TOLD_MAX = 8  # of a node that may have one for each of a thousand partitions
+REASON_SHOWN_MAX = 500  # characters
+REPORT_AGE_MAX_US = 5_000_000  # five reports missed: what they said is no longer known
+LOOKUPS_MAX = 256  # that wait: all that the dashboards of eight nodes ask at once; beyond it the oldest is dropped
+FOUND_MAX = 32  # answers that wait: as many as this node's dashboard asks for at once
+ROUTES_MAX = 6 * NODES_MAX  # a node that dials us as a seed, as a member and with a bulk link has three, six once back
+
+BULK_BYTES = 256 * 1024  # under way to one follower: a fifth of a second at 10 Mbit/s; a busy leader gets there too
+BULK_TIMEOUT_US = 2_000_000  # for a bulk link to come up: then the other link has to do
+
+
+@dataclass(frozen=True, slots=True)
+class Seed:
+    """What a seed answered: who it is, its plan, and whether it belongs to a cluster."""
+
+    node: NodeInfo
+    plan: Plan
+    cluster_id: str
+
+
+@dataclass(slots=True, eq=False)
+class Link:
+    """A connection that this node dials. `node` is who welcomed us; `self_link`: we did.
+
+    Each hello is answered once, in order. So who has answered as many as were sent by some moment lived after it.
+    """
+
+    address: str
+    up: bool = False
+    node: NodeInfo | None = None
+    nonce: bytes = b""  # of the process that welcomed us
+    seed: Seed | None = None
+    self_link: bool = False
+    foreign: str = ""  # the ID of the other cluster that answers there
+    led_to: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
+    hellos: int = 0  # sent since it is up
+    welcomes: int = 0
+    questions: list["Question"] = field(default_factory=list)
+    bulk: "BulkLink | None" = None
+
+
+@dataclass(slots=True, eq=False)
+class BulkLink(Link):
+    """A second connection beside a link. `node` is set once it may be used; until then messages wait."""
+
+    beside: Link | None = None
+    partitions: set[int] = field(default_factory=set)  # whose entries pass here
+    waiting: list[Frames] = field(default_factory=list)
+    waits_since_us: int | None = None
+
+
+@dataclass(slots=True)
+class Question:
+    """What waits for the answer to a link's hello of this number, None if the connection drops before."""
+
+    hello: int
+    then: Callable[[PeerWelcome | None], None]
+
+
+@dataclass(slots=True)
+class Speaker:
+    """The process that is heard as a node, and the node as it describes itself."""
+
+    nonce: bytes
+    node: NodeInfo
+    member_us: int | None  # see `PeerHello`; as it was at `heard_us`
+    heard_us: int
+    reported_us: int = NEVER_US  # when it last told how it is doing, as long as the map does not have it
+
+
+@dataclass(slots=True)
+class PeerReport:
+    """What a node last said of itself, see `PeerStatus`."""
+
+    nonce: bytes  # of the process that sent it
+    heard_us: int
+    pid: int
+    state: str
+    replicas: list[ReplicaReport]
+    reasons: list[str]
+    warnings: list[str]
+    moved: dict[str, str]  # addresses, by node ID
+    room: int | None
+    appended: int | None
+    groups: list[GroupReport]
+    members: list[MembersReport]
+    unheard: frozenset[str]
+    version: str
+    activity: ActivityReport | None
+
+    @property
+    def takes_lookups(self) -> bool:
+        """Whether the node knows `PeerLookup`: an older one would refuse it, and the connection with it."""
+        return self.appended is not None
+
+
+class Peers:
+    """All links and routes of one node."""
+
+    def __init__(self) -> None:
+        self.links: dict[str, Link] = {}
+        self.dialled: set[str] = set()  # the addresses of those that should be connected: all but links to ourselves
+        self.routes: dict[bytes, str] = {}  # routing ID → node ID
+        self.speakers: dict[str, Speaker] = {}  # by node ID, of those that have dialled us
+        self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
+        self.full: set[str] = set()  # nodes in the map whose disk space is below their reserve
+        self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)  # with their routes; None: our own
+        self.found: deque[bytes] = deque(maxlen=FOUND_MAX)  # what others have answered to ours
+        self.to_links: list[tuple[str, Frames]] = []
+        self.to_routes: list[tuple[bytes, Frames]] = []
+        self._carriers: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
+
+    def want(self, addresses: Iterable[str]) -> None:
+        """Dial these addresses and no others."""
+        wanted = {*addresses, *self._bulk_addresses()}
+        for address in sorted(wanted - self.links.keys()):
+            self.links[address] = Link(address)
+            self.dialled.add(address)
+        for address in self.links.keys() - wanted:
+            self._forget(self.links.pop(address))
+            self.dialled.discard(address)
+
+    def met_self(self, link: Link) -> None:
+        """Take in that a link leads to this very node."""
+        link.self_link = True
+        self.dialled.discard(link.address)
+
+    def link_to(self, node_id: str) -> Link | None:
+        """Return the link to a node that has welcomed us, or None."""
+        return self._carriers.get(node_id)
+
+    def is_up(self, node_id: str) -> bool:
+        """Return whether a node has welcomed us and not all connections to it have dropped."""
+        return node_id in self._carriers
+
+    @property
+    def carriers(self) -> list[Link]:
+        """One link to each node that has welcomed us."""
+        return [link for link in self.links.values() if link.node and self._carriers[link.node.id] is link]
+
+    def welcomed(self, link: Link, node: NodeInfo, nonce: bytes, seed: Seed) -> None:
+        """Take in that a node welcomed us."""
+        if isinstance(link, BulkLink):
+            self._bulk_welcomed(link, node, nonce)
+            return
+        if link.node is not None and link.node.id != node.id:
+            self._forget(link)  # what is meant for the node that was behind it is not for this one
+        link.node, link.nonce, link.seed, link.foreign = node, nonce, seed, ""
+        link.led_to = node.id
+        self._choose_carrier(node.id)
+
+    def _choose_carrier(self, node_id: str) -> None:
+        """Let a link to the process that is heard carry what is sent to a node, if there is one: the first."""
+        speaker, carrier = self.speakers.get(node_id), self._carriers.get(node_id)
+        links = [
+            link
+            for link in self.links.values()
+            if link.node is not None and link.node.id == node_id and not isinstance(link, BulkLink)
+        ]
+        heard = [link for link in links if speaker is not None and link.nonce == speaker.nonce] or links
+        if not heard:
+            self._carriers.pop(node_id, None)
+        elif carrier not in heard:
+            self._carriers[node_id] = heard[0]
+
+    def down(self, address: str) -> str | None:
+        """Take in that a link dropped, and return the ID of the node to which it carried messages, if it did."""
+        link = self.links.get(address)
+        if link is None:
+            return None
+        link.up = False
+        link.hellos = link.welcomes = 0
+        return self._bulk_down(link) if isinstance(link, BulkLink) else self._forget(link)
+
+    def _forget(self, link: Link) -> str | None:
+        self._close_bulk(link)
+        node, link.node, link.nonce, link.seed = link.node, None, b"", None
+        if node is None or self._carriers[node.id] is not link:
+            return None
+        self._choose_carrier(node.id)
+        return node.id
+
+    def link_answered_by(self, nonce: bytes) -> Link | None:
+        """Return a link that is up and was welcomed by a process, or None."""
+        return next((link for link in self.links.values() if link.up and link.nonce == nonce), None)
+
+    # Bulk links.
+
+    def open_bulk(self, link: Link) -> BulkLink:
+        """Dial a second connection beside a link."""
+        address = link.address + BULK_SUFFIX
+        link.bulk = self.links[address] = BulkLink(address, beside=link)
+        self.dialled.add(address)
+        return link.bulk
+
+    def _close_bulk(self, link: Link) -> None:
+        if link.bulk is not None:
+            del self.links[link.bulk.address]
+            self.dialled.discard(link.bulk.address)
+            link.bulk = None
+
+    def _bulk_addresses(self) -> set[str]:
+        return {link.bulk.address for link in self.links.values() if link.bulk is not None}
+
+    def _bulk_welcomed(self, bulk: BulkLink, node: NodeInfo, nonce: bytes) -> None:
+        """Send what waits, if the same process is behind both connections."""
+        assert bulk.beside is not None
+        if bulk.beside.nonce != nonce:
+            return
+        bulk.node, bulk.waits_since_us = node, None
+        self.to_links += [(bulk.address, frames) for frames in bulk.waiting]
+        bulk.waiting.clear()
+
+    def _bulk_down(self, bulk: BulkLink) -> str | None:
+        node, bulk.node = bulk.node, None
+        return node.id if node is not None else None
+
+    # Views.
+
+    def current_reports(self, now_us: int, age_max_us: int = REPORT_AGE_MAX_US) -> dict[str, PeerReport]:
+        """Return the recent reports of connected nodes, by node ID. A report from before a restart does not count."""
+        return {
+            node_id: report
+            for node_id, report in self.reports.items()
+            if now_us - report.heard_us <= age_max_us
+            and (link := self._carriers.get(node_id)) is not None
+            and link.nonce == report.nonce
+        }
+
+    def cut_off_from(self, node_id: str) -> set[str]:
+        """Return the nodes that another one does not hear, by the word of both: one alone may be out of date."""
+        reports = self.reports
+        unheard = reports[node_id].unheard if node_id in reports else ()
+        return {other for other in unheard if other in reports and node_id in reports[other].unheard}
+
+    def own_addresses(self) -> frozenset[str]:
+        """Return the addresses at which this node met itself."""
+        return frozenset(link.address for link in self.links.values() if link.self_link)
+
+    def seeds(self) -> dict[str, Seed]:
+        """Return what the nodes behind the links answered, by address."""
+        return {link.address: link.seed for link in self.links.values() if link.seed is not None}
+
+    def admit(self, route: bytes, speaker: Speaker) -> None:
+        """Take in that a node has dialled us; it may have several routes, and the oldest of all may be forgotten."""
+        self.hear(speaker)
+        self.routes.pop(route, None)
+        if len(self.routes) >= ROUTES_MAX:
+            del self.routes[next(iter(self.routes))]
+        self.routes[route] = speaker.node.id
+
+    def hear(self, speaker: Speaker) -> list[bytes]:
+        """Hear this process as its node from now on; return the routes of the one before, which are forgotten."""
+        node_id = speaker.node.id
+        before = self.speakers.pop(node_id, None)
+        if len(self.speakers) >= ROUTES_MAX:
+            del self.speakers[next(iter(self.speakers))]
+        self.speakers[node_id] = speaker
+        if before is None:
+            return []
+        if before.nonce == speaker.nonce:
+            speaker.reported_us = before.reported_us
+            return []
+        stale = [route for route, other in self.routes.items() if other == node_id]
+        for route in stale:
+            del self.routes[route]
+        self._choose_carrier(node_id)
+        return stale
+
+    def turn_out(self, node_id: str) -> None:
+        """Forget a node that does not belong to the cluster any more, with all connections to and from it."""
+        self.speakers.pop(node_id, None)
+        self.reports.pop(node_id, None)
+        self.full.discard(node_id)
+        for route in [route for route, other in self.routes.items() if other == node_id]:
+            del self.routes[route]
+        for link in list(self.links.values()):  # its bulk link goes with it
+            if link.node is not None and link.node.id == node_id and not isinstance(link, BulkLink):
+                self._forget(link)
+
+    def send(self, link: Link, message: object, *frames: bytes) -> None:
+        """Queue a message for a link."""
+        self.to_links.append((link.address, [PEER_CODEC.encode(message), *frames]))
+
+    def reply(self, route: bytes, message: object, *frames: bytes) -> None:
+        """Queue a message for a route."""
+        self.to_routes.append((route, [PEER_CODEC.encode(message), *frames]))
+
+    def take(self) -> tuple[list[tuple[str, Frames]], list[tuple[bytes, Frames]]]:
+        """Return what is queued for links and for routes."""
+        queued = self.to_links, self.to_routes
+        self.to_links, self.to_routes = [], []
+        return queued
+
+
+def plan_of(message: PeerHello | PeerWelcome) -> Plan:
+    """Return the plan that a node told, or raise `ProtocolError`."""
+    if not all(type(seed) is str for seed in message.seeds):
+        raise ProtocolError("a seed is not a text")
+    return Plan(tuple(message.seeds), message.partitions, message.replication_factor)
+
+
+def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
+    """Return what is kept of a node's report, or raise `ProtocolError`."""
+    return PeerReport(
+        nonce,
+        now_us,
+        message.pid,
+        message.state,
+        message.replicas,
+        [line[:REASON_SHOWN_MAX] for line in message.reasons[:REASONS_TOLD_MAX]],
+        [line[:REASON_SHOWN_MAX] for line in (message.warnings or ())[:REASONS_TOLD_MAX]],
+        dict(check_moved(row) for row in message.moved or ()),
+        message.room,
+        message.appended,
+        message.groups or [],
+        message.members or [],
+        frozenset(message.unheard or ()),
+        message.version,
+        message.activity,
+    )
+
+
+def check_moved(row: Any) -> tuple[str, str]:
+    """Return ID and address of a node that has moved, by another's word, or raise `ProtocolError`."""
+    node_id, address = check_shape("a node that has moved", row, str, str)[:2]
+    if not ADDRESS.match(address):
+        raise ProtocolError("a node that has moved is at no HOST:PORT")
+    return node_id, address
+
+
+def check_versions(message: PeerHello, cluster_id: str) -> PeerRefused | None:
+    """Return why a node that dialled us is refused, or None."""
+    if not any(version in PROTOCOL_VERSIONS for version in message.versions):
+        text = f"this node speaks protocol versions {list(PROTOCOL_VERSIONS)}, yours {message.versions}; upgrade one"
+        return PeerRefused("version", text, cluster_id)
+    if cluster_id and message.cluster_id and message.cluster_id != cluster_id:
+        yours = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
+        text = f"this node belongs to cluster {cluster_id}, yours to {yours}; check --seeds and --data-dir"
+        return PeerRefused("cluster", text, cluster_id)
+    return None
+
+
+def choose_link(peers: Peers, link: Link, raft: Raft, envelope: Envelope) -> Link:
+    """Return the link on which an `Append` to the node behind `link` passes: that one, or the bulk link beside it."""
+    progress = raft.progress(envelope.to)
+    if progress is None or progress.state is PROBE:
+        return link
+    bulk = link.bulk
+    if bulk is not None and envelope.partition in bulk.partitions:
+        return bulk
+    if progress.inflight_bytes < BULK_BYTES:
+        return link
+    bulk = bulk or peers.open_bulk(link)
+    bulk.partitions.add(envelope.partition)
+    return bulk
+
+
+def send_bulk(peers: Peers, bulk: BulkLink, frames: Frames, now_us: int) -> None:
+    """Queue a message for a bulk link, or keep it until that is up.
+
+    Where that takes too long, all goes to the link beside it. No timer is needed: a leader that waits for an answer
+    asks again with each heartbeat, and its empty append comes by here.
+    """
+    if bulk.node is not None:
+        peers.to_links.append((bulk.address, frames))
+        return
+    bulk.waiting.append(frames)
+    if bulk.waits_since_us is None:
+        bulk.waits_since_us = now_us
+    elif now_us - bulk.waits_since_us >= BULK_TIMEOUT_US:
+        assert bulk.beside is not None
+        peers.to_links += [(bulk.beside.address, waiting) for waiting in bulk.waiting]
+        bulk.waiting.clear()

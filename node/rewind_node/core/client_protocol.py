@@ -1,0 +1,449 @@
+"""The protocol between clients and a node, as the node speaks it: handshakes, routing and limits.
+
+A connection is its state from `Hello` on. A message without a state gets only `HelloRequired`; a malformed one ends the
+state with an error, never the node. States are found by the routing ID that ZeroMQ has drawn for a connection. One that
+a client has set itself is refused: it could be that of a connection that has just ended, and get its state.
+At a locked port a state belongs to a key as well, and the guard sees each message before its handler does.
+
+The state lives as long as the connection: silence proves nothing, for on a slow line a large message takes minutes, and
+all that comes after it waits.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, get_args
+
+from rewind_cluster import levels
+from rewind_cluster.batches import AppendRun, unpack_runs
+from rewind_cluster.client_messages import (
+    CLIENT_CODEC,
+    PING_INTERVAL_US,
+    AppendBatch,
+    Code,
+    ContextDeleted,
+    ContextIs,
+    CreateContext,
+    DeleteContext,
+    Failed,
+    FindContext,
+    GetMap,
+    GetStatus,
+    GetVersion,
+    Hello,
+    HelloRequired,
+    ListContexts,
+    ListStreams,
+    MapIs,
+    OpenSession,
+    Operate,
+    Ping,
+    Pong,
+    ReadStream,
+    Refused,
+    StatusIs,
+    Welcome,
+)
+from rewind_cluster.errors import ClusterError, ProtocolError, TooLargeError
+from rewind_cluster.names import (
+    CLIENT_ID_MAX,
+    CLUSTER_ID_SHOWN_MAX,
+    CONTROL,
+    DEFAULT_CONTEXT,
+    check_context_name,
+    check_stream_name,
+)
+from rewind_cluster.ranges import Consumed, ReadAll, Subscribe, Unsubscribe
+from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
+from rewind_node.access.administration import ACCESS_VERBS, Administration
+from rewind_node.access.authorization import UNKNOWN_KEY, Authorizer
+from rewind_node.access.overview import status_for
+from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
+from rewind_node.clients.operating import operate
+from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.connections.clients import Burst, Client
+from rewind_node.connections.frames import ANYBODY, DRAWN_ROUTE, Caller, Frames
+from rewind_node.health.status import status
+from rewind_node.partition.contexts import absence, deletion
+from rewind_node.partition.data_partition import DataPartition, Read
+from rewind_node.partition.selection import Selection
+from rewind_node.state import NOT_CURRENT, State, is_map_current
+
+REQUEST_BYTES_MAX = 72 * 1024  # of a header: the largest has a filter of 256 types and a prefix, 257 bytes each
+CLIENTS_MAX = 4096  # connections with a state; a process of an application needs one
+SILENT_US = 2 * PING_INTERVAL_US  # who has been silent for longer is asked after, with each further interval
+SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s
+LEADER_SEARCH_US = 500_000  # a client that still asks a follower so long after its `Hello` reaches no leader
+DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
+
+Handler = Callable[[Client, Any, Frames], None]
+
+
+class ClientProtocol:
+    """What a node does with clients' messages."""
+
+    def __init__(self, state: State, subscriptions: Subscriptions) -> None:
+        self._state = state
+        self._subscriptions = subscriptions
+        self._clients: dict[bytes, Client] = {}
+        self._guard = Authorizer(state)
+        self.administration = Administration(state)
+        self._groups = GroupProtocol(state, self._fail)
+        self._handlers: dict[type[Any], Handler] = {
+            Ping: self._ping,
+            GetMap: self._get_map,
+            GetStatus: self._get_status,
+            FindContext: self._in_time(self._find_context),
+            CreateContext: self._in_time(self._create_context),
+            DeleteContext: self._in_time(self._delete_context),
+            ListContexts: self._in_time(self._list_contexts),
+            Operate: self._in_time(self._operate),
+            OpenSession: self._in_time(self._open_session),
+            AppendBatch: self._append,
+            **dict.fromkeys(get_args(Read), self._in_time(self._read)),
+            **dict.fromkeys(get_args(GroupRequest), self._in_time(self._group)),
+            Subscribe: lambda client, message, _: subscriptions.subscribe(client, message),
+            Consumed: lambda client, message, _: subscriptions.consumed(client, message),
+            Unsubscribe: lambda client, message, _: subscriptions.unsubscribe(client, message),
+        }
+
+    def __len__(self) -> int:
+        return len(self._clients)
+
+    def __iter__(self) -> Iterator[Client]:
+        return iter(self._clients.values())
+
+    def received(self, route: bytes, frames: Frames, caller: Caller = ANYBODY) -> None:
+        """Take in a message of a client."""
+        client = self._clients.get(route)
+        if client is not None and client.caller.key != caller.key:
+            self._forget(route)
+            client = None
+        try:
+            message = CLIENT_CODEC.decode(frames[0], REQUEST_BYTES_MAX)
+            if isinstance(message, Hello):
+                self._hello(route, message, caller)
+            elif client is None:
+                self._state.outbox.send_to_route(route, HelloRequired(self._state.me.id))
+            else:
+                client.heard_us = self._state.now_us
+                handler = self._handlers.get(type(message))
+                if handler is None:
+                    raise ProtocolError(f"{type(message).__name__} is never sent to a node")
+                if client.user is None or self._guard.permits(client, message, frames[1:]):
+                    handler(client, message, frames[1:])
+        except ProtocolError as error:
+            self._refuse(route, "malformed", f"{error}; the client does not follow the protocol")
+
+    def gone(self, route: bytes) -> None:
+        """End a connection's state: what was sent to it did not arrive."""
+        self._forget(route)
+
+    def _forget(self, route: bytes) -> Client | None:
+        self._subscriptions.client_gone(route)
+        client = self._clients.pop(route, None)
+        if client is not None and client.user is not None:
+            client.ended = True
+        return client
+
+    def reconsider(self, *, keys_changed: bool) -> None:
+        """End what users have open whose keys or rights have ended; other connections go on as they are."""
+        state = self._state
+        for client in list(self):
+            if client.user is None:
+                continue
+            user = state.keyring.user_of(client.caller.key)
+            if user is None or user.name != client.user.name:
+                text = f"{UNKNOWN_KEY} {client.user.name}"
+                self._subscriptions.deny(client, text)
+                self._refuse(client.route, "access", text)
+            elif not set(user.grants) >= set(client.user.grants):
+                self._forget(client.route)  # it asks for all again, and is denied what it has lost
+                state.outbox.send_to_route(client.route, HelloRequired(state.me.id))
+            else:
+                client.user = user
+                if keys_changed:
+                    self._guard.tell_keys(client)
+
+    def expire(self) -> None:
+        """End the states of connections that are gone, and of those that have been silent for too long."""
+        latest_us = self._state.now_us - SILENT_US
+        for client in [client for client in self._clients.values() if client.heard_us < latest_us]:
+            self._ask_after(client)
+
+    def _ask_after(self, client: Client) -> None:
+        """Say something to a silent client: where nobody is there it cannot be sent, and the state ends by `gone`.
+
+        If it is there, it learns that this node is, too, and does not give the connection up.
+        """
+        state = self._state
+        if state.now_us - client.heard_us >= SILENCE_US_MAX:
+            self._forget(client.route)
+        elif state.now_us - client.asked_after_us >= PING_INTERVAL_US:
+            client.asked_after_us = state.now_us
+            state.outbox.send(client, Pong(state.clock.latest, state.now_us))
+
+    def broadcast(self, message: object) -> None:
+        """Tell every client something unasked."""
+        for client in self._clients.values():
+            self._state.outbox.send(client, message)
+
+    def map_message(self, request: int) -> MapIs:
+        """Return the map as this node has it, leaders included."""
+        state = self._state
+        assert state.map is not None
+        return MapIs(
+            request,
+            state.map.cluster_id,
+            state.map.index,
+            [list(pair) for pair in state.map.slot_ranges()],
+            [[info.id, info.name, info.address] for info in state.map.nodes.values()],
+            [[partition, term, leader] for partition, (term, leader) in state.leaders.known.items()],
+            [
+                [CONTROL, [member.node for member in state.membership(CONTROL).members.values()]],
+                *([partition, state.map.replica_nodes(partition)] for partition in state.map.partitions),
+            ],
+            state.map.level,
+        )
+
+    # Handshake.
+
+    def _hello(self, route: bytes, message: Hello, caller: Caller) -> None:
+        state = self._state
+        if not route.startswith(DRAWN_ROUTE):
+            raise ProtocolError("it has set a routing ID, which must be left to ZeroMQ")
+        if len(message.client) > CLIENT_ID_MAX:
+            raise ProtocolError(
+                f"a client's ID of {len(message.client)} characters is over the limit of {CLIENT_ID_MAX}"
+            )
+        if not any(version in PROTOCOL_VERSIONS for version in message.versions):
+            text = f"this node speaks protocol versions {list(PROTOCOL_VERSIONS)}, not {message.versions}; upgrade one"
+            self._refuse(route, "version", text)
+        elif state.founding is None:
+            self._refuse(route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.obstacles)}")
+        elif not self._guard.knows(caller) and not is_map_current(state):
+            self._refuse(route, "founding", NOT_CURRENT)
+        elif not self._guard.knows(caller):
+            self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
+        elif message.cluster_id and message.cluster_id != state.cluster_id:
+            other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
+            text = f"this node belongs to cluster {state.cluster_id}, not {other}; check the addresses"
+            self._refuse(route, "cluster", text)
+        elif len(self._clients) >= CLIENTS_MAX and route not in self._clients:
+            self._refuse(route, "overloaded", f"this node has {CLIENTS_MAX} clients, which is its limit; retry later")
+        else:
+            self._welcome(route, message, caller)
+
+    def _refuse(self, route: bytes, code: str, text: str) -> None:
+        known = self._forget(route)
+        self._state.metrics.handshakes_refused[code] += 1
+        if code != "founding":
+            self._guard.audit("refused a client", known, reason=text[:TEXT_BYTES_MAX], rewind_code=code)
+        self._state.outbox.send_to_route(route, Refused(code, text[:TEXT_BYTES_MAX]))
+
+    def _welcome(self, route: bytes, message: Hello, caller: Caller) -> None:
+        state = self._state
+        state.clock.observe_client(message.clock, state.wall_us)
+        self._forget(route)
+        client = self._clients[route] = self._guard.admit(route, message, caller)
+        welcome = Welcome(
+            PROTOCOL_VERSIONS[-1],
+            state.cluster_id,
+            state.me.id,
+            state.me.name,
+            state.now_us,
+            PING_INTERVAL_US,
+            state.clock.latest,
+            state.me.level,
+            self._guard.consent(client, message),
+        )
+        state.outbox.send(client, welcome)
+        self._guard.tell_keys(client)
+
+    # Deadlines.
+
+    def _past(self, deadline_us: int) -> bool:
+        now_us = self._state.now_us
+        return not now_us <= deadline_us <= now_us + DEADLINE_AHEAD_MAX_US
+
+    def _in_time(self, handler: Handler) -> Handler:
+        """Return the handler of a request that is looked at only if it arrives before its deadline."""
+
+        def handle(client: Client, message: Any, frames: Frames) -> None:
+            if self._past(message.deadline_us):
+                self._fail(client, message.request, Code.DEADLINE_PAST, "the request arrived after its deadline")
+            else:
+                handler(client, message, frames)
+
+        return handle
+
+    # Requests about the node and the map.
+
+    def _ping(self, client: Client, message: Ping, _frames: Frames) -> None:
+        state = self._state
+        state.clock.observe_client(message.clock, state.wall_us)
+        state.outbox.send(client, Pong(state.clock.latest, state.now_us))
+
+    def _get_map(self, client: Client, message: GetMap, _frames: Frames) -> None:
+        self._state.outbox.send(client, self.map_message(message.request))
+
+    def _get_status(self, client: Client, message: GetStatus, _frames: Frames) -> None:
+        self._state.outbox.send(client, StatusIs(message.request, dict(status_for(client.user, status(self._state)))))
+
+    def _fail(self, client: Client, request: int, code: Code, text: str, partition: int | None = None) -> None:
+        state = self._state
+        term, leader = (0, "") if partition is None else state.leaders.of(partition)
+        state.outbox.send(client, Failed(request, code, text, leader, term))
+
+    def _find_context(self, client: Client, message: FindContext, _frames: Frames) -> None:
+        state = self._state
+        if state.map is not None and message.name in state.map.context_numbers and self._map_will_do(client, message):
+            context = state.map.contexts[state.map.context_numbers[message.name]]
+            state.outbox.send(client, ContextIs(message.request, context.number, context.name, context.partition))
+        elif state.control is not None and state.control.leading:
+            state.touch(state.control)
+            state.control.find(client, message)
+        else:
+            self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
+
+    def _map_will_do(self, client: Client, message: FindContext) -> bool:
+        """Return whether a context is told from this node's map, though only the leader knows that it is not deleted.
+
+        Who cannot get at a leader must still be able to read what is here.
+        """
+        state = self._state
+        assert state.map is not None
+        if message.name == DEFAULT_CONTEXT or state.map.level < levels.MARKS:
+            return True
+        leads = state.control is not None and state.control.leading
+        return not leads and state.now_us - client.since_us >= LEADER_SEARCH_US
+
+    def _create_context(self, client: Client, message: CreateContext, _frames: Frames) -> None:
+        state = self._state
+        try:
+            check_context_name(message.name)
+        except ClusterError as error:
+            self._fail(client, message.request, Code.INVALID, str(error))
+            return
+        if state.control is None or not state.control.create(client, message):
+            self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
+        else:
+            state.touch(state.control)
+
+    def _delete_context(self, client: Client, message: DeleteContext, _frames: Frames) -> None:
+        def tell(code: Code, text: str) -> None:
+            if code is Code.OK:
+                self._state.outbox.send(client, ContextDeleted(message.request))
+            else:
+                self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL)
+
+        control = self._state.control
+        if control is None:
+            tell(Code.NOT_LEADER, "ask the leader of partition 0")
+        elif control.leading and control.map.first_changes():
+            tell(Code.NOT_READY, "the cluster is being founded")
+        else:
+            self._state.touch(control)
+            control.change(lambda: deletion(control.map, message.name, message.number), tell)
+
+    def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
+        state = self._state
+        if state.control is None or not state.control.leading:
+            self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
+        else:
+            state.touch(state.control)
+            state.control.list(client, message)
+
+    def _operate(self, client: Client, message: Operate, _frames: Frames) -> None:
+        control = self._state.control
+        if control is None or not control.leading:
+            self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
+        else:
+            self._state.touch(control)
+            begin = self.administration.operate if message.verb in ACCESS_VERBS else partial(operate, self._state)
+            begin(
+                control,
+                client,
+                message,
+                lambda code, text: self._fail(client, message.request, code, text[:TEXT_BYTES_MAX], CONTROL),
+            )
+
+    # Requests to a data partition.
+
+    def _data_partition(self, number: int) -> DataPartition | None:
+        replica = self._state.replicas.get(number)
+        return replica if isinstance(replica, DataPartition) else None
+
+    def _open_session(self, client: Client, message: OpenSession, _frames: Frames) -> None:
+        replica = self._data_partition(message.partition)
+        if replica is None or not replica.open_session(client, message):
+            text = self._state.leaders.elsewhere(message.partition)
+            self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
+        else:
+            self._state.touch(replica)
+
+    def _group(self, client: Client, message: Any, _frames: Frames) -> None:
+        replica = self._data_partition(message.partition)
+        if replica is None:
+            self._fail_without_replica(client, message.request, message.partition)
+        else:
+            self._groups.take(client, message, replica)
+
+    def _fail_without_replica(self, client: Client, request: int, partition: int) -> None:
+        code = Code.DAMAGED if partition in self._state.repairs else Code.NOT_READY
+        self._fail(client, request, code, "no sound replica of the partition is here", partition)
+
+    def _append(self, client: Client, batch: AppendBatch, frames: Frames) -> None:
+        state = self._state
+        runs = unpack_runs(frames)
+        state.clock.observe_client(batch.clock, state.wall_us)
+        for run in runs:
+            state.metrics.append_requests += run.append_count
+        replica = state.replicas.get(batch.partition)
+        if type(replica) is not DataPartition:
+            self._refuse_batch(client, batch, runs, Code.NOT_READY, "no replica of the partition is here")
+        elif state.conflict:
+            self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)
+        elif self._past(batch.deadline_us):
+            self._refuse_batch(client, batch, runs, Code.DEADLINE_PAST, "it arrived after its deadline")
+        else:
+            state.touch(replica)
+            replica.append(client, batch, runs, state.leaders.of(batch.partition))
+
+    def _refuse_batch(
+        self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], code: Code, text: str
+    ) -> None:
+        if self._state.map is not None and batch.partition in self._state.map.partitions:
+            client.refused[batch.partition] = max(batch.epoch, client.refused.get(batch.partition, -1))
+        burst = Burst(client, batch.partition, batch.session, batch.epoch)
+        self._state.outbox.refuse(burst, runs, (code, text), (code, text))
+
+    def _read(self, client: Client, message: Read, _frames: Frames) -> None:
+        state = self._state
+        replica = self._data_partition(message.partition)
+        try:
+            _check_names(message)
+        except ClusterError as error:
+            code = Code.TOO_LARGE if isinstance(error, TooLargeError) else Code.INVALID
+            self._fail(client, message.request, code, str(error))
+            return
+        if replica is None:
+            self._fail_without_replica(client, message.request, message.partition)
+        elif message.fresh and not replica.leading:
+            text = state.leaders.elsewhere(message.partition)
+            self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
+        elif state.map is None or message.context not in state.map.contexts:
+            self._fail(client, message.request, *absence(state.map, message.context))
+        else:
+            state.touch(replica)
+            replica.read(client, message)
+
+
+def _check_names(message: Read) -> None:
+    """Raise `InvalidArgumentError` where a read names what cannot be a stream or a type."""
+    if isinstance(message, ReadStream | GetVersion):
+        check_stream_name(message.stream)
+    elif isinstance(message, ReadAll):
+        Selection.check(message.types, message.prefix)
+    elif isinstance(message, ListStreams):
+        for name in filter(None, (message.prefix, message.after)):
+            check_stream_name(name)

@@ -1,0 +1,152 @@
+"""Where a node's damaged replicas are repaired, and the rounds that find damage before a reader does.
+
+Both are jobs of small slices: a damaged replica costs the sound ones a few milliseconds a second.
+
+A replica of partition 0 that cannot be repaired leads to no map any more, and the other replicas of its node, which go
+on and lead, are asked for contexts. So its node goes on reading partition 0's log, from its leader, into the map alone.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_cluster.names import CONTROL
+from rewind_cluster.peer_messages import EntriesAre, FetchEntries
+from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.repair import FETCH_ENTRIES, LogCheck, Repair
+from rewind_node.partition.replica import Replica
+from rewind_node.state import State
+
+FETCH_REPEAT_US = 500_000
+REPAIRS_MAX = 5  # in succession, none of them followed by some time of service: another would end as they did
+SERVED_US = 3600 * 1_000_000  # in service for as long as this, a replica has been repaired
+SCRUB_BYTES = 64 * 1024  # read and verified at each call, ten times a second: a day reads some 50 GB
+SCRUB_PAUSE_US = 3600 * 1_000_000  # between the end of one round over all logs and the next
+
+
+@dataclass(frozen=True, slots=True)
+class Scrub:
+    """The round's walk along the log of one replica."""
+
+    replica: Replica
+    check: LogCheck
+
+
+@dataclass(slots=True)
+class History:
+    """How many repairs of a replica were begun in succession, and when the last one ended."""
+
+    repairs: int = 0
+    ended_us: int = 0
+
+
+class DamagedReplicas:
+    """Damaged replicas of one node, by partition, and the scrub of the others."""
+
+    def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
+        self._state = state
+        self._load_replica = load_replica
+        self._asked_us: dict[int, int] = {}
+        self._given_up: set[int] = set()  # hopeless ones that the log has told of
+        self._histories: dict[int, History] = {}
+        self._scrub: Scrub | None = None
+        self._scrubbed: set[int] = set()
+        self._scrub_us = state.now_us + SCRUB_PAUSE_US
+
+    def admit(self, partition: int, reason: str) -> None:
+        """Begin to repair a replica, which is out of service by now."""
+        repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason)
+        history = self._histories.setdefault(partition, History())
+        if self._state.now_us - history.ended_us >= SERVED_US:
+            history.repairs = 0
+        history.repairs += 1
+        if history.repairs > REPAIRS_MAX and not repair.hopeless:
+            repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not mended")
+        self._state.log.error("a replica is damaged and under quarantine", partition=partition, reason=repair.told)
+
+    def dismiss(self, partition: int) -> None:
+        """Give up a replica whose data is needed no more."""
+        del self._state.repairs[partition], self._histories[partition]
+        self._asked_us.pop(partition, None)
+        self._given_up.discard(partition)
+
+    def work(self) -> None:
+        """Do one slice of each repair and of the scrub."""
+        for partition, repair in list(self._state.repairs.items()):
+            repair.work()
+            if repair.hopeless and partition not in self._given_up:
+                self._given_up.add(partition)
+                self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.told)
+            if repair.wanted is not None:
+                self._ask(repair, repair.wanted)
+            elif repair.hopeless and partition == CONTROL:
+                assert self._state.map is not None
+                self._ask(repair, self._state.map.index + 1)
+            if repair.done:
+                self._discharge(partition, repair)
+        self._scrub_slice()
+
+    def _ask(self, repair: Repair, first: int) -> None:
+        state = self._state
+        partition = repair.partition
+        if state.now_us - self._asked_us.get(partition, -FETCH_REPEAT_US) < FETCH_REPEAT_US:
+            return
+        self._asked_us[partition] = state.now_us
+        message = FetchEntries(state.cluster_id, partition, repair.replica, first, first + FETCH_ENTRIES - 1)
+        for link in state.peers.carriers:  # to all: the leader may be newer than the last membership known here
+            state.peers.send(link, message)
+
+    def received(self, message: EntriesAre, frames: Sequence[bytes]) -> None:
+        """Take in committed entries that were asked for. Raises `ClusterError` where they do not fit."""
+        repair = self._state.repairs.get(message.partition)
+        if repair is None or message.replica != repair.replica:
+            return
+        if not repair.hopeless:
+            repair.received(message.first, frames)
+        elif message.partition == CONTROL:
+            self._read_map(message.first, frames)
+
+    def _read_map(self, first: int, frames: Sequence[bytes]) -> None:
+        cluster_map = self._state.map
+        assert cluster_map is not None
+        if first != cluster_map.index + 1:
+            return  # it was asked of several, and another has answered
+        for data in frames:
+            entry = Entry.decode(data)
+            if entry.index != cluster_map.index + 1:
+                raise ProtocolError(f"entry {entry.index} of partition 0 came after {cluster_map.index}")
+            apply_to_map(cluster_map, entry)
+            self._asked_us.pop(CONTROL, None)  # there may be more: the next call asks at once
+
+    def _discharge(self, partition: int, repair: Repair) -> None:
+        state = self._state
+        state.store.commit()
+        del self._state.repairs[partition]
+        self._histories[partition].ended_us = state.now_us
+        self._asked_us.pop(partition, None)
+        state.log.warning("a replica has been repaired", partition=partition, entries=repair.repaired)
+        self._load_replica(partition)
+
+    # Scrubbing.
+
+    def _scrub_slice(self) -> None:
+        state = self._state
+        if state.now_us < self._scrub_us:
+            return
+        partition = next((number for number in state.replicas if number not in self._scrubbed), None)
+        if partition is None:
+            self._scrubbed.clear()
+            self._scrub_us = state.now_us + SCRUB_PAUSE_US
+            return
+        replica = state.replicas[partition]
+        if self._scrub is None or self._scrub.replica is not replica:  # it may have left since the last slice
+            self._scrub = Scrub(replica, LogCheck(state.store, partition))
+        try:
+            if self._scrub.check.walk(replica.applied, SCRUB_BYTES):
+                self._scrubbed.add(partition)
+                self._scrub = None
+        except DamagedError as error:
+            self._scrub = None
+            state.touch(replica)
+            replica.quarantine(str(error))

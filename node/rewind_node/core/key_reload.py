@@ -1,0 +1,90 @@
+"""What a node does about keys by itself: it follows its key file and the map, reports, and finds the cluster secure."""
+
+import msgspec
+
+from rewind_cluster import levels
+from rewind_cluster.access.users import Deed, SecureChange
+from rewind_cluster.control_records import Change
+from rewind_cluster.peer_messages import PeerAccess
+from rewind_node.access.overview import current_reports, rebuff_lines
+from rewind_node.base.exits import UsageError
+from rewind_node.core.client_protocol import ClientProtocol
+from rewind_node.keys.keyring import Stage
+from rewind_node.state import State, is_map_current
+
+REPORT_INTERVAL_US = 1_000_000
+
+
+class KeyReloader:
+    """Keeps a node's connections, and what other nodes know of them, in step with its keys and the map."""
+
+    def __init__(self, state: State, clients: ClientProtocol) -> None:
+        self._state = state
+        self._clients = clients
+        self._index = 0
+        self._keys = state.keyring.keys
+        self._report_us = 0
+        self._rebuffs: list[str] = []
+
+    def check_start(self) -> None:
+        """Raise `UsageError` where locked ports would shut out nodes that cannot have a key."""
+        state = self._state
+        if state.map is None or not state.keyring.locks_clients or state.keyring.stage is not Stage.OPEN:
+            return
+        if state.map.level >= levels.KEYS:
+            return
+        if old := [
+            node.name for node in state.map.nodes.values() if node.level < levels.KEYS and node.id != state.me.id
+        ]:
+            raise UsageError(f"{', '.join(old)} cannot encrypt yet: say --insecure beside --key until all are upgraded")
+
+    def follow(self) -> None:
+        """Take in what has changed of users and keys, before any further message is looked at."""
+        state, keyring = self._state, self._state.keyring
+        access = keyring.access
+        if access is None or (access.index, keyring.keys) == (self._index, self._keys):
+            return
+        if keyring.keys != self._keys:
+            state.log.info("the key file has changed", secrets=len(keyring.keys), audit=True)
+        if access.secure or (access.secure is False and keyring.stage is Stage.SECURE):
+            keyring.note(state.store, Stage.SECURE if access.secure else Stage.OPEN)
+        self._clients.administration.answer_self_revocation()
+        self._clients.reconsider(keys_changed=keyring.keys != self._keys)
+        self._index, self._keys, self._report_us = access.index, keyring.keys, 0
+
+    def work(self) -> None:
+        """Do what is due, ten times a second."""
+        state = self._state
+        state.keyring.access_is_current = is_map_current(state)
+        if state.keyring.rebuffs or self._rebuffs:
+            before, self._rebuffs = self._rebuffs, rebuff_lines(state)
+            for line in self._rebuffs:
+                if line not in before:
+                    state.log.warning("cannot get in at another node", reason=line)
+        if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
+            return
+        self.follow()
+        if state.now_us >= self._report_us:
+            self._report_us = state.now_us + REPORT_INTERVAL_US
+            self._report()
+        self._clients.administration.answer_applied()
+        if state.control is not None and state.control.idle and (changes := self._secured()):
+            state.control.change(lambda: changes, lambda *_: None)  # what has not come of it is found due again
+
+    def _report(self) -> None:
+        state = self._state
+        report = state.sightings.count(self._clients, state.keyring, state.wall_us)
+        message = PeerAccess(state.cluster_id, msgspec.msgpack.encode(report))
+        for link in state.peers.carriers:
+            if link.node is not None and link.node.level >= levels.KEYS:
+                state.peers.send(link, message)
+
+    def _secured(self) -> list[Change]:
+        """Return that the cluster is secure, once all its nodes listen with the key."""
+        state = self._state
+        assert state.map is not None
+        if state.map.access.secure or state.map.level < levels.KEYS:
+            return []
+        locked = {node for node, report in current_reports(state).items() if report.locked}
+        deed = Deed("the cluster is secure", f"(node {state.me.name})", "")
+        return [SecureChange(True, deed)] if locked >= state.map.nodes.keys() else []

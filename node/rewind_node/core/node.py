@@ -1,0 +1,436 @@
+"""One node's core: everything between the sockets and the disk, without either.
+
+What arrives goes in as frames, with one reading of the clocks a turn; what is to be sent comes out as frames, in two
+parts: before and after the disk. The loop that carries both is `rewind_node.loop`; a simulator can be another. The
+order of a turn:
+
+    received …, link_up/link_down …, tick → answer (answers) → flush (send) → persist (answers; commit if asked) →
+    committed (send) → end_turn (answers)
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from rewind_cluster import levels
+from rewind_cluster.client_messages import LeaderIs
+from rewind_cluster.clock import COUNTER_BITS, HybridClock
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.control_records import NodeState
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster.raft.elections import Role
+from rewind_cluster.raft.options import RaftOptions
+from rewind_node.base.metrics import Activity, Metrics
+from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.config.options import Plan
+from rewind_node.connections.clients import Outbox
+from rewind_node.core.client_protocol import ClientProtocol
+from rewind_node.core.key_reload import KeyReloader
+from rewind_node.core.peer_protocol import PeerProtocol
+from rewind_node.core.replicas import Replicas
+from rewind_node.health.reports import Reporter, check_timestamps
+from rewind_node.health.status import observe
+from rewind_node.keys.keyring import Keyring
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.range_reader import RangeReader
+from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record, contradiction
+from rewind_node.peers.peer_discovery import dialled_by
+from rewind_node.placement.controller import Controller
+from rewind_node.placement.leader_transfer import LeaderBalancer
+from rewind_node.placement.reconfiguration import end_joint_memberships, follow_places
+from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
+from rewind_node.placement.throttle import RebalanceThrottle
+from rewind_node.state import NO_SEED_YET, Pick, State
+from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS, U64
+from rewind_node.storage.store import Store
+from rewind_node.trackers.wall_clocks import WallClocks
+
+if TYPE_CHECKING:
+    from rewind_cluster.raft.messages import Envelope
+    from rewind_node.partition.replica import Replica
+
+MAINTENANCE_INTERVAL_US = 100_000
+REPORT_INTERVAL_US = 1_000_000
+SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
+FOUNDING_KEY = "founding"
+CLOCK_KEY = "clock"
+CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: no restart is quicker, and not every commit writes it
+
+
+class Node:
+    """The core of one node."""
+
+    def __init__(
+        self,
+        me: NodeInfo,
+        plan: Plan,
+        store: Store,
+        options: RaftOptions,
+        *,
+        nonce: bytes,
+        pid: int,
+        pick: Pick,
+        new_id: Callable[[], str],
+        log: Any,
+        now_us: int,
+        wall_us: int,
+        keyring: Keyring | None = None,
+        version: str = "",
+    ) -> None:
+        self._kept_clock = _kept_clock(store)  # on disk: this node has stamped nothing beyond it
+        metrics = Metrics()
+        self.state = State(
+            me,
+            plan,
+            store,
+            options,
+            nonce,
+            pid,
+            pick,
+            log,
+            now_us,
+            wall_us,
+            clocks=WallClocks(now_us, wall_us),
+            clock=HybridClock(self._kept_clock),
+            metrics=metrics,
+            outbox=Outbox(metrics.refusals),
+            ranges=RangeReader(store),
+            activity=Activity(metrics, now_us),
+            version=version,
+            keyring=keyring or Keyring(),
+        )
+        self._new_id = new_id
+        self._founder = Bootstrapper(me, plan)
+        self._started_us = now_us
+        self._maintenance_us = now_us
+        self._report_us = now_us
+        self._sync_us: int | None = None
+        self._map_index = 0
+        self._moving: dict[int, tuple[int, int]] = {}  # see `end_joint_memberships`
+        self._obstacles: dict[str, bool] = {}
+        self.subscriptions = Subscriptions(self.state)
+        self.replicas = Replicas(self.state, self.subscriptions)
+        self.departures = ReplicaDeletion(self.state, self.replicas.withdraw)
+        self.chores = RebalanceThrottle(self.state, self.departures)
+        arrivals = ReplicaCreation(self.state, self.departures, self.replicas.adopt)
+        self.peer_protocol = PeerProtocol(self.state, self.replicas, arrivals, self.accept_founding)
+        self._reporter = Reporter(self.state, self.peer_protocol.report)
+        self._controller = Controller(self.state)
+        self._leads = LeaderBalancer(self.state)
+        self.client_protocol = ClientProtocol(self.state, self.subscriptions)
+        self._warden = KeyReloader(self.state, self.client_protocol)
+        packed = store.node_value(FOUNDING_KEY)
+        if packed is not None:
+            self._enter_cluster(check_record(packed))
+            self._warden.check_start()
+            if self.state.founding is not None and contradiction(plan, self.state.founding):
+                text = "--partitions has no effect: the cluster has another number for good; leave the option out"
+                log.warning(text, given=plan.partitions, partitions=self.state.founding.partitions)
+        elif store.partitions() or store.stateless_partitions():
+            raise DamagedError("there are replicas but no founding record: it is lost; replace this node")
+        self._want_links()
+
+    # The cluster.
+
+    def accept_founding(self, packed: bytes) -> None:
+        """Store a founding record that was received or drawn, unless there is one."""
+        state = self.state
+        if state.founding is not None:
+            return
+        founding = check_record(packed)
+        state.store.put_node_value(FOUNDING_KEY, packed)
+        self.replicas.found(founding)
+        state.store.commit()
+        self._enter_cluster(founding)
+        state.log.info("joined a cluster", cluster=founding.cluster_id, replicas=len(state.replicas))
+        self.peer_protocol.hello_again()  # it carries the record, and who has it answers as a member to a member
+
+    def _enter_cluster(self, founding: Founding) -> None:
+        state = self.state
+        state.founding, state.cluster_id = founding, founding.cluster_id
+        state.map = ClusterMap(founding)
+        state.keyring.access = state.map.access
+        self.replicas.load_all()
+        if not state.replicas and not state.repairs:
+            state.joining = NO_REPLICAS
+        self._want_links()
+
+    def _want_links(self) -> None:
+        self.state.peers.want(dialled_by(self.state))
+
+    # What arrives.
+
+    def set_storage_full(self, full: bool, exhausted: bool) -> None:
+        """Learn whether this node's disk space is below its reserve, and whether even that is going."""
+        state = self.state
+        if full != state.storage_full:
+            state.storage_full = full
+            if full:
+                state.log.warning("too little free disk space: appends are refused; free some")
+            else:
+                state.log.warning("there is enough free disk space again: appends are taken")
+        if exhausted != state.storage_exhausted:
+            state.storage_exhausted = exhausted
+            for replica in state.replicas.values():
+                replica.raft.storage_full = exhausted
+
+    def set_crowded(self, crowded: bool) -> None:
+        """Learn whether new clients are kept out, for want of file descriptors."""
+        state = self.state
+        if crowded != state.crowded:
+            state.crowded = crowded
+            if crowded:
+                state.log.warning(
+                    "too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE"
+                )
+            else:
+                state.log.warning("there are enough free file descriptors again: new clients are let in")
+
+    def link_up(self, address: str) -> None:
+        """Learn that a connection that this node dialled is up."""
+        link = self.state.peers.links.get(address)
+        if link is not None:
+            link.up = True
+            self.peer_protocol.hello(link)
+
+    def link_down(self, address: str) -> None:
+        """Learn that a connection that this node dialled has dropped: what was on its way is lost, perhaps the node."""
+        node_id = self.state.peers.down(address)
+        if node_id is not None:
+            self._lost(node_id, address)
+        if (link := self.state.peers.links.get(address)) is not None:
+            self.peer_protocol.copies.dropped(link)
+
+    def _lost(self, node_id: str, address: str) -> None:
+        state = self.state
+        state.metrics.peer_disconnects += 1
+        rerouted = state.peers.is_up(node_id)
+        text = "lost a connection to a node, use another" if rerouted else "lost the connection to a node"
+        state.log.warning(text, peer=state.name_of(node_id), address=address)
+        self.replicas.node_dropped(node_id, rerouted=rerouted)
+
+    # The turn.
+
+    def begin_turn(self, now_us: int, wall_us: int) -> None:
+        """Take in what the clocks show, for the whole turn."""
+        state = self.state
+        state.now_us, state.wall_us = now_us, state.clocks.read(now_us, wall_us)
+
+    @property
+    def deadline_us(self) -> int:
+        """When the next turn must come, whatever arrives."""
+        deadline = 0 if self.subscriptions.waiting else self._maintenance_us
+        if self._sync_us is not None:
+            deadline = min(deadline, self._sync_us)
+        if self.chores.under_way:
+            deadline = min(deadline, self.chores.deadline_us)
+        return min((deadline, *self.replicas.deadlines.values()))
+
+    def tick(self) -> None:
+        """Judge all timers, after everything that arrived has been taken in."""
+        state = self.state
+        now_us = state.now_us
+        deadlines = self.replicas.deadlines
+        if deadlines and min(deadlines.values()) <= now_us:
+            for partition, deadline_us in deadlines.items():
+                if deadline_us <= now_us:
+                    state.touch(state.replicas[partition])
+        for replica in state.touched.values():  # to which what arrived may have given another deadline
+            replica.raft.tick(now_us)
+        if self._maintenance_us <= now_us:
+            self._maintenance_us = now_us + MAINTENANCE_INTERVAL_US
+            self._maintain()
+        elif self._moving:
+            end_joint_memberships(state, self._moving)
+        if self.chores.under_way and self.chores.work():
+            self._sync_us = now_us
+
+    def _maintain(self) -> None:
+        state = self.state
+        state.clocks.agree(state.now_us, state.clock.latest)
+        self.client_protocol.expire()
+        self.subscriptions.maintain()
+        self.peer_protocol.other_clusters.maintain()
+        if state.founding is None:
+            self._try_founding()
+        else:
+            self.replicas.campaign_first()
+            self.replicas.damaged.work()
+        if state.control is not None:
+            state.touch(state.control)
+        self._controller.work()
+        self._warden.work()
+        follow_places(state)
+        self._leads.work()
+        self.departures.look()
+        self.chores.look()
+        for replica in state.replicas.values():
+            if replica.reads_waiting or replica.untidy or replica.checkpointed < replica.raft.commit:
+                state.touch(replica)
+        if state.storage_full or state.draining or (state.map and state.map.state(state.me.id) is not NodeState.ACTIVE):
+            self.replicas.hand_over()
+        if self._report_us <= state.now_us:
+            self._report_us = state.now_us + REPORT_INTERVAL_US
+            if state.map is not None and state.map.level >= levels.PLACES:
+                # Programs that lack the cluster's level must refuse the data.
+                state.store.begin_pieces(LEVEL_5_RECORDS if state.map.level >= levels.V0_3 else ENTRIES_IN_PIECES)
+            self._end_deleted_groups()
+            state.clocks.look()
+            check_timestamps(state)
+            self.peer_protocol.copies.maintain()
+            self._want_links()
+            self.peer_protocol.repeat_hellos()
+            self._reporter.send_periodic()
+            observe(state)
+        else:
+            self._reporter.send_if_changed()
+
+    def _end_deleted_groups(self) -> None:
+        state = self.state
+        for replica in state.replicas.values():
+            if isinstance(replica, DataPartition) and replica.end_deleted_groups(state.wall_us):
+                state.touch(replica)
+
+    def _try_founding(self) -> None:
+        state = self.state
+        own, seeds = state.peers.own_addresses(), state.peers.seeds()
+        obstacles = self.peer_protocol.joining.obstacles() or self._founder.obstacles(own, seeds)
+        if not obstacles and own:
+            obstacles = self._founder.restraint(state.now_us - self._started_us)
+        if obstacles != self._obstacles:
+            self._obstacles = obstacles
+            state.obstacles = list(obstacles) or [NO_SEED_YET]
+            for line, is_mistake in obstacles.items():
+                (state.log.warning if is_mistake else state.log.info)("waiting to found a cluster", reason=line)
+        if not obstacles and self._founder.may_found(own, seeds):
+            founding = self._founder.found(seeds, self._new_id)
+            self.accept_founding(founding.pack())
+
+    def answer(self) -> bool:
+        """Answer for what has been committed; return whether that may leave, for no new appends come first."""
+        leads = gathered = False
+        for replica in self.state.touched.values():
+            if replica.led_term != replica.raft.led_term:
+                replica.follow_role()
+            if replica.led_term:
+                leads = True
+                gathered = replica.answer() or gathered
+        return leads and not gathered
+
+    def flush(self) -> None:
+        """Close the turn's gathering: what may leave before the disk is queued."""
+        envelopes: list[Envelope] = []
+        for replica in self.state.touched.values():
+            envelopes += replica.flush(self.state.wall_us)
+        if envelopes:
+            self.peer_protocol.send(envelopes)
+
+    def persist(self) -> bool:
+        """Put what the turn owes into the store; return whether the store must commit before `committed`."""
+        state = self.state
+        owes = False
+        for replica in state.touched.values():
+            owes = replica.persist(state.now_us) or owes
+        self.subscriptions.push()
+        if self._map_index != (state.map.index if state.map else 0):
+            self._map_changed()
+        if not owes and state.store.engine.dirty:
+            if self._sync_us is None:
+                self._sync_us = state.now_us + SYNC_DELAY_US
+            owes = self._sync_us <= state.now_us
+        if owes:
+            self._sync_us = None
+            if state.clock.latest > self._kept_clock:
+                self._kept_clock = state.clock.latest + CLOCK_KEPT_AHEAD
+                state.store.put_node_value(CLOCK_KEY, U64.pack(self._kept_clock))
+        return owes
+
+    def committed(self) -> bool:
+        """Queue what had to wait for the disk, and return whether there is any: everything put before is durable."""
+        envelopes: list[Envelope] = []
+        for replica in self.state.touched.values():
+            if replica.owed:
+                envelopes += replica.persisted()
+        if envelopes:
+            self.peer_protocol.send(envelopes)
+        return bool(envelopes)
+
+    def end_turn(self) -> None:
+        """Do what nobody waits for, and see who needs a turn when, and who leads."""
+        state = self.state
+        touched, state.touched = state.touched, {}
+        seen, deadlines = state.leaders.seen, self.replicas.deadlines
+        for partition, replica in touched.items():
+            if seen.get(partition) != (replica.raft.term, replica.raft.leader):
+                self._watch(replica)
+            deadlines[partition] = replica.end_turn(state.now_us)
+            if replica.damage is not None:
+                self.replicas.take_out(replica, replica.damage)
+                self._watch(replica)
+
+    def _watch(self, replica: "Replica") -> None:
+        """See who leads a replica's partition, and tell the log and the clients if that has changed."""
+        state = self.state
+        change = state.leaders.watch(replica, state.node_of)
+        if change is None:
+            return
+        partition, term, leader, role = change.partition, change.term, change.leader, replica.raft.role
+        if role in (Role.CANDIDATE, Role.LEADER) and term != change.term_before:  # the only voter wins within the turn
+            state.metrics.elections_started += 1
+            state.log.info("campaigning", partition=partition, term=term)
+        if leader and leader != change.leader_before:
+            state.metrics.leader_changes += change.is_another
+            state.log.info("leader", partition=partition, leader=state.name_of(leader), term=term)
+        elif change.leader_before and not leader:
+            state.log.info("no leader", partition=partition, before=state.name_of(change.leader_before), term=term)
+        if leader or change.leader_before:
+            self.client_protocol.broadcast(LeaderIs(partition, term, leader))
+
+    # Views.
+
+    def _map_changed(self) -> None:
+        cluster_map = self.state.map
+        assert cluster_map is not None
+        self._map_index = cluster_map.index
+        self._moving = dict.fromkeys(cluster_map.moving, (0, 0))
+        self._warden.follow()
+        if cluster_map.removed:
+            self.peer_protocol.turn_out()
+        if cluster_map.level >= levels.PLACES:
+            self.state.joining = ""  # who has come this far is one of the cluster's, and gets what the others give
+        self._want_links()
+        self.client_protocol.broadcast(self.client_protocol.map_message(0))
+
+    # Ending.
+
+    def drain(self) -> None:
+        """Hand every leadership over; this node takes no new one by itself."""
+        self.state.draining = True
+        self.subscriptions.end_all("this node stops; ask another")
+        self.replicas.hand_over()
+
+    def finish(self) -> None:
+        """Store everything that has been applied, before the process ends; a damaged replica holds up no other."""
+        for replica in self.state.replicas.values():
+            if replica.damage is None:  # else its checkpoint may have ended half-way
+                replica.guard(replica.finish_checkpoint)
+        self.state.store.commit()
+
+    @property
+    def handing_over(self) -> bool:
+        """Whether a leadership is on its way to another node."""
+        return any(replica.raft.transferring for replica in self.state.replicas.values())
+
+    @property
+    def leads(self) -> int:
+        """How many partitions this node leads."""
+        return sum(replica.raft.role is Role.LEADER for replica in self.state.replicas.values())
+
+
+def _kept_clock(store: Store) -> int:
+    """Return what the node's clock may have shown when it last ran: its timestamps go on above that."""
+    try:
+        kept = store.node_value(CLOCK_KEY)
+    except DamagedError:
+        return 0  # the logs tell nearly the same, and the next commit writes it anew
+    return 0 if kept is None else int(U64.unpack(kept)[0])

@@ -1,0 +1,470 @@
+"""The protocol between nodes, as one node speaks it: handshakes, founding, Raft batches and reports.
+
+A message either has its effect or ends the state of the connection it came on; it never ends the node. The exception is
+a node that finds, at its start, that it does not belong where it was sent: it ends with a clear error before it has
+done anything.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from rewind_cluster.errors import ClusterError, ProtocolError
+from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
+from rewind_cluster.peer_messages import (
+    PEER_CODEC,
+    EntriesAre,
+    FetchEntries,
+    PeerAccess,
+    PeerFound,
+    PeerHello,
+    PeerHelloRequired,
+    PeerLookup,
+    PeerRefused,
+    PeerStatus,
+    PeerWelcome,
+    RaftBatch,
+)
+from rewind_cluster.raft.messages import Append, Envelope, pack_envelope, unpack_envelope
+from rewind_cluster.wire import PROTOCOL_VERSIONS
+from rewind_node.base.exits import RemovedNodeError, UsageError
+from rewind_node.connections.frames import DRAWN_ROUTE, Frames
+from rewind_node.connections.peers import (
+    BulkLink,
+    Link,
+    Seed,
+    Speaker,
+    check_versions,
+    choose_link,
+    plan_of,
+    report_of,
+    send_bulk,
+)
+from rewind_node.core.replicas import Replicas
+from rewind_node.health.reports import receive
+from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, contradiction
+from rewind_node.peers.clone_detection import CloneDetector
+from rewind_node.peers.joining import REMOVED, Joining, judge
+from rewind_node.peers.other_clusters import OtherClusters
+from rewind_node.peers.peer_discovery import members_at, seeds_told
+from rewind_node.placement.replica_lifecycle import ReplicaCreation
+from rewind_node.state import State
+
+HEADER_BYTES_MAX = 2 * 1024 * 1024  # a founding record of 1,000 nodes with 2 KB each; other messages are smaller
+REFUSALS_LOGGED_MAX = 256  # remembered, so that a node that dials each second is logged once
+NAME_GRACE_US = 6_000_000  # others take this long to miss the node before it, where that one's machine has vanished
+
+
+class PeerProtocol:
+    """What a node does with other nodes' messages."""
+
+    def __init__(
+        self, state: State, replicas: Replicas, arrivals: ReplicaCreation, accept_founding: Callable[[bytes], None]
+    ) -> None:
+        self._state = state
+        self._replicas = replicas
+        self._arrivals = arrivals
+        self._accept_founding = accept_founding
+        self.copies = CloneDetector(state, self)
+        self.joining = Joining(state)
+        self.other_clusters = OtherClusters(state)
+        self._logged: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
+        self._nameless_since_us: int | None = None
+        self._on_route: dict[type[Any], Callable[[bytes, Any, Iterator[bytes]], None]] = {
+            PeerHello: self._hello,
+            RaftBatch: self._raft,
+            PeerStatus: self._status,
+            PeerAccess: self._access,
+            FetchEntries: self._fetch,
+            PeerLookup: self._lookup,
+        }
+        self._on_link: dict[type[Any], Callable[[Link, Any, Iterator[bytes]], None]] = {
+            PeerWelcome: self._welcome,
+            PeerRefused: self._refused,
+            PeerHelloRequired: self._hello_required,
+            EntriesAre: self._entries,
+            PeerFound: self._found,
+        }
+
+    # Messages that this node starts.
+
+    def hello(self, link: Link) -> None:
+        """Introduce this node to whoever answers at a link's address."""
+        link.hellos += 1
+        self._state.peers.send(link, self._hello_for(link))
+
+    def repeat_hellos(self) -> None:
+        """Introduce this node again where nobody has answered: the hello or its answer may have been lost.
+
+        Until the map has it, it asks all: their answers say where the others are, and who leads may have moved.
+        Another cluster is asked again only at a member's address, which keeps up the claim to that member.
+        """
+        state = self._state
+        is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
+        for link in state.peers.links.values():
+            is_due = members_at(state, link.address) if link.foreign else link.node is None or is_unknown
+            if link.up and is_due and not link.self_link:
+                self.hello(link)
+
+    def hello_again(self) -> None:
+        """Introduce this node anew to everyone it is connected to: what it says of itself has changed."""
+        for link in self._state.peers.links.values():
+            if link.up and not link.self_link:
+                self.hello(link)
+
+    def send(self, envelopes: Iterable[Envelope]) -> None:
+        """Send the Raft messages of a turn: those on the same link, whatever the partition, as one message."""
+        state = self._state
+        by_link: dict[str, tuple[Link, list[Any], list[bytes]]] = {}
+        for envelope in envelopes:
+            replica = state.replicas[envelope.partition]
+            link = state.peers.link_to(state.node_of(replica, envelope.to))
+            if link is None:
+                continue
+            if type(envelope.message) is Append:
+                link = choose_link(state.peers, link, replica.raft, envelope)
+            packed, entries = pack_envelope(envelope)
+            batch = by_link.get(link.address) or by_link.setdefault(link.address, (link, [], []))
+            batch[1].append(packed)
+            batch[2].extend(entries)
+        for link, batched, frames in by_link.values():
+            message = RaftBatch(state.cluster_id, state.clock.latest, state.storage_full, batched)
+            if isinstance(link, BulkLink):
+                send_bulk(state.peers, link, [PEER_CODEC.encode(message), *frames], state.now_us)
+            else:
+                state.peers.send(link, message, *frames)
+
+    def report(self, message: PeerStatus) -> None:
+        """Tell the other nodes how this one is doing."""
+        if self._state.founding is None:
+            return
+        for link in self._state.peers.carriers:
+            self._state.peers.send(link, message)
+
+    def _hello_for(self, link: Link, rival: bytes = b"") -> PeerHello:
+        expected = [member.name for member in members_at(self._state, link.address)]
+        hello: PeerHello = replace(self._introduce(PeerHello), rival=rival, expected=expected)
+        return hello
+
+    def _introduce(self, kind: type[Any]) -> Any:
+        state = self._state
+        versions: Any = list(PROTOCOL_VERSIONS) if kind is PeerHello else PROTOCOL_VERSIONS[-1]
+        return kind(
+            versions,
+            state.cluster_id,
+            state.me.pack(),
+            state.nonce,
+            list(state.plan.seeds) if kind is PeerHello else seeds_told(state),
+            state.plan.partitions,
+            state.plan.replication_factor,
+            state.founding.pack() if state.founding else None,
+            state.clock.latest,
+            state.clocks.own_us(state.now_us),
+            self.copies.member_us,
+        )
+
+    # What arrives.
+
+    def received(self, route: bytes, frames: Frames) -> None:
+        """Take in a message of a node that dialled us."""
+        try:
+            if not route.startswith(DRAWN_ROUTE):
+                raise ProtocolError("a connection must not set a routing ID of its own")
+            message = PEER_CODEC.decode(frames[0], HEADER_BYTES_MAX)
+            if route not in self._state.peers.routes and not isinstance(message, PeerHello):
+                self._state.peers.reply(route, PeerHelloRequired(self._state.nonce))
+                return
+            handler = self._on_route.get(type(message))
+            if handler is None:
+                raise ProtocolError(f"{type(message).__name__} is never sent to a peer's address")
+            handler(route, message, iter(frames[1:]))
+        except ProtocolError as error:
+            node_id = self._state.peers.routes.pop(route, "")
+            self._count_refusal("malformed")
+            self._state.log.info(
+                "refused a malformed message from a peer", peer=self._state.name_of(node_id), reason=str(error)
+            )
+            text = f"{error}; this address is for nodes, clients are served at {self._state.me.address}"
+            self._state.peers.reply(route, PeerRefused("malformed", text, self._state.cluster_id))
+
+    def link_received(self, address: str, frames: Frames) -> None:
+        """Take in an answer of a node that this one dialled."""
+        link = self._state.peers.links.get(address)
+        if link is None:
+            return
+        try:
+            message = PEER_CODEC.decode(frames[0], HEADER_BYTES_MAX)
+            handler = self._on_link.get(type(message))
+            if handler is None:
+                raise ProtocolError(f"{type(message).__name__} is never an answer")
+            handler(link, message, iter(frames[1:]))
+        except ProtocolError as error:
+            self._state.log.info("ignored a malformed answer from a peer", address=address, reason=str(error))
+
+    # Handshakes.
+
+    def _hello(self, route: bytes, message: PeerHello, _frames: Iterator[bytes]) -> None:
+        self.take_hello(route, message)
+
+    def take_hello(self, route: bytes, message: PeerHello) -> None:
+        """Let a node in that has dialled us, or refuse it, or let it wait for the answer."""
+        state = self._state
+        stranger = NodeInfo.unpack(message.node)
+        plan = plan_of(message)
+        if message.nonce == state.nonce:
+            state.peers.reply(route, self._introduce(PeerWelcome))
+            return
+        refusal = check_versions(message, state.cluster_id)
+        if refusal is not None and refusal.code == "cluster":
+            self.other_clusters.dialled_by(stranger, message)
+        if refusal is None and stranger.id == state.me.id:
+            refusal = self.copies.meet(stranger, message)
+        refusal = refusal or judge(state, stranger, message, plan) or self._uninvited(message)
+        if refusal is not None:
+            if self._is_news(stranger.id, refusal):
+                state.log.info("refused a node", name=stranger.name, address=stranger.peer_address, reason=refusal.text)
+            self.refuse(route, refusal)
+            return
+        if not self.copies.may_speak(route, message, stranger):
+            return
+        if message.founding is not None:
+            self._learn_founding(message.founding, message.cluster_id)
+        self._learn_clocks(stranger.id, message)
+        # An empty node may yet choose another cluster. If it joins this one, it says hello again.
+        if message.cluster_id or not state.cluster_id or self._is_in_map(stranger.id):
+            state.peers.admit(route, Speaker(message.nonce, stranger, message.member_us, state.now_us))
+        state.peers.reply(route, self._introduce(PeerWelcome))
+
+    def _uninvited(self, message: PeerHello) -> PeerRefused | None:
+        """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
+        if message.founding is None:
+            return None
+        founding = _check_founding(message.founding, message.cluster_id)  # now: nobody is there to refuse it later
+        if self._state.founding is not None or self.joining.is_invited(founding, message):
+            return None
+        return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
+
+    def _is_news(self, peer: str, refusal: PeerRefused) -> bool:
+        """Return whether a refusal of or by a peer is not among those that were logged lately."""
+        key = peer, refusal.code[:CLUSTER_ID_SHOWN_MAX]
+        if key in self._logged:
+            return False
+        self._logged.append(key)
+        return True
+
+    def refuse(self, route: bytes, refusal: PeerRefused) -> None:
+        """Tell a node that has dialled us that it is not let in."""
+        self._count_refusal(refusal.code)
+        self._state.peers.reply(route, refusal)
+
+    def _learn_clocks(self, node_id: str, message: PeerHello | PeerWelcome) -> None:
+        self._state.clock.observe(message.clock)
+        self._learn_wall_clock(node_id, message.wall_us)
+
+    def _learn_wall_clock(self, node_id: str, wall_us: int) -> None:
+        if self._is_in_map(node_id):
+            self._state.clocks.heard(node_id, wall_us, self._state.now_us, self._state.clock.latest)
+
+    def turn_out(self) -> None:
+        """Hear no removed node any more: it has to knock again, and is told then. If it is this one, end."""
+        state = self._state
+        assert state.map is not None
+        if state.me.id in state.map.removed:
+            raise RemovedNodeError(REMOVED)
+        for node_id in state.map.removed:
+            state.peers.turn_out(node_id)
+            state.silences.forget(node_id)
+
+    def _learn_founding(self, packed: bytes, cluster_id: str) -> None:
+        founding = _check_founding(packed, cluster_id)
+        if self._state.founding is None:
+            if text := contradiction(self._state.plan, founding):
+                raise UsageError(text)
+            self._accept_founding(packed)
+
+    def _welcome(self, link: Link, message: PeerWelcome, _frames: Iterator[bytes]) -> None:
+        state = self._state
+        link.welcomes += 1
+        if message.nonce == state.nonce:
+            state.peers.met_self(link)
+            return
+        other = NodeInfo.unpack(message.node)
+        if other.id == state.me.id:
+            self.copies.welcomed_by_copy(other, message.cluster_id)
+            state.peers.met_self(link)
+            return
+        if state.cluster_id and message.cluster_id and message.cluster_id != state.cluster_id:
+            self.other_clusters.met_foreign(link, message.cluster_id)
+            return
+        if state.map is not None and other.id in state.map.removed:
+            return
+        if message.founding is None:
+            self.joining.forget(link.address)
+        elif state.founding is not None or self._is_cluster_to_join(link, message.founding, message.cluster_id):
+            self._learn_founding(message.founding, message.cluster_id)
+        else:
+            return
+        self._learn_clocks(other.id, message)
+        if message.cluster_id:
+            self.other_clusters.met_own()
+            self.copies.joined()
+        was_up = state.peers.is_up(other.id)
+        state.peers.welcomed(link, other, message.nonce, Seed(other, plan_of(message), message.cluster_id))
+        if not was_up:
+            state.log.info("connected to a node", peer=other.name, address=link.address)
+            self._replicas.node_connected(other.id)
+        self._check_own_name(other)
+        self.copies.answered(link, message)
+
+    def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
+        founding = _check_founding(packed, cluster_id)
+        return self.joining.is_named_in(founding) or self.joining.seed_answered(link.address, cluster_id)
+
+    def _check_own_name(self, other: NodeInfo) -> None:
+        state = self._state
+        if state.map is None or not state.joining:
+            return
+        holder = state.map.node_named(state.me.name)
+        if holder is not None and holder.id != state.me.id:
+            why = (
+                f"the cluster knows the name {state.me.name!r} as node {holder.id}, whose data this directory does not "
+                f"hold; {NO_REPLICAS}"
+            )
+            if state.joining != why:
+                state.joining = why
+                state.log.warning("joining as new", met=other.name, reason=why)
+
+    def _refused(self, link: Link, message: PeerRefused, _frames: Iterator[bytes]) -> None:
+        state = self._state
+        if self._is_news(link.address, message):
+            state.log.info("a node refused this one", address=link.address, reason=message.text)
+        is_choosing = state.founding is None and message.cluster_id
+        if is_choosing and not self.joining.seed_answered(link.address, message.cluster_id):
+            return  # it may be the refusal of a cluster that this node is not meant for
+        if message.code == "removed" and message.cluster_id == state.cluster_id:
+            raise RemovedNodeError(message.text)
+        if message.code == "name" and (state.founding is None or state.joining):
+            self._name_refused(message.text)
+        if message.code == "partitions" and state.founding is None:
+            raise UsageError(message.text)
+        if message.code == "cluster":
+            self.other_clusters.met_foreign(link, message.cluster_id)
+        if message.code == "copy":
+            self.copies.refused(message)
+
+    def _name_refused(self, why: str) -> None:
+        """End this node, unless who has its name may be itself, as it was before its disk was lost."""
+        now_us = self._state.now_us
+        if self._nameless_since_us is None:
+            self._nameless_since_us = now_us
+            self._state.log.warning("the name is in use: trying again for a while", reason=why)
+        elif now_us - self._nameless_since_us >= NAME_GRACE_US:
+            raise UsageError(why)
+
+    def _hello_required(self, link: Link, message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
+        if message.rival:  # the same hello once more: it has not been welcomed yet, so it is not counted again
+            self._state.peers.send(link, self._hello_for(link, message.rival))
+        else:
+            self.hello(link)
+
+    def _count_refusal(self, code: str) -> None:
+        self._state.metrics.handshakes_refused[code] += 1
+
+    # Between members.
+
+    def _check_cluster(self, cluster_id: str) -> None:
+        if cluster_id != self._state.cluster_id:
+            theirs = cluster_id[:CLUSTER_ID_SHOWN_MAX]
+            raise ProtocolError(f"a message of cluster {theirs} reached cluster {self._state.cluster_id}")
+
+    def _raft(self, route: bytes, message: RaftBatch, frames: Iterator[bytes]) -> None:
+        state = self._state
+        self._check_cluster(message.cluster_id)
+        state.clock.observe(message.clock)
+        sender = state.peers.routes[route]
+        if message.full != (sender in state.peers.full) and self._is_in_map(sender):
+            (state.peers.full.add if message.full else state.peers.full.discard)(sender)
+        for packed in message.envelopes:
+            envelope = unpack_envelope(packed, frames)
+            partition = envelope.partition
+            replica = state.replicas.get(partition)
+            if replica is None or replica.raft.replica != envelope.to:
+                if not self._arrivals.take_in(partition, envelope.to):
+                    continue
+                replica = state.replicas[partition]
+            if envelope.sender == envelope.to:
+                continue
+            member = replica.raft.memberships.newest.members.get(envelope.sender)
+            if member is None or member.node == sender:  # else it speaks for another node's replica
+                if replica.senders or member is None:
+                    replica.heard(envelope.sender, sender)  # else there is nothing to note, nor to forget
+                state.backlogs.get(partition, replica.raft).step(envelope, state.now_us)
+                state.touched[partition] = replica
+
+    def _is_in_map(self, node_id: str) -> bool:
+        """Return whether a node is one of the cluster's: of others nothing is kept, there is no end to them."""
+        return self._state.map is not None and node_id in self._state.map.nodes
+
+    def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        sender = self._state.peers.routes[route]
+        speaker = self._state.peers.speakers.get(sender)
+        report = report_of(message, speaker.nonce if speaker else b"", self._state.now_us)
+        self._learn_wall_clock(sender, message.wall_us)
+        if self._is_in_map(sender):
+            if self._state.peers.is_up(sender):
+                self._state.silences.heard(sender, self._state.now_us)
+            receive(self._state, sender, report)
+        elif speaker is not None:
+            speaker.reported_us = self._state.now_us
+
+    def _lookup(self, route: bytes, message: PeerLookup, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        self._state.peers.lookups.append((route, message.lookup))
+
+    def _found(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        self._state.peers.found.append(message.answer)
+
+    def _access(self, route: bytes, message: PeerAccess, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        speaker = self._state.peers.speakers.get(self._state.peers.routes[route])
+        if speaker is not None and self._is_in_map(speaker.node.id):
+            self._state.sightings.hear(speaker.node.id, speaker.nonce, message.report)
+
+    # Repair.
+
+    def _fetch(self, route: bytes, message: FetchEntries, _frames: Iterator[bytes]) -> None:
+        state = self._state
+        self._check_cluster(message.cluster_id)
+        replica = state.replicas.get(message.partition)
+        if replica is None or not replica.leading:
+            return
+        first = min(message.first, replica.raft.commit)
+        entries: list[bytes] = []
+        if not replica.guard(lambda: entries.extend(replica.committed_entries(first, message.last))):
+            state.touch(replica)
+            return
+        answer = EntriesAre(state.cluster_id, message.partition, message.replica, first)
+        state.peers.reply(route, answer, *entries)
+
+    def _entries(self, _link: Link, message: EntriesAre, frames: Iterator[bytes]) -> None:
+        state = self._state
+        self._check_cluster(message.cluster_id)
+        try:
+            self._replicas.damaged.received(message, list(frames))
+        except ClusterError as error:
+            state.log.info(
+                "a peer's entries do not repair this replica", partition=message.partition, reason=str(error)
+            )
+
+
+def _check_founding(packed: bytes, cluster_id: str) -> Founding:
+    """Return the founding record of a hello, or raise `ProtocolError`."""
+    founding = check_record(packed)
+    if founding.cluster_id != cluster_id:
+        raise ProtocolError("a hello's founding record names another cluster than the hello")
+    return founding

@@ -1,0 +1,219 @@
+"""A node's replicas: made when the cluster is founded or joined, loaded at each start, taken out for repair.
+
+A replica is in service from `load` on: it takes part in turns, and `State.replicas` has it. One that meets damage
+leaves at the end of that turn, and comes back when it has been repaired.
+"""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from rewind_cluster.client_messages import Code
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import Founding
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.elections import Role
+from rewind_cluster.raft.membership import Membership
+from rewind_cluster.raft.messages import ReplicaId
+from rewind_node.clients.subscriptions import Subscriptions
+from rewind_node.core.damaged_replicas import DamagedReplicas
+from rewind_node.partition.control_partition import ControlPartition
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.repair import DROP_ROWS
+from rewind_node.partition.replica import Replica
+from rewind_node.placement.leader_transfer import choose_heir
+from rewind_node.placement.replica_lifecycle import keep_id
+from rewind_node.placement.replica_progress import has_space
+from rewind_node.state import State
+from rewind_node.storage.store import ReplicaState, Store
+from rewind_node.trackers.catch_up import Backlog
+
+
+def create_replica(store: Store, partition: int, replica: ReplicaId, membership: Membership) -> None:
+    """Put a replica without a log into the store, uncommitted there."""
+    store.create_partition(partition)
+    keep_id(store, partition, replica)
+    store.put_replica_state(partition, _first_state(replica, membership))
+
+
+def pass_on_log(store: Store, partition: int, replica: ReplicaId) -> None:
+    """Give all that a replica has stored to one of a new ID, uncommitted in the store. Its group has done with it.
+
+    The new one is a follower that has heard earlier leaders: it keeps their term, takes no more for committed than the
+    old one did, and its leader cuts off what differs. No membership in this log names it, so it has no vote.
+    """
+    keep_id(store, partition, replica)
+    with suppress(DamagedError):  # loading meets that, too, and has the replica replaced
+        store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
+
+
+def _first_state(replica: int, membership: Membership) -> ReplicaState:
+    """Return the state of a replica that has no log yet."""
+    return ReplicaState(
+        replica=replica,
+        term=0,
+        vote=0,
+        applied=0,
+        membership=membership.pack(),
+        membership_index=0,
+        previous_membership=b"",
+        previous_index=0,
+    )
+
+
+class Replicas:
+    """The replicas of one node as their owner."""
+
+    def __init__(self, state: State, subscriptions: Subscriptions) -> None:
+        self.deadlines: dict[int, int] = {}  # of each replica, as its last turn left it: only a turn changes it
+        self.damaged = DamagedReplicas(state, self.load)
+        self._state = state
+        self._subscriptions = subscriptions
+
+    # In service and out of it.
+
+    def found(self, founding: Founding) -> None:
+        """Make the replicas that a founding record places here, uncommitted in the store."""
+        for partition in range(founding.partitions + 1):
+            placement = founding.placement(partition)
+            for replica, member in placement.members.items():
+                if member.node == self._state.me.id:
+                    create_replica(self._state.store, partition, replica, placement)
+
+    def adopt(self, partition: int, replica: ReplicaId) -> None:
+        """Become a learner of a partition: its leader has given this node a replica."""
+        store = self._state.store
+        has_log = partition in (*store.partitions(), *store.stateless_partitions())
+        if has_log:
+            pass_on_log(store, partition, replica)
+        else:
+            create_replica(store, partition, replica, Membership({}))
+        store.commit()
+        self.load(partition)
+        self._state.log.info("got a replica", partition=partition, replica=replica, has_log=has_log)
+
+    def withdraw(self, partition: int) -> None:
+        """Take a replica out of service for good: other nodes have its data."""
+        state, why = self._state, "this node has no replica of it any more; ask another"
+        if partition in state.repairs:
+            self.damaged.dismiss(partition)
+            return
+        replica = state.replicas.pop(partition)
+        del self.deadlines[partition]
+        state.touched.pop(partition, None)
+        state.backlogs.pop(partition, None)
+        replica.close(why)
+        self._subscriptions.end_partition(partition, Code.NOT_READY, f"partition {partition}: {why}")
+
+    def load_all(self) -> None:
+        """Bring all stored replicas into service."""
+        store = self._state.store
+        store.mend_states()
+        for partition in sorted({*store.partitions(), *store.stateless_partitions()}):
+            self.load(partition)
+
+    def load(self, partition: int) -> None:
+        """Bring the stored replica of a partition into service; damage puts it under repair instead."""
+        try:
+            replica = _load(self._state, partition)
+        except DamagedError as error:
+            self.damaged.admit(partition, str(error))
+            return
+        self._state.replicas[partition] = replica
+        self.deadlines[partition] = replica.raft.deadline_us
+        if isinstance(replica, ControlPartition):
+            self._state.control = replica
+        elif replica.raft.replica not in replica.raft.membership.voters:
+            self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
+
+    def take_out(self, replica: Replica, damage: str) -> None:
+        """Take a replica that has met damage in this turn out of service, for repair."""
+        partition = replica.partition
+        del self._state.replicas[partition], self.deadlines[partition]
+        self._state.backlogs.pop(partition, None)
+        if replica is self._state.control:
+            self._state.control = None
+        self._subscriptions.end_partition(partition, Code.DAMAGED, "this replica is under repair; ask another")
+        self.damaged.admit(partition, damage)
+
+    # Other nodes.
+
+    def node_connected(self, node_id: str) -> None:
+        """Learn that a connection to a node may be used from now on."""
+        for replica in self._state.replicas.values():
+            replica.raft.forget_former_peers()
+        for replica, member in self._members_on(node_id):
+            self._state.touch(replica).raft.peer_connected(member, self._state.now_us)
+
+    def node_dropped(self, node_id: str, *, rerouted: bool) -> None:
+        """Learn that what was on its way to a node is lost; `rerouted`: another connection to it is up."""
+        for replica, member in self._members_on(node_id):
+            raft = self._state.touch(replica).raft
+            (raft.peer_rerouted if rerouted else raft.peer_dropped)(member, self._state.now_us)
+
+    def _members_on(self, node_id: str) -> Iterable[tuple[Replica, ReplicaId]]:
+        for replica in self._state.replicas.values():
+            for member, place in replica.raft.membership.members.items():
+                if place.node == node_id:
+                    yield replica, member
+
+    # Who leads.
+
+    def campaign_first(self) -> None:
+        """Let the first leaders be those that the founding record spreads, as soon as a majority hears of it."""
+        state = self._state
+        assert state.founding is not None
+        for partition, replica in state.replicas.items():
+            if replica.raft.term == 0 and state.founding.first_leader(partition) == state.me.id:
+                replica.raft.campaign(state.now_us)
+                state.touch(replica)
+
+    def hand_over(self) -> None:
+        """Hand every leadership to a node that can take it."""
+        state = self._state
+        led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
+        for number, replica in enumerate(led):
+            heir = choose_heir(state, replica.raft, number)
+            if state.draining or heir is not None:
+                replica.raft.transfer(heir, state.now_us)
+                state.touch(replica)
+
+
+def _load(state: State, partition: int) -> Replica:
+    """Return the stored replica of a partition, or raise `DamagedError`."""
+    assert state.map is not None
+    stored = state.store.replica_state(partition)
+    if stored is not None and stored.applied == 0:
+        while not state.store.drop_indexes(partition, DROP_ROWS):
+            pass  # rows that an unfinished repair has left: a replica that has applied nothing has none
+    replica: Replica
+    if partition == CONTROL:
+        replica = ControlPartition(
+            state.store,
+            state.options,
+            state.pick,
+            state.now_us,
+            cluster_map=state.map,
+            clock=state.clock,
+            outbox=state.outbox,
+        )
+    else:
+        replica = DataPartition(
+            partition,
+            state.store,
+            state.options,
+            state.pick,
+            state.now_us,
+            cluster_map=state.map,
+            clock=state.clock,
+            outbox=state.outbox,
+            has_space=partial(has_space, state),
+            ranges=state.ranges,
+            now=lambda: state.now_us,
+            metrics=state.metrics,
+        )
+    state.clock.observe(replica.raft.log.last_timestamp)
+    replica.raft.storage_full = state.storage_exhausted
+    return replica

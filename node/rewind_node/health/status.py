@@ -1,0 +1,264 @@
+"""The status document of `rewind_cluster.status`, built from this node's state and the reports of the others.
+
+This module collects the facts; `rewind_node.health.attention` judges them.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from rewind_cluster import fast, levels
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.founding import NodeInfo
+from rewind_cluster.names import CONTROL
+from rewind_cluster.peer_messages import ActivityReport, ReplicaReport
+from rewind_cluster.planning.layout import Layout
+from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
+from rewind_node.access.overview import key_attention, key_status, security_lines
+from rewind_node.connections.peers import PeerReport, report_of
+from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
+from rewind_node.health.group_report import group_rows
+from rewind_node.health.readiness import reasons_not_ready
+from rewind_node.health.reports import report
+from rewind_node.health.work import RELEASES, Work, is_former, upgrade_notes, work_of
+from rewind_node.placement.controller import current_situation
+from rewind_node.state import State
+from rewind_node.trackers.catch_up import Copy
+from rewind_node.trackers.history import Observed
+from rewind_node.trackers.in_sync import FRESH_US
+
+Reports = Mapping[str, PeerReport]  # by node ID
+
+
+class _Reported(NamedTuple):
+    """The reports on one partition. Nodes are given by ID."""
+
+    rows: dict[str, ReplicaReport]
+    term: int | None
+    leader: str | None
+    leading: ReplicaReport | None  # the row of the leader of that term
+    commit: int | None
+    matches: dict[str, int]
+
+    def copied(self, node: str) -> int:
+        """Return how much of the log a node has, in percent."""
+        return min(100, self.matches.get(node, 0) * 100 // max(self.commit or 0, 1))
+
+
+def status(state: State) -> Status:
+    """Return the status document."""
+    cluster_map, reports = state.map, _fresh_reports(state)
+    reported = _by_partition(state, reports)
+    work = Work()
+    if cluster_map is not None:
+        work = work_of(current_situation(state), lambda partition, node: reported[partition].copied(node))
+    nodes = _nodes(state, reports, reported, work)
+    partitions = [_partition(state, partition, each, work) for partition, each in reported.items()]
+    risks = domain_risks(cluster_map, partitions) if cluster_map else DomainRisks([], [])
+    replicas = cluster_map.settings.replicas if cluster_map else 0
+    problems = [
+        *key_attention(state),
+        *attention(
+            nodes,
+            partitions,
+            replicas,
+            places_replicas=cluster_map is not None and cluster_map.level >= levels.PLACES,
+        ),
+        *risks.attention,
+    ]
+    reasons = reasons_not_ready(state)
+    return {
+        "cluster_id": state.cluster_id or None,
+        "node": state.me.name,
+        "node_id": state.me.id,
+        "native": fast.NATIVE is not None,
+        "ready": not reasons,
+        "reasons": reasons,
+        "well": not problems,
+        "attention": problems,
+        "notes": [
+            *redundancy_notes(nodes, replicas),
+            *risks.notes,
+            *(upgrade_notes(cluster_map) if cluster_map else ()),
+        ],
+        "nodes": nodes,
+        "partitions": partitions,
+        "work": work.lines,
+        "security": security_lines(state),
+        "keys": key_status(state),
+        "groups": group_rows(state, reports.values()),
+        "history": state.history.rows(state.now_us),
+        "settings": cluster_map.settings.texts() if cluster_map else {},
+        "level": cluster_map.level if cluster_map else None,
+        "map_index": cluster_map.index if cluster_map else 0,
+    }
+
+
+def observe(state: State) -> None:
+    """Update what the status derives from changes over time: the history, and the transfer rate of replicas."""
+    if state.map is None:
+        return
+    reports = _fresh_reports(state)
+    reported = _by_partition(state, reports)
+    nodes = {
+        info.id: Observed(info.name, _node_state(state, info.id, reports), each.nonce if each else b"")
+        for info in state.map.nodes.values()
+        for each in [reports.get(info.id)]
+    }
+    leaders = {partition: state.name_of(each.leader) for partition, each in reported.items() if each.leader}
+    state.history.observe(nodes, leaders, state.now_us)
+    copies = {}
+    if state.map.moving:
+        layout = Layout(current_situation(state))
+        copies = {
+            (partition, node): Copy(reported[partition].copied(node), layout.situation.sizes.get(partition, 0))
+            for partition, comers in layout.comers.items()
+            for node in comers
+        }
+    state.pace.look(copies, state.now_us)
+
+
+def _fresh_reports(state: State) -> Reports:
+    """Return this node's report, and the recent ones of the processes that it is connected to."""
+    own = report_of(report(state), state.nonce, state.now_us)
+    return {state.me.id: own, **state.peers.current_reports(state.now_us, FRESH_US)}
+
+
+def _by_partition(state: State, reports: Reports) -> dict[int, _Reported]:
+    rows: dict[int, dict[str, ReplicaReport]] = {
+        partition: {} for partition in ([CONTROL, *state.map.partitions] if state.map else [])
+    }
+    for node, each in reports.items():
+        for row in each.replicas:
+            if row.partition in rows:
+                rows[row.partition][node] = row
+    return {partition: _combine(each, reports) for partition, each in rows.items()}
+
+
+def _combine(rows: dict[str, ReplicaReport], reports: Reports) -> _Reported:
+    term = max((row.term for row in rows.values()), default=None)
+    leading = next((row for row in rows.values() if row.term == term and row.role == "leader"), None)
+    # Without a report from the leader, nobody here knows whether it still leads.
+    leader = next((row.leader for row in rows.values() if row.term == term and row.leader in reports), None)
+    commit = leading.commit if leading else max((row.commit for row in rows.values()), default=None)
+    return _Reported(rows, term, leader, leading, commit, dict(leading.matches) if leading else {})
+
+
+def _nodes(state: State, reports: Reports, reported: Mapping[int, _Reported], work: Work) -> list[NodeStatus]:
+    known = {**(state.map.nodes if state.map else {}), state.me.id: state.me}
+    leads = Counter(each.leader for partition, each in reported.items() if partition != CONTROL)
+    settled = [state.map.settled(partition) for partition in state.map.partitions] if state.map else []
+    replicas = Counter(node for placement in settled for node in placement.nodes)
+    names = Counter(info.name for info in known.values())
+    rows: list[NodeStatus] = []
+    for info in sorted(known.values(), key=lambda info: info.name):
+        fresh = reports.get(info.id)
+        last = fresh or state.peers.reports.get(info.id)
+        shown = _node_state(state, info.id, reports)
+        sizes = [row.bytes for row in fresh.replicas if row.bytes is not None] if fresh else []
+        rows.append(
+            {
+                "name": info.name,
+                "id": info.id,
+                "former": names[info.name] > 1 and _is_former(state, info),
+                "pid": fresh.pid if fresh else None,
+                "address": info.address,
+                "peer_address": info.peer_address,
+                "http_address": info.http_address,
+                "state": shown,
+                "state_s": state.history.state_s(info.id, shown, state.now_us),
+                "report_age_ms": (state.now_us - last.heard_us) // 1000 if last else None,
+                "labels": dict(info.labels),
+                "reasons": fresh.reasons if fresh else None,
+                "warnings": fresh.warnings if fresh else None,
+                "unheard": sorted(fresh.unheard) if fresh else None,
+                "clock_ahead_ms": state.clocks.ahead_us("" if info.id == state.me.id else info.id) // 1000,
+                "duty": state.map.state(info.id).value if state.map else None,
+                "duty_s": _duty_s(state, info.id),
+                "work": work.nodes.get(info.id),
+                "leads": leads[info.id],
+                "replicas": replicas[info.id],
+                "bytes": sum(sizes) if sizes else None,
+                "room": fresh.room if fresh else None,
+                "level": info.level,
+                "version": (last.version if last else "") or RELEASES.get(info.level),
+                "activity": _activity(fresh.activity) if fresh and fresh.activity else None,
+            }
+        )
+    return rows
+
+
+def _node_state(state: State, node: str, reports: Reports) -> str:
+    if node in reports:
+        return reports[node].state
+    return "unresponsive" if state.peers.is_up(node) else "down"
+
+
+def _is_former(state: State, info: NodeInfo) -> bool:
+    """Return whether a node is the earlier one of two with its name."""
+    assert state.map is not None
+    if state.me.id not in state.map.nodes and info.name == state.me.name:
+        return info.id != state.me.id
+    return is_former(state.map, info)
+
+
+def _duty_s(state: State, node: str) -> int | None:
+    since = state.map.since(node) if state.map else None
+    return max(0, state.wall_us - (since.timestamp >> COUNTER_BITS)) // 1_000_000 if since else None
+
+
+def _activity(activity: ActivityReport) -> ActivityStatus:
+    return {
+        "commit_ms": None if activity.commit_us is None else activity.commit_us / 1000,
+        "commit_p99_ms": None if activity.commit_p99_us is None else activity.commit_p99_us / 1000,
+        "refusals": activity.refusals,
+        "clients": activity.clients,
+        "cpu_percent": activity.cpu_permille / 10,
+        "memory_bytes": activity.memory_bytes,
+    }
+
+
+def _members(state: State, partition: int, reported: _Reported) -> dict[str, bool]:
+    """Return the nodes of a partition's members, and whether they vote: by its leader's report if there is one."""
+    known: dict[str, bool] = {}
+    for member in state.membership(partition).members.values():
+        known[member.node] = member.voter or known.get(member.node, False)
+    voters = reported.leading.voters if reported.leading else None
+    if voters is None:
+        return known
+    learners = [node for node, voter in known.items() if not voter]
+    current = dict.fromkeys([*voters, *reported.matches, *learners])
+    return {node: node in voters for node in (*known, *current) if node in current}
+
+
+def _partition(state: State, partition: int, reported: _Reported, work: Work) -> PartitionStatus:
+    members = _members(state, partition, reported)
+    confirmed = state.sync.confirmed_voters(partition, state.now_us)
+    in_sync = (reported.leading.in_sync or ()) if reported.leading else confirmed
+    replicas: list[ReplicaStatus] = []
+    for node, voter in members.items():
+        row = reported.rows.get(node)
+        replicas.append(
+            {
+                "node": state.name_of(node),
+                "node_id": node,
+                "role": row.role if row else "follower" if voter else "learner",
+                "voter": voter,
+                "in_sync": node in in_sync,
+                "match": reported.matches.get(node),
+                "applied": row.applied if row else None,
+            }
+        )
+    sized = [reported.leading] if reported.leading else reported.rows.values()
+    return {
+        "partition": partition,
+        "leader": state.name_of(reported.leader) if reported.leader else None,
+        "leader_id": reported.leader,
+        "term": reported.term,
+        "commit": reported.commit,
+        # A confirmation outlasts a change of voters, but not the growth of a group that could not lose a node before.
+        "in_sync": len(confirmed) >= min(sum(members.values()), SAFE_REPLICAS) > 0,
+        "replicas": replicas,
+        "bytes": max((row.bytes for row in sized if row.bytes is not None), default=None),
+        "work": work.partitions.get(partition),
+    }

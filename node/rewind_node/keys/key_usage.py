@@ -1,0 +1,110 @@
+"""Which keys and clients each node has seen since it started: what nodes tell each other in `PeerAccess`."""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from rewind_cluster.access.users import LoadedFile
+from rewind_cluster.errors import ProtocolError
+from rewind_node.connections.clients import Client
+from rewind_node.keys.keyring import Keyring
+
+KEYLESS_NAMED_MAX = 5
+PROGRAM_SHOWN_MAX = 64  # characters
+
+
+class Sighting(msgspec.Struct, array_like=True):
+    """When a user's key was last in use, in seconds since the epoch, from where, and what its file held."""
+
+    seen_s: int
+    host: str
+    file: LoadedFile | None
+    connections: int = 0
+
+
+class AccessReport(msgspec.Struct, frozen=True, array_like=True):
+    """One node's word. `index`: of the last record about users that it has applied. Keys are public ones."""
+
+    index: int
+    listening: str
+    in_file: tuple[str, ...]
+    file_trouble: str
+    locked: bool
+    clients: int
+    keyless: int
+    keyless_named: list[str]
+    sightings: dict[str, Sighting]  # by key
+    # Nodes of 0.2.0 neither send nor read the rest.
+    new: str = ""  # the key that is being rotated in
+    revision: int = 0  # of the key file
+    certificate_expires_s: int | None = None
+
+
+class Heard(NamedTuple):
+    """Another node's report, and the nonce of the process that has sent it."""
+
+    report: AccessReport
+    nonce: bytes
+
+
+class KeyUsage:
+    """What this node has seen, and `heard` of the others, by node ID."""
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, Sighting] = {}
+        self.own: AccessReport | None = None
+        self.heard: dict[str, Heard] = {}
+
+    def saw(self, client: Client, keyring: Keyring, wall_us: int) -> str:
+        """Note that a client is there, and return its key, "" if it has none that would let it in."""
+        key = client.caller.key or (client.file.key if client.file else "")
+        if keyring.user_of(key) is None:
+            return ""
+        self._by_key[key] = Sighting(wall_us // 1_000_000, client.caller.host, client.file)
+        return key
+
+    def count(self, clients: Iterable[Client], keyring: Keyring, wall_us: int) -> AccessReport:
+        """Look at who is connected, and return this node's report."""
+        keys = {client: self.saw(client, keyring, wall_us) for client in clients}
+        connections = Counter(keys.values())
+        self._by_key = {key: each for key, each in self._by_key.items() if keyring.user_of(key)}
+        for key, sighting in self._by_key.items():
+            sighting.connections = connections[key]
+        keyless = {f"{each.program[:PROGRAM_SHOWN_MAX]} at {each.caller.host}" for each, key in keys.items() if not key}
+        self.own = AccessReport(
+            keyring.access.index if keyring.access else 0,
+            keyring.listening.clients_port.public if keyring.listening else "",
+            tuple(key.clients_port.public for key in keyring.keys),
+            keyring.file_trouble,
+            keyring.locks_clients,
+            len(keys),
+            connections[""],
+            sorted(keyless)[:KEYLESS_NAMED_MAX],
+            dict(self._by_key),
+            keyring.new,
+            keyring.revision,
+            keyring.certificate_expires_s,
+        )
+        return self.own
+
+    def hear(self, node_id: str, nonce: bytes, packed: bytes) -> None:
+        """Take in another node's report, or raise `ProtocolError`."""
+        try:
+            self.heard[node_id] = Heard(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
+        except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+            raise ProtocolError(f"a report about keys cannot be read: {error}") from error
+
+    def of(self, key: str) -> list[Sighting]:
+        """Return what any node has seen of a key, the latest first."""
+        seen = (each.sightings[key] for each in self._reports() if key in each.sightings)
+        return sorted(seen, key=lambda each: -each.seen_s)
+
+    def files(self) -> dict[str, LoadedFile]:
+        """Return the file that each key was last used with."""
+        seen = [pair for report in self._reports() for pair in report.sightings.items()]
+        return {key: each.file for key, each in sorted(seen, key=lambda pair: pair[1].seen_s) if each.file}
+
+    def _reports(self) -> list[AccessReport]:
+        return [*([self.own] if self.own else []), *(heard.report for heard in self.heard.values())]

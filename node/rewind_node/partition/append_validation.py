@@ -1,0 +1,117 @@
+"""Judging appends against the tail of a leader's log: limits, owners, versions and marks.
+
+Judging changes nothing. What is taken, and how a refusal is told, is for `rewind_node.partition.appender`.
+"""
+
+import msgspec
+
+from rewind_cluster import levels
+from rewind_cluster.batches import AppendRun
+from rewind_cluster.client_messages import ANY_VERSION
+from rewind_cluster.cluster_map import ClusterMap, ContextInfo
+from rewind_cluster.columns import checked_ids
+from rewind_cluster.errors import ClusterError, InvalidArgumentError, TooLargeError
+from rewind_cluster.names import (
+    APPEND_BYTES_MAX,
+    APPEND_EVENTS_MAX,
+    are_plain_names,
+    check_marks,
+    check_stream_name,
+    checksums_of,
+    slot,
+)
+from rewind_cluster.planning.obstacles import level_obstacle
+from rewind_node.partition.applying import EventIndex
+from rewind_node.partition.uncommitted_state import UncommittedState
+from rewind_node.partition.version_conflicts import Mismatch, stale_mark
+
+
+class Judged(msgspec.Struct, frozen=True):
+    """A run judged against the tail: each part's first version, and the versions it would leave."""
+
+    first_versions: list[int]
+    heads: dict[str, int]
+    mismatch: Mismatch | None
+
+
+class WrongPartitionError(ClusterError):
+    """A stream belongs to another partition."""
+
+
+class AppendValidator:
+    """Judges the appends of one term's leader."""
+
+    def __init__(self, index: EventIndex, overlay: UncommittedState, cluster_map: ClusterMap) -> None:
+        self._index = index
+        self._overlay = overlay
+        self._map = cluster_map
+        self._partition = index.partition
+
+    def marked(self, context: ContextInfo, single: AppendRun) -> Judged:
+        """Judge an append that sets marks. A stale one is told before a wrong version: the work has been done."""
+        if obstacle := level_obstacle(self._map, levels.MARKS):
+            raise InvalidArgumentError(f"marks need level {levels.MARKS}: {obstacle}")
+        marks = check_marks(single.marks)
+        for name in marks:
+            self._check_owner(context, name)
+        judged = self.run(context, single) if single.streams else Judged([], {}, None)
+        stale = stale_mark(marks, self._overlay.marks(context.number))
+        return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+
+    def run(self, context: ContextInfo, run: AppendRun) -> Judged:
+        """Judge a run against the tail. Raises `ClusterError` where an append is outside the rules."""
+        counts = run.counts
+        total = run.event_count
+        if total > APPEND_EVENTS_MAX and run.largest_append > APPEND_EVENTS_MAX:
+            raise TooLargeError(f"an append of {run.largest_append} events is over the limit of {APPEND_EVENTS_MAX}")
+        if len(run.events) > APPEND_BYTES_MAX:
+            raise TooLargeError(f"an append of {len(run.events)} bytes is over the limit of {APPEND_BYTES_MAX}")
+        checked_ids(run.events, total)
+        tail_heads = self._overlay.heads[context.number]
+        if self._are_new(context, run, tail_heads):
+            streams = run.streams
+            begun = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
+            return Judged([1] * len(streams), begun, None)
+        heads: dict[str, int] = {}
+        first_versions: list[int] = []
+        mismatch = None
+        applied_head = self._index.streams.head
+        for place, (stream, expected) in enumerate(zip(run.streams, run.expected, strict=True)):
+            version = heads.get(stream)
+            if version is None:
+                version = tail_heads.get(stream)  # only of streams that were checked
+            if version is None:
+                self._check_owner(context, check_stream_name(stream))
+                version = applied_head(context.number, stream)
+            if expected not in (version, ANY_VERSION) and mismatch is None:
+                mismatch = Mismatch(stream, expected, version)
+            first_versions.append(version + 1)
+            heads[stream] = version + (1 if counts is None else counts[place])
+        return Judged(first_versions, heads, mismatch)
+
+    def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
+        """Return whether each part of a run begins a stream, as it expects: the rule where much is appended.
+
+        What is judged one by one otherwise is asked of all at once. A False says nothing.
+        """
+        streams = run.streams
+        if any(run.expected) or len(set(streams)) < len(streams):
+            return False
+        if not are_plain_names(streams):
+            return False
+        checksums = checksums_of(streams)  # both the owner and the index go by them
+        if context.partition is None:
+            if not self._map.owns_all(self._partition, checksums):
+                return False
+        elif context.partition != self._partition:
+            return False
+        if not tail_heads.keys().isdisjoint(streams):
+            return False
+        return self._index.streams.knows_none_of(context.number, streams, checksums)
+
+    def _check_owner(self, context: ContextInfo, stream: str) -> None:
+        owner = context.partition
+        if owner is None:
+            owner = self._map.partition_of_slot(slot(stream))
+        if owner != self._partition:
+            raise WrongPartitionError(f"stream {stream!r} belongs to partition {owner}, not {self._partition}")

@@ -1,0 +1,234 @@
+"""The uncommitted tail of a leader's log, laid over the applied state.
+
+An append is judged against versions, positions and sessions as they will be once all that is in the log has been
+committed. The overlay is built from the log when a replica begins to lead, grows with each entry that it proposes, and
+shrinks with each that is applied. A leader never truncates its own log, so the overlay dies with the term and is never
+cut back. What a turn gathers for an entry stands in a `Draft` until the turn closes.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from typing import Any
+
+import msgspec
+
+from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.fast import twinned
+from rewind_cluster.records import (
+    RUN,
+    Marking,
+    Record,
+    RecordKind,
+    iterate_body,
+    pack_record,
+    unpack_marking,
+    unpack_refusal,
+    unpack_run,
+)
+from rewind_node.connections.clients import Burst, Client
+from rewind_node.partition.applying import Applied, EventIndex
+from rewind_node.partition.sessions import SESSIONS_MAX, Numbered, done
+from rewind_node.storage.store import SessionRun
+
+Waiter = tuple[Burst, int, int]  # who is to be answered for appends: their batch, and the first and last number
+Ended = tuple[Waiter, SessionRun | None]  # and how they ended, or None where their session was evicted
+
+
+class Pending(msgspec.Struct, eq=False):
+    """A run of a session's numbers that an entry of the tail will settle."""
+
+    session: int
+    first_sequence: int
+    last_sequence: int
+    waiters: list[Waiter]
+
+
+class Waiters(msgspec.Struct, eq=False):
+    """What an entry of the tail will settle, in the order of its records, and who is to be told when it has."""
+
+    pending: list[Pending] = []
+    sessions: list[tuple[Client, int]] = []  # who asked for a session, in which request
+    records: list[Record] = []  # the entry's, where this leader has made them
+
+
+class TailSession:
+    """A session as the tail leaves it: its low-water mark, and the numbers that are pending.
+
+    `pending.last` is the highest number that has been seen, settled ones included: those up to `last`. `owner` is the
+    ID of the client that it was opened for, "" for any, and None until somebody had to know.
+    """
+
+    __slots__ = ("low", "owner", "pending")
+
+    def __init__(self, low: int, last: int) -> None:
+        self.low = low
+        self.owner: str | None = None
+        self.pending: Numbered[Pending] = Numbered(last)
+
+
+class UncommittedState:
+    """The tail's effects on one data partition.
+
+    `heads` holds, by context, the versions that the tail leaves streams at; `positions` the newest position of each
+    context that the leader has written to; `tail_bytes` counts the entries' bytes.
+    """
+
+    def __init__(self, index: EventIndex, tail: Iterable[Entry]) -> None:
+        self.tail_bytes = 0
+        self._index = index
+        self.heads: defaultdict[int, dict[str, int]] = defaultdict(dict)
+        self.positions: dict[int, int] = {}
+        self.answered = index.applied  # up to this entry, appends have been answered that were committed
+        self._sessions: dict[int, TailSession] = {}
+        self._marks: dict[int, dict[str, int]] = {}  # all of each context that was asked for
+        self._opened: set[int] = set()  # sessions that the tail opens
+        self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # by the entry's index
+        for entry in tail:
+            self._restore(entry)
+
+    def _restore(self, entry: Entry) -> None:
+        waiters = Waiters()
+        self.enter(entry, waiters)
+        if entry.kind is not EntryKind.RECORDS:
+            return
+        for record in iterate_body(entry.body):
+            if record.kind == RUN:
+                run = unpack_run(record.payload)
+                self.heads[entry.context].update(zip(run.streams, run.last_versions, strict=True))
+                last = run.first_sequence + run.append_count - 1
+                self._restore_numbers(waiters, run.low, Pending(run.session, run.first_sequence, last, []))
+            elif record.kind == RecordKind.REFUSAL:
+                refusal = unpack_refusal(record.payload)
+                sequence = refusal.sequence
+                self._restore_numbers(waiters, refusal.low, Pending(refusal.session, sequence, sequence, []))
+            elif record.kind == RecordKind.SESSION:
+                self._opened.add(entry.index)
+            elif record.kind == RecordKind.MARK:
+                session, sequence, low, marks = unpack_marking(record.payload)
+                self.marks(entry.context).update(marks)
+                self._restore_numbers(waiters, low, Pending(session, sequence, sequence, []))
+        if entry.event_count:
+            self.positions[entry.context] = entry.first_position + entry.event_count - 1
+
+    def _restore_numbers(self, waiters: Waiters, low: int, pending: Pending) -> None:
+        waiters.pending.append(pending)
+        tail = self.session(pending.session)
+        if tail is not None:  # else evicted since: its appends stand, its numbers are refused from now on
+            tail.low = max(tail.low, low)
+            tail.pending.add(pending)
+
+    def enter(self, entry: Entry, waiters: Waiters) -> None:
+        """Take in an entry that now stands in the log."""
+        self._waiters[entry.index] = (waiters, entry)
+        self.tail_bytes += len(entry.data)
+
+    def records(self, entry: Entry) -> list[Record] | None:
+        """Return an entry's records, where they are known without reading its body again."""
+        waiters = self._waiters.get(entry.index)
+        return None if waiters is None else waiters[0].records or None
+
+    def position(self, context: int) -> int:
+        """Return the newest position of a context at the tail."""
+        position = self.positions.get(context)
+        return self._index.position(context) if position is None else position
+
+    def marks(self, context: int) -> dict[str, int]:
+        """Return a context's marks as the tail leaves them. Who logs a mark sets it there."""
+        if context not in self._marks:
+            self._marks[context] = dict(self._index.marks.of(context))
+        return self._marks[context]
+
+    def session(self, number: int) -> TailSession | None:
+        """Return a session as the tail leaves it, or None if it is not known."""
+        applied = self._index.sessions.find(number)
+        if applied is None and number not in self._opened:
+            return None
+        tail = self._sessions.get(number)
+        if tail is None:
+            low, last = (1, 0) if applied is None else (applied.low, applied.last)
+            tail = self._sessions[number] = TailSession(low, last)
+        return tail
+
+    def committed(self, index: int) -> list[Ended]:
+        """Return who waited for appends that are newly committed, all up to entry `index`, and how they ended.
+
+        That is known before they are applied. Who asks for them again until then is told when they are, and so are
+        those who wait for anything else.
+        """
+        ended: list[Ended] = []
+        for number in range(self.answered + 1, index + 1):
+            if number not in self._waiters:
+                continue  # an entry of the consensus core's own
+            waiters, entry = self._waiters[number]
+            for place, record in enumerate(waiters.records):
+                if record.kind == RUN:
+                    waiting = waiters.pending[place].waiters
+                    settled = done(unpack_run(record.payload), entry, record.offset)
+                    for waiter in waiting:
+                        ended.append((waiter, settled))  # noqa: PERF401 - nearly always one
+                    waiting.clear()
+        self.answered = index
+        return ended
+
+    def applied(self, entry: Entry, applied: Applied) -> tuple[list[Ended], list[tuple[Client, int]]]:
+        """Forget what an entry did to the tail, now that it has been applied.
+
+        Returns who still waited for appends and how they ended, and who for a session.
+        """
+        if entry.index in self._waiters:
+            waiters, _ = self._waiters.pop(entry.index)
+            self.tail_bytes -= len(entry.data)
+        else:
+            waiters = Waiters()
+        self._opened.discard(entry.index)
+        heads = self.heads[entry.context]
+        for run in applied.runs:
+            _forget_heads(heads, run.streams, run.last_versions)
+        ended: list[Ended] = []
+        for pending, settled in zip(waiters.pending, applied.settled, strict=True):
+            tail = self._sessions.get(pending.session)
+            if tail is not None:
+                tail.pending.remove(pending)
+            if pending.waiters:
+                ended += zip(pending.waiters, repeat(settled))
+        if len(self._sessions) > SESSIONS_MAX:
+            self._sessions = {number: tail for number, tail in self._sessions.items() if tail.pending}
+        return ended, waiters.sessions
+
+    def resign(self) -> list[Waiters]:
+        """Return all who wait, now that this replica leads no more."""
+        return [waiters for waiters, _ in self._waiters.values()]
+
+
+@twinned()
+def _forget_heads(heads: dict[str, int], streams: Sequence[str], versions: Sequence[int]) -> None:
+    """Forget the streams that have been applied up to their heads."""
+    for stream, version in zip(streams, versions, strict=True):
+        if heads.get(stream) == version:
+            del heads[stream]
+
+
+class Draft(msgspec.Struct, eq=False):
+    """The entry of one context that this turn's appends are gathered in."""
+
+    context: int
+    first_position: int
+    event_count: int = 0
+    body_bytes: int = 0
+    records: list[bytes] = []
+    waiters: Waiters = msgspec.field(default_factory=Waiters)
+
+    def add(self, record: bytes, count: int, kind: int, payload: tuple[Any, ...], pending: Pending) -> None:
+        """Put a record of `count` events at the end. Applying the entry will not have to read it again."""
+        self.records.append(record)
+        self.waiters.records.append(Record(self.body_bytes, len(record), kind, payload, b""))
+        self.waiters.pending.append(pending)
+        self.event_count += count
+        self.body_bytes += len(record)
+
+    def add_marks(self, marking: Marking, waiters: list[Waiter]) -> Pending:
+        """Put a record of marks at the end, and return what it will settle."""
+        pending = Pending(marking.session, marking.sequence, marking.sequence, waiters)
+        self.add(pack_record(RecordKind.MARK, marking), 0, RecordKind.MARK, marking, pending)
+        return pending

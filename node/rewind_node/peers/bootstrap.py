@@ -1,0 +1,133 @@
+"""Founding: how nodes that know nothing but the same list of seeds become one cluster, and never two.
+
+The rule: the first seed in sorted order draws the founding record, but only while every seed has answered that it is
+empty and was started with the same seeds, partitions and replication factor; it makes the record durable and only then
+sends it. A node that stored a record never accepts another and passes it on. A node that is not named in the record it
+gets joins as new: it has forgotten nothing, for it has promised nothing.
+
+So two records need two founders. The founder is the same node as long as its data directory lives; if it is lost before
+any other seed had its record, nobody had; if after, that seed is no longer empty and nothing is founded again.
+
+That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
+Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
+away for longer, `other_clusters` limits the harm, and `--bootstrap never` rules it out.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from rewind_cluster.domains import Domains
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.founding import CONTROL_VOTERS_MAX, Founding, NodeInfo
+from rewind_cluster.settings import Settings
+from rewind_node.config.options import DEFAULTS, Bootstrap, Plan
+from rewind_node.connections.peers import Seed
+
+BOOTSTRAP_DELAY_US = 2_000_000  # members redial each 0.5 s, or within 1.5 s where the machine was unreachable
+AWAITING_MEMBERS = "this node bootstraps a new cluster in a moment, unless an existing one has it as a member"
+NEVER_BOOTSTRAPS = "--bootstrap is never, so this node only joins: name a running member in --seeds"
+NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"
+
+
+class Bootstrapper:
+    """Decides whether this node may found, from what the seeds have answered on connections that are up now."""
+
+    def __init__(self, me: NodeInfo, plan: Plan) -> None:
+        self._me = me
+        self._plan = plan
+
+    def obstacles(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
+        """Return why nothing can be founded now, a line each, and whether that is a mistake, which somebody must mend.
+
+        `own_addresses`: the seeds at which this node met itself. `answers`: by seed, those of the other nodes.
+        """
+        lines: dict[str, bool] = {}
+        names: dict[str, str] = {self._me.name: "this node"}
+        claims = {address: [self._me.name] for address in (self._me.address, self._me.peer_address)}
+        for seed in sorted(self._plan.seeds):
+            answer = answers.get(seed)
+            if seed in own_addresses:
+                continue
+            if answer is None:
+                lines[f"seed {seed} has not answered yet"] = False
+            elif answer.cluster_id:
+                lines[f"seed {seed} belongs to cluster {answer.cluster_id} already"] = False
+            elif _canonical(answer.plan) != _canonical(self._plan):
+                lines[f"seed {seed} was started with {_difference(self._plan, answer.plan)}"] = True
+            elif answer.node.name in names:
+                lines[f"seed {seed} has the same name {answer.node.name!r} as {names[answer.node.name]}"] = True
+            else:
+                names[answer.node.name] = f"seed {seed}"
+                for address in (answer.node.address, answer.node.peer_address):
+                    claims.setdefault(address, []).append(answer.node.name)
+        twice = (claimed_twice(address, those) for address, those in claims.items() if len(those) > 1)
+        return lines | dict.fromkeys(twice, True)
+
+    def restraint(self, running_us: int) -> dict[str, bool]:
+        """Return why `--bootstrap` holds back a node that has run for so long, in the form of `obstacles`."""
+        if self._plan.bootstrap is Bootstrap.NEVER:
+            return {NEVER_BOOTSTRAPS: False}
+        if self._plan.bootstrap is Bootstrap.AUTO and running_us < BOOTSTRAP_DELAY_US:
+            return {AWAITING_MEMBERS: False}
+        return {}
+
+    def may_found(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
+        """Return whether this node is the first seed and nothing stands in the way."""
+        return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
+
+    def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> Founding:
+        """Return the founding record of a new cluster. It must be durable before anyone hears of it.
+
+        Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over
+        failure domains without a change of that rule.
+        """
+        nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
+        by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
+        domains = Domains(Settings().spread, {node.id: node.labels for node in nodes.values()})
+        order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
+        ordered = tuple(nodes[node] for node in order)
+        return Founding.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
+
+
+def _canonical(plan: Plan) -> tuple[list[str], int, int]:
+    return sorted(plan.seeds), plan.partitions, plan.replication_factor
+
+
+def _difference(mine: Plan, theirs: Plan) -> str:
+    if sorted(mine.seeds) != sorted(theirs.seeds):
+        return f"other seeds ({','.join(theirs.seeds)}, here {','.join(mine.seeds)}); start all with the same line"
+    if mine.partitions != theirs.partitions:
+        return f"--partitions {theirs.partitions}, here {mine.partitions}; start all with the same number"
+    return f"--replication-factor {theirs.replication_factor}, here {mine.replication_factor}; start all with the same"
+
+
+def claimed_twice(address: str, names: Sequence[str]) -> str:
+    """Return what to tell of nodes that advertise one address: a configuration file was copied, perhaps."""
+    return (
+        f"nodes {', '.join(sorted(names))} say that they are at one address, {address}: give each an "
+        "--advertise and a --peer-advertise of its own, and start it again"
+    )
+
+
+def contradiction(plan: Plan, founding: Founding) -> str:
+    """Return why a node that is new was not meant for a cluster, or "".
+
+    Only a number of partitions that is not the default was surely asked for: whoever joins need not know the cluster's.
+    """
+    if plan.partitions in (founding.partitions, DEFAULTS["partitions"]):
+        return ""
+    return (
+        f"this node was started with --partitions {plan.partitions}, and the cluster that its seeds belong to has "
+        f"{founding.partitions}, for good: if it is to join that, leave the option out, else check --seeds"
+    )
+
+
+def check_record(packed: bytes) -> Founding:
+    """Return a founding record from the network, or raise `ProtocolError`."""
+    founding = Founding.unpack(packed)
+    if not founding.cluster_id:
+        raise ProtocolError("a founding record names no cluster")
+    ids = [node.id for node in founding.nodes]
+    names = [node.name for node in founding.nodes]
+    if len(set(ids)) != len(ids) or len(set(names)) != len(names):
+        raise ProtocolError("a founding record names a node twice")
+    return founding

@@ -1,0 +1,88 @@
+"""What the leader of a data partition does so that its group's members become those that its place names.
+
+Each step is a function of the log, the map and who is ready, so that any leader goes on from wherever the one before it
+stopped. A leader whose map is older than the place that its log obeys does nothing.
+"""
+
+from collections.abc import Collection, Sequence
+
+from rewind_cluster import levels
+from rewind_cluster.errors import ChangeRefusedError
+from rewind_cluster.next_step import has_arrived, next_step
+from rewind_cluster.raft.membership import Membership
+from rewind_cluster.raft.messages import ReplicaId
+from rewind_node.partition.replica import Replica
+from rewind_node.placement.leader_transfer import rank_heirs
+from rewind_node.placement.replica_progress import complete_replicas, is_too_bold, may_change, ready_replicas
+from rewind_node.state import State
+
+
+def follow_places(state: State) -> None:
+    """Take the next step in each group that is led from here and not yet where it should be."""
+    state.reached.clear()
+    if state.map is None or state.map.level < levels.PLACES:
+        return
+    for partition in state.map.moving:
+        replica = state.replicas.get(partition)
+        if replica is not None and may_change(replica, state.now_us):
+            _follow_place(state, replica)
+
+
+def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> None:
+    """Take the next step at once where a joint membership is committed: while it lasts, appends need more voters.
+
+    `seen`: the partitions that move, each with the term and the membership at which that was last tried.
+    """
+    for partition, tried in seen.items():
+        replica = state.touched.get(partition)
+        if replica is None or not replica.raft.membership.joint:
+            continue
+        present = replica.raft.term, replica.raft.membership_index
+        if present != tried and may_change(replica, state.now_us):
+            seen[partition] = present
+            _follow_place(state, replica)
+
+
+def _follow_place(state: State, replica: Replica) -> None:
+    assert state.map is not None
+    raft, placement = replica.raft, state.map.placement(replica.partition)
+    change = next_step(raft.membership, placement, ready_replicas(state, raft), raft.replica)
+    if change is not None:
+        take_step(state, replica, change, list(placement.replicas.values()))
+    elif has_arrived(raft.membership, placement, complete_replicas(state, raft)):
+        state.reached[replica.partition] = placement.index
+
+
+def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
+    """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
+
+    Where none is, it steps down when the change is committed. So does one that is elected again after it has handed
+    over: that would only fail once more. Returns False where the step has to wait.
+    """
+    raft = replica.raft
+    if is_too_bold(state, raft, change):
+        return False
+    state.touch(replica)
+    loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
+    index, term = replica.handed_over
+    if loses_vote and (index != raft.membership_index or term == raft.term):
+        wished = [heir for heir in (*heirs, *change.voters) if heir in change.voters]
+        if any(raft.transfer(heir, state.now_us) for heir in rank_heirs(state, raft, wished)):
+            replica.handed_over = raft.membership_index, raft.term
+            return True
+    try:
+        raft.propose_membership(change)
+    except ChangeRefusedError:
+        return False  # the next call tries again
+    state.log.info(
+        "a partition's replicas change",
+        partition=replica.partition,
+        voters=_names(state, change, change.electorates[-1]),
+        learners=_names(state, change, change.members.keys() - change.voters),
+        **({"old_voters": _names(state, change, change.electorates[0])} if change.joint else {}),
+    )
+    return True
+
+
+def _names(state: State, membership: Membership, replicas: Collection[ReplicaId]) -> list[str]:
+    return [state.name_of(membership.members[replica].node) for replica in sorted(replicas)]

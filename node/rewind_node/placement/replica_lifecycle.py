@@ -1,0 +1,172 @@
+"""Replica creation and deletion on this node, and the replica IDs that it has used.
+
+The highest replica ID that a node has ever had of each partition, kept on disk for as long as the node lives.
+
+A replica's ID belongs to one log on one disk: one that began again under an ID of before would have forgotten what it
+promised. The map can be older than the disk, for it is read anew after a repair, so it does not decide this alone.
+"""
+
+from collections.abc import Callable
+
+from rewind_cluster import levels
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.founding import NODES_MAX
+from rewind_cluster.names import CONTROL
+from rewind_cluster.placements import IDS_PER_RECORD
+from rewind_cluster.raft.messages import NOBODY, ReplicaId
+from rewind_cluster.wire import UINT_MAX
+from rewind_node.state import State
+from rewind_node.storage.layout import U64
+from rewind_node.storage.store import Store
+
+GRACE_US = 30_000_000  # should people find that something goes wrong, they can stop this node before its data goes
+LOOK_INTERVAL_US = 1_000_000
+SLICE_BYTES = 256 * 1024  # deleted and committed at once: the pages that LMDB frees meanwhile fit one page of its list
+
+
+def keep_id(store: Store, partition: int, replica: int) -> None:
+    """Keep a replica's ID, in the commit that makes the replica or begins to delete it."""
+    if replica > highest_id(store, partition):
+        store.put_node_value(_key(partition), U64.pack(replica))
+
+
+def highest_id(store: Store, partition: int) -> int:
+    """Return the highest ID that was kept, 0 for none; one that cannot be read any more may have been any."""
+    try:
+        kept = store.node_value(_key(partition))
+    except DamagedError:
+        return UINT_MAX
+    return 0 if kept is None else int(U64.unpack(kept)[0])
+
+
+def own_id(state: State, partition: int) -> ReplicaId:
+    """Return the ID of the replica here: where its state is lost, the last one that this node was given."""
+    if partition in state.replicas:
+        return state.replicas[partition].raft.replica
+    if state.repairs[partition].replica:
+        return ReplicaId(state.repairs[partition].replica)
+    assert state.founding is not None
+    founded = state.founding.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
+    return ReplicaId(highest_id(state.store, partition)) or founded
+
+
+def _key(partition: int) -> str:
+    return f"highest-replica:{partition}"
+
+
+class ReplicaDeletion:
+    """Deleting the replicas that the cluster needs here no more.
+
+    A replica is out of service as soon as the map says that its group has settled without it, for nobody tells it
+    anything any more. Its data goes some time later: one replica at a time, in slices, from this one place. Until then
+    it can be taken back for the next replica of its partition, unless it was damaged.
+    """
+
+    def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
+        self._state = state
+        self._withdraw = withdraw
+        # Those out of service, and when their data goes: at once where that had begun before the last start.
+        self._going = dict.fromkeys(state.store.half_dropped_partitions(), state.now_us)
+        self._whole: set[int] = set()  # those of them that were sound, and of which nothing is deleted yet
+        self._stuck: set[int] = set()  # what is left of them cannot be deleted
+        self._look_us = 0
+
+    def make_way(self, partition: int) -> bool:
+        """Return whether anything of a partition is in the way of another replica; it goes at once if it may.
+
+        A sound replica that is needed no more is in nobody's way: what it has stored is left to the caller.
+        """
+        state = self._state
+        repair = state.repairs.get(partition)
+        if partition in self._whole:
+            self._whole.remove(partition)
+            del self._going[partition]
+            return False
+        if partition in self._going:
+            self._going[partition] = state.now_us
+        elif partition not in state.replicas and repair is None:
+            return partition in self._stuck
+        elif self._is_needless(partition) or (repair is not None and repair.hopeless):
+            self._begin(partition, state.now_us)
+            return self.make_way(partition)
+        return True
+
+    def look(self) -> None:
+        """Find who has to go."""
+        if self._state.now_us < self._look_us:
+            return
+        self._look_us = self._state.now_us + LOOK_INTERVAL_US
+        for partition in (*self._state.replicas, *self._state.repairs):
+            if self._is_needless(partition):
+                self._begin(partition, self._state.now_us + GRACE_US)
+        if self._state.storage_full:  # no grace period, because appends are refused until the space is free
+            self._going = dict.fromkeys(self._going, self._state.now_us)
+
+    def _is_needless(self, partition: int) -> bool:
+        state = self._state
+        if partition == CONTROL or state.map is None or state.map.level < levels.PLACES:
+            return False
+        replica = own_id(state, partition)
+        return replica != NOBODY and state.map.may_delete(partition, state.me.id, replica)
+
+    def _begin(self, partition: int, due_us: int) -> None:
+        state = self._state
+        keep_id(state.store, partition, own_id(state, partition))
+        if partition in state.replicas and state.replicas[partition].damage is None:
+            self._whole.add(partition)
+        self._withdraw(partition)
+        self._going[partition] = due_us
+        state.log.info("a replica is needed here no more: its data goes soon", partition=partition)
+
+    @property
+    def due(self) -> int | None:
+        """The partition whose data is to be deleted next, None where there is none yet."""
+        return next((partition for partition, due_us in self._going.items() if due_us <= self._state.now_us), None)
+
+    def delete_slice(self, partition: int) -> None:
+        """Delete some of a replica that is due; that is to be committed before the next slice."""
+        state = self._state
+        self._whole.discard(partition)
+        try:
+            if not state.store.drop_partition(partition, SLICE_BYTES):
+                return
+        except DamagedError as error:
+            state.log.warning("the rest of a replica cannot be deleted", partition=partition, reason=str(error))
+            self._stuck.add(partition)
+        del self._going[partition]
+
+
+class ReplicaCreation:
+    """How a node comes by a new replica: a leader writes to it under an ID that this node's own map agrees with.
+
+    Never from the map alone: the group may still need the vote of the replica before.
+    """
+
+    def __init__(self, state: State, departures: ReplicaDeletion, adopt: Callable[[int, ReplicaId], None]) -> None:
+        self._state = state
+        self._departures = departures
+        self._adopt = adopt
+
+    def take_in(self, partition: int, replica: ReplicaId) -> bool:
+        """Make the replica that a message is for, which is not here; return whether it is in service now."""
+        state = self._state
+        if not self._is_meant(partition, replica) or replica <= highest_id(state.store, partition):
+            return False  # or it was here once, and has forgotten what it promised
+        if self._departures.make_way(partition):
+            return False
+        self._adopt(partition, replica)
+        return partition in state.replicas
+
+    def _is_meant(self, partition: int, replica: ReplicaId) -> bool:
+        """Return whether this node was given a replica of this ID. Those of the founding were here once."""
+        state = self._state
+        if state.map is None:
+            return False
+        if partition == CONTROL:  # which leads to the map: this node may know nothing yet
+            return replica > NODES_MAX and CONTROL not in state.replicas and CONTROL not in state.repairs
+        return (
+            state.map.level >= levels.PLACES
+            and partition in state.map.partitions
+            and replica >= IDS_PER_RECORD
+            and state.map.placement(partition).replicas.get(state.me.id) == replica
+        )

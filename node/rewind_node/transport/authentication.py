@@ -1,0 +1,104 @@
+"""The handshake at locked ports: CURVE, and the answer to ZeroMQ's question whether a key may come in.
+
+The loop itself answers (ZAP, https://rfc.zeromq.org/spec/27), so no other thread looks at the users. Nothing of a
+connection reaches the core before that. Where nobody answers, nobody gets in.
+"""
+
+import secrets
+import time
+
+import structlog
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from rewind_node.base.logs import Audit
+from rewind_node.connections.frames import DRAWN_ROUTE, Caller, Frames
+from rewind_node.keys.keyring import Keyring
+
+ZAP_ADDRESS = "inproc://zeromq.zap.01"
+CLIENTS, PEERS = b"clients", b"peers"  # the two ports, as domains of ZAP
+LOCKED_HANDSHAKE_MS = 3000  # a stranger who says nothing holds a descriptor for no longer
+ROUTE_BYTES = 16
+FAILURES = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+REASONS: dict[int, str] = {
+    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "it does not encrypt: a client needs --credentials, a node --key",
+    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it has another cluster key",
+}
+UNFINISHED = "it did not finish the handshake: it has no key, speaks no ZeroMQ, or has only looked"
+
+
+class Authenticator:
+    """What a node with a key has beside its ports. It is made before they are."""
+
+    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", keyring: Keyring) -> None:
+        self._context = context
+        self._keyring = keyring
+        self._audit = Audit(structlog.get_logger())
+        self.questions = context.socket(zmq.ROUTER)
+        self.questions.bind(ZAP_ADDRESS)
+        self.monitors: dict[zmq.Socket[bytes], bytes] = {}  # each with its port
+        self._locked: list[zmq.Socket[bytes]] = []
+
+    def lock(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
+        """Lock a port if the keyring says so, before it is bound."""
+        key = self._keyring.listening
+        if key is None or not (self._keyring.locks_clients if port == CLIENTS else self._keyring.locks_peers):
+            return
+        socket.set(zmq.CURVE_SERVER, 1)
+        socket.set(zmq.CURVE_SECRETKEY, bytes.fromhex((key.clients_port if port == CLIENTS else key.peers_port).secret))
+        socket.set(zmq.ZAP_DOMAIN, port)
+        socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # else everybody gets in where nobody answers: zeromq/libzmq#2711
+        socket.set(zmq.HANDSHAKE_IVL, LOCKED_HANDSHAKE_MS)
+        address = f"inproc://failures.{port.decode()}"
+        socket.monitor(address, FAILURES)
+        monitor = self._context.socket(zmq.PAIR)
+        monitor.set(zmq.RCVHWM, 0)  # ZeroMQ's thread would wait for room here, and all connections with it
+        monitor.connect(address)
+        self.monitors[monitor] = port
+        self._locked.append(socket)
+
+    def close(self) -> None:
+        """Close the ports before what serves them: ZeroMQ's thread would wait for ever for a monitor that is gone."""
+        while self._locked:
+            socket = self._locked.pop()
+            socket.disable_monitor()
+            socket.close(0)
+
+    def answer(self, question: Frames) -> Frames:
+        """Return the answer to whether a key may come in, of which the handshake has proved the secret half."""
+        asker, _, version, number, port, host, _, _, public = question
+        head = [asker, b"", version, number]
+        if not self._admits(port, public.hex()):
+            self._refused(port, "its key is not known", host=host.decode())
+            return [*head, b"400", b"unknown key", b"", b""]
+        # A routing ID that nobody can guess or choose: who took that of a connection just gone would get its events.
+        route = DRAWN_ROUTE + secrets.token_bytes(ROUTE_BYTES)
+        return [*head, b"200", b"", public.hex().encode(), b"\x08Identity" + len(route).to_bytes(4) + route]
+
+    def _admits(self, port: bytes, key: str) -> bool:
+        keyring = self._keyring
+        assert keyring.listening is not None
+        if port == PEERS:
+            return key == keyring.listening.node.public
+        # A node without a current map says nothing but that. Whose the key is, is asked again at each `Hello`.
+        return not keyring.access_is_current or keyring.user_of(key) is not None
+
+    def failed(self, port: bytes, event: Frames) -> None:
+        """Tell of a handshake that has failed before a key was shown. ZeroMQ does not say whose it was."""
+        self._refused(port, REASONS.get(parse_monitor_message(event)["value"], UNFINISHED))
+
+    def _refused(self, port: bytes, reason: str, **details: str) -> None:
+        now_us = time.monotonic_ns() // 1000
+        self._audit.note(now_us, "refused a connection", port=port.decode(), reason=reason, **details)
+
+    def caller(self, frame: zmq.Frame) -> Caller:
+        """Return who has sent a frame to the clients' port. Where that is open, a client could name any `User-Id`."""
+        key = _property(frame, "User-Id") if self._keyring.locks_clients else ""
+        return Caller(key, _property(frame, "Peer-Address"))
+
+
+def _property(frame: zmq.Frame, name: str) -> str:
+    try:
+        return str(frame.get(name))
+    except (zmq.ZMQError, UnicodeError):  # the connection had ended before ZeroMQ asked for its address
+        return ""

@@ -1,0 +1,178 @@
+"""Who is answered over HTTP. What goes through all routes does so for a new one, too."""
+
+import asyncio
+import base64
+
+import pytest
+from http_by_hand import application, request, snapshot
+
+from rewind_cluster.access.users import Token, token_digest
+from rewind_node.admin.asking import LOG_INTERVAL_S, LOG_LINES_MAX, Asking
+from rewind_node.admin.lookups import LogLine
+from rewind_node.admin.routes import State
+from rewind_node.base.exits import UsageError
+from rewind_node.config.options import HttpOptions, http_options, resolve
+
+TOKENS = [Token("prometheus", token_digest("watching"), ()), Token("support", token_digest("reading"), ("orders*",))]
+WATCHER, READER = {"authorization": "Bearer watching"}, {"authorization": "Bearer reading"}
+CLOSED = {"is_secure": True, "beyond_loopback": True}
+TLS = ("http.crt", "http.key")
+PROBES = {"/livez", "/readyz"}
+CLUSTER = {"/", "/metrics", "/api/status", "/api/throughput"}
+EVENTS = {"/api/contexts", "/api/streams", "/api/events", "/api/event"}
+
+
+class Node:
+    """HTTP with these options, and what it says to its node."""
+
+    def __init__(self, **options):
+        self.state, self.said = State(lambda: 0.0), []
+        self.state.take(snapshot(tokens=TOKENS))
+        self.app = application(self.state, self.said.append, **options)
+
+    def get(self, target, **how):
+        return asyncio.run(request(self.app, target, **how))
+
+    def refusals(self, context="orders", **how):
+        """Return the routes that refuse, by status. Who is told that there is no such stream was let in."""
+        refusals = {}
+        for route in self.app.routes:
+            status = self.get(f"{route.path}?context={context}&stream=private", **how).status
+            if status not in (200, 404):
+                refusals.setdefault(status, set()).add(route.path)
+        return refusals
+
+
+def test_every_route_is_of_a_kind_that_is_tried_here():
+    assert {route.path for route in Node().app.routes} == PROBES | CLUSTER | EVENTS
+
+
+def test_an_open_node_wants_no_token_but_a_name_of_its_own():
+    assert Node().refusals() == Node(beyond_loopback=True, clients_beyond_loopback=True).refusals() == {}
+    assert Node().refusals(host="x.example") == {421: (CLUSTER | EVENTS) - {"/", "/metrics"}}
+
+
+def test_an_open_node_shows_no_events_beyond_where_it_serves_clients():
+    assert Node(beyond_loopback=True).refusals() == {403: EVENTS}
+
+
+def test_on_loopback_a_secure_node_wants_a_token_for_events_alone():
+    node = Node(is_secure=True)
+
+    assert node.refusals() == {401: EVENTS}
+    assert node.refusals(host="x.example") == {401: EVENTS, 421: CLUSTER}
+    assert node.refusals(**READER) == node.refusals(host="x.example", **READER) == {}
+
+
+@pytest.mark.parametrize(("tls", "way_out"), [(None, "--http-cert"), (TLS, "https://")])
+def test_beyond_loopback_no_token_is_taken_or_asked_for_in_plain(tls, way_out):
+    node = Node(**CLOSED, tls=tls)
+
+    assert node.refusals() == node.refusals(**READER) == {403: CLUSTER | EVENTS}
+    assert way_out in node.get("/").text
+    assert "www-authenticate" not in node.get("/").headers
+
+
+def test_open_metrics_open_nothing_else():
+    node, rest = Node(**CLOSED, tls=TLS, metrics_open=True), (CLUSTER | EVENTS) - {"/metrics"}
+
+    assert node.refusals() == {403: rest}
+    assert node.refusals(scheme="https") == {401: rest}
+
+
+@pytest.mark.parametrize("given", ["", "Bearer", "Bearer readin", "Bearer ü", "Other reading", "Basic ü", "Basic Ov8="])
+def test_beyond_loopback_all_but_probes_wants_a_token(given):
+    node = Node(**CLOSED, tls=TLS)
+
+    assert node.refusals(scheme="https", authorization=given) == {401: CLUSTER | EVENTS}
+    assert all(isinstance(said, LogLine) for said in node.said)
+
+
+def test_a_browser_is_asked_for_the_token_as_a_password():
+    node = Node(**CLOSED, tls=TLS)
+
+    refusal = node.get("/", scheme="https")
+
+    assert refusal.headers["www-authenticate"].startswith("Basic ")
+    assert "rewind token add" in refusal.text
+    assert node.refusals(scheme="https", authorization=f"Basic {base64.b64encode(b'any:reading').decode()}") == {}
+
+
+def test_a_token_reads_its_contexts_and_learns_of_no_others():
+    node, denied = Node(is_secure=True), {403: EVENTS - {"/api/contexts"}}
+
+    assert node.refusals("salaries", **READER) == node.refusals("none", **READER) == node.refusals(**WATCHER) == denied
+    assert node.refusals("orders&context=salaries", **READER) == denied
+    assert node.get("/api/contexts", **READER).json == {"contexts": ["orders", "orders-eu"]}
+    assert node.get("/api/contexts", **WATCHER).json == {"contexts": []}
+
+
+def test_a_removed_token_is_refused_from_the_next_snapshot_on():
+    node = Node(**CLOSED, tls=TLS)
+    assert node.refusals(scheme="https", **READER) == {}
+
+    node.state.take(snapshot(tokens=TOKENS[:1]))
+
+    assert node.refusals(scheme="https", **READER) == {401: CLUSTER | EVENTS}
+
+
+def test_a_probe_tells_strangers_no_reasons():
+    node = Node(**CLOSED, tls=TLS)
+
+    node.state.take(snapshot(tokens=TOKENS, reasons=("no connection to n2",)))
+
+    assert node.get("/readyz")[:2] == node.get("/readyz", scheme="https")[:2] == (503, "not ready\n")
+    assert node.get("/readyz", scheme="https", **WATCHER)[:2] == (503, "no connection to n2\n")
+
+
+@pytest.mark.parametrize("path", sorted({*PROBES, *CLUSTER, *EVENTS, "/nothing"}))
+def test_no_answer_may_be_framed_sniffed_or_kept(path):
+    headers = Node(is_secure=True).get(path).headers
+
+    assert "frame-ancestors 'none'" in headers["content-security-policy"]
+    assert (headers["x-content-type-options"], headers["cache-control"]) == ("nosniff", "no-store")
+
+
+def test_the_log_tells_once_who_reads_and_who_is_refused_but_no_token_and_no_stream():
+    node = Node(is_secure=True)
+
+    node.refusals(**READER)
+    node.refusals(authorization="Bearer mistyped")
+
+    read, refused = [said.details for said in node.said if isinstance(said, LogLine)]
+    assert read == {"audit": True, "name": "support", "context": "orders", "address": "192.0.2.7"}
+    assert "does not know the token" in refused.pop("reason")
+    assert refused == {"audit": True, "address": "192.0.2.7"}
+
+
+def test_refusals_neither_flood_the_log_nor_keep_other_lines_out():
+    lines, now_s = [], 0.0
+    node = Asking(lines.append, lambda: now_s)
+
+    for number in range(2 * LOG_LINES_MAX):
+        node.log("refused", address=number)
+    node.log("reads")
+    now_s += LOG_INTERVAL_S
+    node.log("refused", address=0)
+
+    assert len(lines) == LOG_LINES_MAX + 2
+
+
+def options_of(**flags):
+    return http_options(resolve({"name": "n1", "data_dir": "/data", "seeds": "127.0.0.1:7071", **flags}, {}))
+
+
+def test_http_is_guarded_as_the_options_of_the_node_say():
+    keyed = {"key": "/cluster.key", "http_listen": "192.0.2.1:7072"}
+
+    assert options_of() == HttpOptions()
+    assert options_of(**keyed, metrics_open=True) == HttpOptions(**CLOSED, metrics_open=True)
+    assert options_of(**keyed, insecure=True) == HttpOptions(beyond_loopback=True)
+    assert options_of(listen="192.0.2.1:7070", insecure=True) == HttpOptions(clients_beyond_loopback=True)
+    assert options_of(http_cert="/a", http_key="/b") == HttpOptions(tls=("/a", "/b"))
+
+
+@pytest.mark.parametrize("option", ["http_cert", "http_key"])
+def test_the_options_of_a_certificate_and_its_key_come_together(option):
+    with pytest.raises(UsageError, match="--http-cert and --http-key"):
+        options_of(**{option: "/a"})

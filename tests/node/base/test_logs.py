@@ -1,0 +1,93 @@
+import json
+from collections.abc import Iterator
+
+import pytest
+import structlog
+
+from rewind_node.base import logs
+
+
+@pytest.fixture(autouse=True)
+def _logging_as_before() -> Iterator[None]:
+    yield
+    structlog.reset_defaults()
+
+
+def test_json_is_one_object_per_line_with_what_was_bound(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "json", node="n1")
+
+    structlog.get_logger().info("took over", partition=3)
+
+    out, err = capsys.readouterr()
+    line = json.loads(err)
+    assert out == ""
+    assert line.pop("timestamp").endswith("Z")
+    assert line == {"event": "took over", "level": "info", "node": "n1", "partition": 3}
+
+
+def test_text_is_one_line_without_colours_for_a_file(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "text", node="n1")
+
+    structlog.get_logger().warning("took over", partition=3)
+
+    told = capsys.readouterr().err
+    assert told.count("\n") == 1
+    assert "\x1b" not in told
+    assert all(word in told for word in ("warning", "took over", "node=n1", "partition=3"))
+
+
+COMMANDING = "x\x1b]0;t\x07\x9b2J\u202e"
+
+
+def test_a_text_of_others_tells_a_terminal_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "text")
+
+    structlog.get_logger().warning(COMMANDING, peer=COMMANDING, reason="plain")
+
+    told = capsys.readouterr().err
+    assert told.count(repr(COMMANDING)) == 2
+    assert told.removesuffix("\n").isprintable()
+    assert "reason=plain" in told
+
+
+def test_a_traceback_is_escaped_and_ordinary_text_is_not(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "text")
+
+    structlog.get_logger().error("failed", stream="👩‍🔬", exc_info=ValueError(COMMANDING))
+
+    line, traceback = capsys.readouterr().err.splitlines()
+    assert line.endswith("stream=👩‍🔬")
+    assert traceback == f"ValueError: {repr(COMMANDING)[1:-1]}"
+
+
+def test_json_says_what_was_said_in_characters_that_any_terminal_shows(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", "json")
+
+    structlog.get_logger().warning("met", peer=COMMANDING)
+
+    told = capsys.readouterr().err
+    assert json.loads(told)["peer"] == COMMANDING
+    assert told.removesuffix("\n").isprintable()
+
+
+def test_what_is_below_the_level_is_not_said(capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("warning", "text")
+
+    structlog.get_logger().info("chatter")
+
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("log_format", ["json", "text"])
+def test_a_traceback_does_not_show_what_applications_store(log_format: str, capsys: pytest.CaptureFixture[str]) -> None:
+    logs.configure("info", log_format)
+    what_an_application_stores = str(6 * 7) * 3
+
+    try:
+        assert int(what_an_application_stores) // 0
+    except ZeroDivisionError:
+        structlog.get_logger().error("failed", exc_info=True)
+
+    told = capsys.readouterr().err
+    assert "ZeroDivisionError" in told
+    assert "424242" not in told

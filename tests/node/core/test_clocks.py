@@ -1,0 +1,134 @@
+"""Timestamps of a whole cluster whose clocks differ, and what of them is told to whom."""
+
+import pytest
+
+from rewind_cluster.client_messages import ANY_VERSION, GetVersion, ListStreams, ReadStream
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
+from rewind_cluster.ranges import GetPosition, ReadAll, Subscribe
+from rewind_node.health.status import status
+from rewind_node.trackers.wall_clocks import AHEAD_MAX_US
+
+DAY_US = 86_400_000_000
+DEFAULT = 1  # the context
+
+
+def timestamp_of(answer):
+    """Return what an append's answer says that its last event was stamped with."""
+    return answer[1][-1][2]
+
+
+def stamped_ahead_us(cluster, answer):
+    """Return how far ahead of the right time an append was stamped."""
+    return microseconds(timestamp_of(answer)) - cluster.now_us
+
+
+def lead(cluster, host, partition):
+    """Have a host lead a partition."""
+    raft = cluster.await_leader(partition).state.replicas[partition].raft
+    if cluster.leader(partition) is not host:
+        raft.transfer(host.state.replicas[partition].raft.replica, cluster.now_us)
+    cluster.until(lambda: cluster.leader(partition) is host)
+
+
+def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_named(cluster, named):
+    ahead = cluster.hosts[1]
+    lead(cluster, ahead, cluster.partition_of("order-1"))
+    ahead.wall_ahead_us = DAY_US
+
+    answer = cluster.client().append("order-1", named("a"))
+    told = cluster.until(
+        lambda: [line for host in cluster.hosts for line in status(host.state)["attention"] if "clock" in line]
+    )
+
+    assert stamped_ahead_us(cluster, answer) <= AHEAD_MAX_US
+    assert told[0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
+
+
+def test_a_node_that_starts_a_day_ahead_bends_nobodys_time(make_cluster, named):
+    cluster = make_cluster(3)
+    cluster.hosts[0].wall_ahead_us = DAY_US
+    cluster.start()
+
+    client = cluster.client()
+    answers = [client.append(f"order-{number}", named("a")) for number in range(8)]
+
+    assert max(stamped_ahead_us(cluster, answer) for answer in answers) <= AHEAD_MAX_US
+
+
+def test_no_timestamp_comes_again_after_all_nodes_start_with_clocks_set_back(make_cluster, named):
+    cluster = make_cluster(3)
+    for host in cluster.hosts:
+        host.wall_ahead_us = DAY_US
+    before = cluster.start().client().append("order-1", named("a"))
+    for host in cluster.hosts:
+        host.crash()
+        host.wall_ahead_us = 0
+        host.start()
+
+    after = cluster.client("later").append("order-2", named("b"))
+
+    assert timestamp_of(after) > timestamp_of(before)
+
+
+def test_timestamps_far_ahead_of_all_clocks_are_a_warning_until_the_clocks_reach_them(make_cluster, named):
+    cluster = make_cluster(1, partitions=1).start()
+    (host,) = cluster.hosts
+
+    def warnings_at(ahead_us):
+        host.wall_ahead_us = ahead_us
+        cluster.turns(1100)
+        return host.state.warnings.get("clock", [])
+
+    assert warnings_at(2 * DAY_US) == []
+    cluster.client().append("order-1", named("a"))
+
+    assert warnings_at(0)[0].startswith("event timestamps are 1 d ahead of its clock")
+    assert 172_790 < host.state.metrics.timestamps_ahead < 172_800
+    assert warnings_at(2 * DAY_US - CLOCK_AHEAD_MAX_US) == []  # a client can push them that far
+
+
+def test_a_node_goes_on_above_what_it_had_heard_of_when_it_last_wrote(cluster, named):
+    host = cluster.hosts[0]
+    heard = host.state.clock.latest + (DAY_US << 12)
+    host.state.clock.observe(heard)
+    cluster.client().append("order-1", named("a"))
+
+    cluster.until(lambda: not host.state.store.engine.dirty)
+    host.crash()
+    host.start()
+
+    assert host.state.clock.latest >= heard
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (ReadStream, ("order-1", 0, 10, 1000, False, True, 0)),
+        (GetVersion, ("order-1", True, 0)),
+        (ListStreams, ("", None, 10, True, 0)),
+        (ReadAll, (None, 10, 1000, None, "", False, True, 0)),
+        (GetPosition, (True, 0)),
+    ],
+)
+def test_an_answer_about_events_tells_a_time_that_is_not_before_theirs(cluster, named, kind, fields):
+    partition = cluster.partition_of("order-1")
+    appended = cluster.client().append("order-1", named("a"), ANY_VERSION)
+    reader = cluster.client("reader")
+    reader.hello(cluster.await_leader(partition))
+
+    answer, _ = reader.ask(cluster.leader(partition), kind, partition, DEFAULT, *fields, reader.deadline_us)
+
+    assert answer.clock >= timestamp_of(appended)
+
+
+def test_what_is_pushed_tells_a_time_that_is_not_before_its_events(cluster, named):
+    partition = cluster.partition_of("order-1")
+    appended = cluster.client().append("order-1", named("a"), ANY_VERSION)
+    reader = cluster.client("reader")
+    follower = next(host for host in cluster.hosts if host is not cluster.leader(partition))
+    reader.hello(follower)
+
+    reader.send(follower, Subscribe(1, partition, DEFAULT, 0, None, "", 100_000))
+    pushed, _ = reader.await_message(lambda message: getattr(message, "through", 0) > 0)
+
+    assert pushed.clock >= timestamp_of(appended)

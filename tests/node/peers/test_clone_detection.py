@@ -1,0 +1,290 @@
+"""Copies of a data directory that run beside the original: one of the two ends, and nothing is lost."""
+
+import pytest
+from msgspec import structs
+
+from rewind_cluster.client_messages import Code
+from rewind_cluster.peer_messages import PEER_CODEC, PeerHello
+from rewind_node.connections.peers import Speaker
+from rewind_node.peers.clone_detection import APART_US, LONE_US, is_elder, lift_note
+from rewind_node.storage.errors import DataDirectoryInUseError
+from rewind_node.storage.memory_engine import MemoryEngine
+from rewind_node.storage.store import Store
+
+
+def copied(engine):
+    """Return an engine with the rows that another has."""
+    copy = MemoryEngine()
+    for table in engine.tables():
+        copy.create_table(table)
+        copy.put(table, list(engine.scan(table, b"", b"\xff" * 600)))
+    copy.commit()
+    return copy
+
+
+def clone(cluster, host, name="clone"):
+    """Return a machine, not yet started, with a copy of another's data directory."""
+    twin = cluster.add_host(name)
+    twin.node_id = host.node_id
+    twin.engine = copied(host.engine)
+    return twin
+
+
+def ends(cluster, host, turns=3000):
+    """Let time pass until a host's node ends by itself as a copy; return what it says."""
+    with pytest.raises(DataDirectoryInUseError) as ended:
+        cluster.turns(turns)
+    host.crash()
+    return str(ended.value)
+
+
+def all_reach(cluster, node_id):
+    """Return whether each other node is connected to a node, and has let it in."""
+    others = [host for host in cluster.hosts if host.node is not None and host.node_id != node_id]
+    return all(host.state.peers.is_up(node_id) and node_id in host.state.peers.routes.values() for host in others)
+
+
+@pytest.mark.parametrize("hosts", [1, 2, 3, 5])
+def test_a_copy_beside_its_original_ends_and_names_both(make_cluster, named, hosts):
+    cluster = make_cluster(hosts).start()
+    original = cluster.hosts[-1]
+    cluster.turns(LONE_US // 1000 + 1500)
+    twin = clone(cluster, original)
+
+    twin.start()
+    told = ends(cluster, twin)
+    cluster.turns(2000)
+
+    assert twin.peer_address in told
+    assert original.peer_address in told
+    assert "stop it, copy its directory then" in told
+    assert hosts == 1 or all_reach(cluster, original.node_id)
+    assert cluster.client().append("order-1", named("a"), 0)[0] == Code.OK
+
+
+def test_a_copy_that_has_ended_never_takes_the_place_of_its_original(cluster):
+    original = cluster.hosts[1]
+    cluster.turns(3000)
+    twin = clone(cluster, original)
+    twin.start()
+    told = ends(cluster, twin)
+
+    original.crash()
+
+    with pytest.raises(DataDirectoryInUseError) as ended:
+        twin.start()
+    assert str(ended.value).startswith(told)
+
+
+def test_an_original_that_comes_back_beside_its_copy_ends(cluster):
+    original = cluster.hosts[1]
+    cluster.turns(3000)
+    original.crash()
+    twin = clone(cluster, original)
+    twin.start()
+    cluster.until(lambda: all_reach(cluster, original.node_id))
+
+    original.start()
+    told = ends(cluster, original)
+
+    assert twin.peer_address in told
+    assert twin.node is not None
+
+
+def test_a_killed_node_is_back_at_once(cluster):
+    host = cluster.hosts[1]
+    for _ in range(3):
+        host.crash()
+
+        host.start()
+        cluster.turns(10)
+
+        assert all_reach(cluster, host.node_id)
+
+
+def test_a_killed_node_is_back_at_once_under_another_address(cluster):
+    host = cluster.hosts[1]
+    host.crash()
+    host.address, host.peer_address = "elsewhere:7070", "elsewhere:7071"
+
+    host.start()
+    cluster.turns(10)
+
+    assert host.node_id in cluster.hosts[0].state.peers.routes.values()
+    cluster.until(lambda: all_reach(cluster, host.node_id), turns=1500)
+
+
+@pytest.mark.parametrize("moved", [False, True], ids=["at its address", "at another"])
+def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, moved):
+    other, host, _ = cluster.hosts
+    cluster.turns(3000)
+    late = PEER_CODEC.encode(host.core.peer_protocol._introduce(PeerHello))
+    host.crash()
+    if moved:
+        host.address, host.peer_address = "elsewhere:7070", "elsewhere:7071"
+    host.start()
+    cluster.until(lambda: other.state.peers.link_answered_by(host.state.nonce))
+
+    other.inbox.append(lambda core: core.peer_protocol.received(b"\0late", [late]))
+    cluster.turns(2000)
+
+    assert other.state.peers.speakers[host.node_id].nonce == host.state.nonce
+    assert all_reach(cluster, host.node_id)
+
+
+def test_an_elder_that_nobody_can_dial_is_heard_when_it_has_shown_that_it_runs(cluster):
+    other, original, _ = cluster.hosts
+    cluster.turns(3000)
+    original.paused = True
+    cluster.lose(original.peer_address)
+    twin = clone(cluster, original)
+    twin.start()
+    cluster.until(lambda: other.state.peers.link_answered_by(twin.state.nonce))
+    cluster.turns(100)
+
+    original.paused = False
+
+    assert original.peer_address in ends(cluster, twin)
+
+
+def test_a_copy_that_is_first_at_a_node_that_has_restarted_does_not_stay_there(cluster):
+    restarted, original, other = cluster.hosts
+    cluster.turns(3000)
+    cluster.cut(restarted, original)
+    restarted.crash()
+    restarted.start()
+    twin = clone(cluster, original)
+    cluster.cut(twin, other)
+    cluster.cut(twin, original)
+    twin.start()
+    cluster.until(lambda: original.node_id in restarted.state.peers.routes.values())
+
+    cluster.heal()
+    told = ends(cluster, twin)
+    cluster.turns(2000)
+
+    assert twin.peer_address in told
+    assert all_reach(cluster, original.node_id)
+
+
+def test_of_two_members_the_elder_stays_whoever_holds_more_nodes(make_cluster):
+    cluster = make_cluster(5).start()
+    cluster.turns(3000)
+    original, near, *far = cluster.hosts
+    twin = clone(cluster, original)
+    for host in far:
+        cluster.cut(original, host)
+    cluster.drop_links(original)
+    cluster.cut(twin, near)
+    cluster.cut(twin, original)
+    twin.start()
+    cluster.until(lambda: 0 < twin.core.peer_protocol.copies.member_us < original.core.peer_protocol.copies.member_us)
+    assert all(original.node_id in host.state.peers.routes.values() for host in far)
+
+    cluster.heal()
+    told = ends(cluster, twin)
+    cluster.turns(2000)
+
+    assert original.peer_address in told
+    assert all_reach(cluster, original.node_id)
+
+
+def test_machines_made_from_one_image_found_nothing_and_end_but_for_one(make_cluster):
+    cluster = make_cluster(3)
+    for host in cluster.hosts:
+        host.node_id = cluster.hosts[0].node_id
+        host.start()
+
+    for _ in range(2):
+        with pytest.raises(DataDirectoryInUseError) as ended:
+            cluster.turns(3000)
+        gone = next(host for host in cluster.hosts if f"the node at {host.peer_address} has" in str(ended.value))
+        gone.crash()
+    cluster.turns(3000)
+
+    (left,) = (host for host in cluster.hosts if host.node is not None)
+    assert left.state.founding is None
+
+
+def test_a_copy_does_not_take_the_place_of_an_original_of_the_first_release(cluster, monkeypatch):
+    original, other, third = cluster.hosts
+    cluster.turns(3000)
+    for host in (other, third):
+        speaker = host.state.peers.speakers[original.node_id]
+        host.state.peers.speakers[original.node_id] = Speaker(speaker.nonce, speaker.node, None, 0)
+    monkeypatch.setattr(original.core.peer_protocol, "_introduce", first_release(original))
+    monkeypatch.setattr("rewind_node.peers.clone_detection.CloneDetector.meet", lambda *_: None)
+    twin = clone(cluster, original)
+
+    twin.start()
+    ends(cluster, twin)
+
+    assert all_reach(cluster, original.node_id)
+
+
+def first_release(host):
+    """Return how a node's core describes itself where it does not say for how long it is a member."""
+    introduce = host.core.peer_protocol._introduce
+    return lambda kind: structs.replace(introduce(kind), member_us=None)
+
+
+def test_of_two_members_one_is_the_elder_and_who_is_none_is_elder_than_nobody():
+    claims = (b"a", 0), (b"b", 9 * APART_US), (b"c", APART_US), (b"d", APART_US + 5)
+    never, first, second, same = (Speaker(nonce, None, member_us, 0) for nonce, member_us in claims)
+    silent = Speaker(b"e", None, None, 0)
+
+    assert is_elder(first, second)
+    assert is_elder(second, never)
+    assert is_elder(second, same)
+    assert not is_elder(same, second)
+    assert not any(is_elder(never, other) for other in (never, first, second))
+    assert not any(is_elder(silent, other) or is_elder(other, silent) for other in (never, first))
+
+
+def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(make_cluster, named):
+    cluster = make_cluster(1).start()
+    original = cluster.hosts[0]
+    cluster.client().append("order-1", named("a"), 0)
+    twin = clone(cluster, original)
+    cluster.client("later").append("order-1", named("b"), 1)
+    original.crash()
+    twin.start()
+    cluster.turns(LONE_US // 1000 + 1500)
+    original.start()
+    ends(cluster, original)
+    twin.crash()
+
+    original.start()
+
+    assert cluster.client("reader").read("order-1") == ["a", "b"]
+
+
+def test_people_can_lift_the_note_that_a_directory_is_a_copy(cluster):
+    original = cluster.hosts[1]
+    cluster.turns(3000)
+    twin = clone(cluster, original)
+    twin.start()
+    ends(cluster, twin)
+    with pytest.raises(DataDirectoryInUseError, match="--original"):
+        twin.start()
+    original.crash()
+
+    lift_note(Store(twin.engine))
+    twin.start()
+
+    cluster.until(lambda: all_reach(cluster, original.node_id))
+
+
+def test_a_hello_with_a_record_that_makes_no_sense_ends_no_node_that_asks_about_it(cluster):
+    host, other = cluster.hosts[:2]
+    cluster.turns(3000)
+    hello = other.core.peer_protocol._introduce(PeerHello)
+    odd = structs.replace(hello, nonce=b"odd", cluster_id="", founding=b"no record")
+    other.paused = True
+    host.inbox.append(lambda core: core.peer_protocol.received(b"\0odd", [PEER_CODEC.encode(odd)]))
+    cluster.turns(3)
+
+    other.crash()
+    cluster.turns(3)
+
+    assert host.state.metrics.handshakes_refused["malformed"] == 1

@@ -1,0 +1,152 @@
+"""Copies and deletions beside clients' appends: within their share, and never so slow that they do not end."""
+
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from rewind_cluster import levels
+from rewind_cluster.control_records import Place
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.options import RaftOptions
+from rewind_node.placement import replica_lifecycle
+from rewind_node.placement.throttle import BUSY_US, DutyCycle, RebalanceThrottle
+from rewind_node.storage.layout import PIECES
+
+EVENT_BYTES = 150_000  # one to a slice
+EVENTS = 80  # fewer entries than a replica may lack, and three times the bytes that a log has in memory
+SLICE_US = 4000
+
+
+class Move:
+    """Four hosts. Partition 1 holds some megabytes and is to go from its leader to the fourth, which follows 2."""
+
+    def __init__(self, cluster, named):
+        self.cluster, self._named, self._numbers = cluster, named, count()
+        self._client = cluster.client()
+        for host in cluster.hosts:
+            self._client.hello(host)
+        self._streams = {cluster.partition_of(f"order-{number}"): f"order-{number}" for number in range(20)}
+        self.sender, self.receiver = cluster.await_leader(1), cluster.hosts[3]
+        self.slow = None  # the host whose slices take time
+        self.source = self.sender.state.replicas[1]
+        cluster.until(lambda: PIECES in self.sender.engine.tables())
+        for _ in range(EVENTS):
+            self.append(1, EVENT_BYTES)
+
+    def append(self, partition, size=10):
+        self._client.append(self._streams[partition], self._named(str(next(self._numbers)).ljust(size)))
+
+    def begin(self, slow, percent=20):
+        self.slow = getattr(self, slow)
+        self.slow.state.map.settings = replace(self.slow.state.map.settings, copy_share=percent)
+        stay = [host.node_id for host in self.cluster.hosts[:3] if host is not self.sender]
+        place = Place(1, [self.receiver.node_id, *stay], by_hand=True)
+        self.cluster.await_leader(CONTROL).state.control.change(lambda: [place], lambda *_: None)
+
+    @property
+    def copied(self):
+        replica = self.receiver.state.replicas.get(1)
+        return replica.logged_bytes // EVENT_BYTES if replica else 0
+
+    def serve_until(self, condition):
+        """Append a little to both partitions until something holds; return how long that took."""
+        began_us = self.cluster.now_us
+        while not condition():
+            assert self.cluster.now_us - began_us < 20_000_000
+            self.append(1)
+            self.append(2)
+        return self.cluster.now_us - began_us
+
+
+@pytest.fixture
+def move(make_cluster, named, monkeypatch):
+    move = Move(make_cluster(4, partitions=2, level=levels.PLACES).start(), named)
+    turn_took = RebalanceThrottle.turn_took
+
+    def slowly(chores, _):
+        turn_took(chores, SLICE_US if chores._sliced and chores._state is move.slow.state else 0)
+
+    monkeypatch.setattr(RebalanceThrottle, "turn_took", slowly)
+    return move
+
+
+@pytest.mark.parametrize(("slow", "percent"), [("sender", 20), ("receiver", 20), ("sender", 50)])
+def test_beside_appends_a_copy_takes_its_share_of_the_time(move, slow, percent):
+    move.begin(slow, percent)
+    move.serve_until(lambda: move.copied >= 20)
+
+    took_us = move.serve_until(lambda: move.copied >= 50)
+
+    assert 30 * SLICE_US / took_us == pytest.approx(percent / 100, rel=0.15)
+
+
+@pytest.mark.parametrize("slow", ["sender", "receiver"])
+def test_a_copy_does_not_pause_while_no_client_has_work_done(move, slow):
+    move.cluster.turns(2 * BUSY_US // 1000)
+    began_us = move.cluster.now_us
+    move.begin(slow, percent=1)
+    move.cluster.until(lambda: move.copied)
+
+    move.cluster.until(lambda: move.copied >= EVENTS, 2 * EVENTS)
+    move.cluster.until(lambda: not move.slow.state.map.moving)
+
+    assert move.slow.core.chores._share._served_us < began_us, "what the move has logged was no client's"
+
+
+def test_voters_are_even_for_a_few_messages_only_and_the_controller_hears_of_the_end_at_once(move):
+    move.begin("sender", percent=100)
+    move.cluster.until(lambda: len(move.source.raft.membership.voters) == 4)
+
+    move.cluster.until(lambda: len(move.receiver.state.replicas[1].raft.membership.members) == 3, 20)
+    move.cluster.until(lambda: not move.receiver.state.map.moving, 250)
+
+
+@pytest.mark.parametrize("slow", ["sender", "receiver"])
+def test_a_copy_outruns_a_log_that_grows_faster_than_its_share_allows(move, slow):
+    move.begin(slow, percent=1)
+    move.serve_until(lambda: move.copied)
+
+    for _ in range(EVENTS // 2):
+        move.append(1, EVENT_BYTES)
+        move.append(2)
+
+    assert move.copied > EVENTS * 3 // 4
+
+
+def test_a_learner_that_lacks_few_entries_of_many_megabytes_does_not_vote_yet(move):
+    move.begin("sender")
+    move.cluster.until(lambda: move.copied)
+    learner = move.receiver.state.replicas[1].raft.replica
+
+    move.cluster.until(lambda: learner in move.source.raft.membership.voters)
+
+    assert (EVENTS - move.copied) * EVENT_BYTES <= RaftOptions().inflight_bytes_max
+
+
+@pytest.mark.parametrize("busy", [True, False])
+def test_a_replica_is_deleted_within_the_share_or_else_a_slice_each_turn(move, monkeypatch, busy):
+    monkeypatch.setattr(replica_lifecycle, "GRACE_US", 1_000_000)
+    move.begin("sender")
+    move.cluster.until(lambda: 1 not in move.sender.state.replicas)
+    going = move.sender.state.store.half_dropped_partitions
+    wait = move.serve_until if busy else move.cluster.until
+    wait(going)
+    began_us = move.cluster.now_us
+
+    wait(lambda: not going())
+
+    slices = EVENTS * EVENT_BYTES / replica_lifecycle.SLICE_BYTES
+    each_us = (move.cluster.now_us - began_us) / slices
+    assert each_us == pytest.approx(5 * SLICE_US if busy else 1000, rel=0.15)
+
+
+def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
+    share = DutyCycle(0)
+    share.served(0)
+    for _ in range(100):
+        share.passed(3000)
+
+    share.spent(0, 5000, 20)
+
+    assert share.next_us == pytest.approx(10_000, rel=0.01)

@@ -1,0 +1,37 @@
+"""How fast copies go, as the time that is left is reckoned by it."""
+
+from rewind_node.trackers.catch_up import Copy, TransferRate
+
+SECOND_US = 1_000_000
+COPY = (3, "n4")
+
+
+def test_a_copy_has_the_pace_of_what_came_since_more_of_it_was_last_there() -> None:
+    pace = TransferRate()
+
+    pace.look({COPY: Copy(0, 1000)}, 10 * SECOND_US)
+    assert pace.bytes_per_s == 0
+    pace.look({COPY: Copy(0, 1000)}, 11 * SECOND_US)  # no report has come since
+    pace.look({COPY: Copy(8, 1000)}, 12 * SECOND_US)
+
+    assert pace.bytes_per_s == 40
+
+
+def test_the_last_copies_tell_the_pace_of_the_next() -> None:
+    pace = TransferRate()
+    for second in range(4):
+        pace.look({COPY: Copy(4 * second, 1000)}, second * SECOND_US)
+
+    pace.look({}, 5 * SECOND_US)
+    pace.look({(5, "n1"): Copy(7, 1000)}, 6 * SECOND_US)
+
+    assert pace.bytes_per_s == 40
+
+
+def test_a_log_that_grows_tells_nothing_of_the_pace_of_its_copy() -> None:
+    pace = TransferRate()
+
+    pace.look({COPY: Copy(1, 6_000_000)}, SECOND_US)
+    pace.look({COPY: Copy(1, 6_003_000)}, 2 * SECOND_US)
+
+    assert pace.bytes_per_s == 0

@@ -1,0 +1,72 @@
+"""The time that a node goes by, where wall clocks differ."""
+
+import pytest
+
+from rewind_node.trackers.wall_clocks import AHEAD_MAX_US, SIGHTINGS_MIN, WallClocks
+
+DAY_US = 86_400_000_000
+RIGHT_US = 1_750_000_000_000_000
+NOW_US = 5_000_000  # the monotonic clock
+
+
+def clocks(own_us: int, *others_us: int, stamped_us: int = RIGHT_US) -> WallClocks:
+    """Return what a node knows whose own clock and whose peers' show this, where events carry `stamped_us`."""
+    made = WallClocks(NOW_US, own_us)
+    for number, wall_us in enumerate(others_us):
+        made.heard(f"node-{number}", wall_us, NOW_US, stamped_us << 12)
+    return made
+
+
+def test_a_clock_that_is_a_little_ahead_counts() -> None:
+    own_us = RIGHT_US + AHEAD_MAX_US
+
+    assert clocks(own_us, RIGHT_US, RIGHT_US).read(NOW_US, own_us) == own_us
+
+
+@pytest.mark.parametrize("others", [1, 2, 4])
+def test_who_is_a_day_ahead_takes_the_others_time(others: int) -> None:
+    known = clocks(RIGHT_US + DAY_US, *[RIGHT_US] * others)
+
+    assert known.read(NOW_US + 7, RIGHT_US + DAY_US + 7) == RIGHT_US + 7
+
+
+def test_a_clock_that_jumps_ahead_is_bounded_before_anybody_is_heard_again() -> None:
+    known = clocks(RIGHT_US, RIGHT_US, RIGHT_US)
+
+    assert known.read(NOW_US + 1000, RIGHT_US + DAY_US) == RIGHT_US + 1000
+
+
+def test_one_that_woke_in_1970_does_not_stop_time_for_the_only_other() -> None:
+    assert clocks(RIGHT_US, 1).read(NOW_US, RIGHT_US) == RIGHT_US
+
+
+def test_who_is_ahead_is_outvoted_though_events_carry_its_time() -> None:
+    known = clocks(RIGHT_US + DAY_US, RIGHT_US, RIGHT_US, stamped_us=RIGHT_US + DAY_US)
+
+    assert known.read(NOW_US, RIGHT_US + DAY_US) == RIGHT_US
+
+
+def test_who_does_not_say_what_its_clock_shows_has_no_say() -> None:
+    assert clocks(RIGHT_US, 0, 0).read(NOW_US, RIGHT_US) == RIGHT_US
+
+
+def test_a_clock_is_told_to_be_ahead_once_it_was_seen_so_several_times_in_a_row() -> None:
+    known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
+
+    for _ in range(SIGHTINGS_MIN - 1):
+        known.look()
+    early = known.ahead_us("node-0")
+    known.look()
+
+    assert (early, known.ahead_us("node-0"), known.ahead_us("node-1"), known.ahead_us("")) == (0, DAY_US, 0, 0)
+
+
+def test_a_clock_that_was_set_right_is_told_of_no_more() -> None:
+    known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
+    for _ in range(SIGHTINGS_MIN):
+        known.look()
+
+    known.heard("node-0", RIGHT_US, NOW_US, RIGHT_US << 12)
+    known.look()
+
+    assert known.ahead_us("node-0") == 0

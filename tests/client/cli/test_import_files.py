@@ -131,6 +131,13 @@ def test_a_file_is_read_however_it_was_saved_or_packed(tmp_path: Path, encoded: 
     assert b"".join(read(path)).decode().lstrip("\ufeff") == LINES
 
 
+def test_bytes_that_are_no_utf_8_are_left_for_the_error_that_names_their_line(tmp_path: Path) -> None:
+    path = tmp_path / "events"
+    path.write_bytes(b'{"a":"\xf6\x85"}\r\n')
+
+    assert b"".join(read(path)) == b'{"a":"\xf6\x85"}\n'
+
+
 def test_a_packed_file_is_unpacked_in_pieces(tmp_path: Path) -> None:
     path = tmp_path / "events.gz"
     path.write_bytes(gzip.compress(b" " * (20 * READ_BYTES + 5)))
@@ -146,6 +153,7 @@ def test_a_packed_file_is_unpacked_in_pieces(tmp_path: Path) -> None:
     [
         (gzip.compress(LINES.encode())[:-9], "is the file cut off"),
         (gzip.compress(b"", mtime=0)[:10] + b"\x07" * 9, "gzip data is damaged"),
+        (gzip.compress(LINES.encode()) + b"more", "gzip data is damaged"),
         (bz2.compress(LINES.encode()), r"bzip2 -dc FILE \| rewind import -"),
         (b"PK\x03\x04" + zlib.compress(b""), "unzip -p"),
         (LINES.encode("utf-16")[:-1], "begins as UTF-16"),

@@ -5,16 +5,15 @@ import json
 import os
 import struct
 import sys
-import threading
 from random import Random
+from types import SimpleNamespace
 from uuid import UUID
 
 import msgpack
 import pytest
 
 import rewind
-from rewind.cli import program
-from rewind.cli.input_files import READ_BYTES
+from rewind.cli import input_files, program
 from rewind.packing import PackedMetadata
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX
 from rewind_node.testing import MemoryCluster
@@ -134,29 +133,22 @@ def test_a_closed_standard_stream_is_an_error(stream, words, monkeypatch, capsys
 def test_a_pipe_is_imported_where_loops_watch_only_sockets_as_on_windows(url, is_blocking, monkeypatch):
     reading, writing = os.pipe()
     os.set_blocking(reading, is_blocking)
-    add_reader, read, was_read = asyncio.SelectorEventLoop.add_reader, os.read, threading.Event()
-    os.write(writing, b'{"stream":"s","type":"T","data":1}\n')
+    add_reader = asyncio.SelectorEventLoop.add_reader
 
     def sockets_only(loop, descriptor, *arguments):
         assert descriptor != reading
         add_reader(loop, descriptor, *arguments)
 
-    def read_and_close(descriptor, size):
-        """Close the pipe after the first read, or after the first that finds it empty where reads do not block."""
-        is_last = is_blocking
-        try:
-            return read(descriptor, size)
-        except BlockingIOError:
-            is_last = True
-            raise
-        finally:
-            if is_last and size == READ_BYTES and not was_read.is_set():
-                was_read.set()
-                os.close(writing)
+    def write_and_close():
+        os.write(writing, b'{"stream":"s","type":"T","data":1}\n')
+        os.close(writing)
 
     monkeypatch.setattr(asyncio.SelectorEventLoop, "add_reader", sockets_only)
     monkeypatch.setattr(asyncio.events, "new_event_loop", asyncio.BaseEventLoop)  # a default loop without add_reader
-    monkeypatch.setattr(os, "read", read_and_close)
+    if is_blocking:
+        write_and_close()
+    else:  # only once a read has found the pipe empty
+        monkeypatch.setattr(input_files, "time", SimpleNamespace(sleep=lambda _: write_and_close()))
     with os.fdopen(reading, "rb") as pipe:
         monkeypatch.setattr(sys, "stdin", pipe)
         code = program.run(["--servers", url, "import", "-"])

@@ -7,12 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
-from rich.text import Text
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, Status
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, result_table, shown_text
+from rewind.cli.output import result_console, text_table
 from rewind.cli.sizes import size_text
 from rewind_cluster import levels
 
@@ -43,13 +42,9 @@ def list_nodes(options: Options) -> None:
             print_json(row)
         return
     console = result_console()
-    table = result_table(plain=True)
+    table = text_table(COLUMNS, map(_cells, nodes), right=NUMBERS)
     if console.is_terminal:
         table.padding = (0, 1, 0, 0)  # so that a node in the middle of a move fits into 80 columns
-    for column in COLUMNS:
-        table.add_column(column, justify="right" if column in NUMBERS else "left", overflow="fold")
-    for row in nodes:
-        table.add_row(*(Text(shown_text(cell)) for cell in _cells(row)))
     console.print(table)
 
 

@@ -1,6 +1,7 @@
 """How the command shows results, to people and as JSON. `rewind.cli.terminal` escapes them."""
 
 import json
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 from rich import box
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from rewind.cli.json_values import compact, load
 from rewind.cli.lines import data_fields, json_metadata, metadata_fields
@@ -30,6 +32,18 @@ def result_console() -> Console:
 def result_table(*, plain: bool) -> Table:
     """Return a table without columns yet. `plain`: for a file or a pipe."""
     return EscapingTable(box=None if plain else box.SIMPLE_HEAD, pad_edge=False, padding=(0, 2, 0, 0))
+
+
+def text_table(
+    columns: Sequence[str], rows: Iterable[Iterable[str | Text]], *, right: Collection[str] = (), plain: bool = True
+) -> Table:
+    """Return a table whose `str` cells are escaped and never read as markup. `right`: the right-aligned columns."""
+    table = result_table(plain=plain)
+    for column in columns:
+        table.add_column(column, justify="right" if column in right else "left", overflow="fold")
+    for row in rows:
+        table.add_row(*(cell if isinstance(cell, Text) else Text(shown_text(cell)) for cell in row))
+    return table
 
 
 def event_fields(event: Event) -> dict[str, Any]:

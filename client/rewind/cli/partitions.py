@@ -3,15 +3,17 @@
 from typing import Any
 
 import click
-from rich.text import Text
 
 from rewind.cli.cluster_operator import Operation, Status
 from rewind.cli.nodes import is_quiet, node_name
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, result_table, shown_text
+from rewind.cli.output import result_console, text_table
 from rewind.cli.sizes import size_text
 from rewind_cluster.status import PartitionStatus
+
+COLUMNS = ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK")
+NUMBERS = ("PARTITION", "DATA")
 
 
 @click.group()
@@ -30,14 +32,8 @@ def list_partitions(options: Options) -> None:
         for row in partitions:
             print_json(row)
         return
-    console = result_console()
     names = {node["id"]: node_name(node) for node in status["nodes"]}
-    table = result_table(plain=True)
-    for column in ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK"):
-        table.add_column(column, justify="right" if column in ("PARTITION", "DATA") else "left", overflow="fold")
-    for row in partitions:
-        table.add_row(*(Text(shown_text(cell)) for cell in _cells(row, names)))
-    console.print(table)
+    result_console().print(text_table(COLUMNS, (_cells(row, names) for row in partitions), right=NUMBERS))
 
 
 def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:

@@ -1,12 +1,11 @@
 """`rewind settings`: what holds for the whole cluster, and changing it while it runs."""
 
 import click
-from rich.text import Text
 
 from rewind.cli.cluster_operator import Operation
 from rewind.cli.operations import operate
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, result_table, shown_text
+from rewind.cli.output import result_console, text_table
 
 HELP = """Show the cluster's settings, or change one.
 
@@ -49,9 +48,4 @@ def _show(options: Options) -> None:
     if options.as_json:
         print_json(found)
         return
-    table = result_table(plain=True)
-    table.add_column("SETTING")
-    table.add_column("VALUE", overflow="fold")
-    for name, value in found.items():
-        table.add_row(Text(shown_text(name)), Text(shown_text(value)))
-    result_console().print(table)
+    result_console().print(text_table(("SETTING", "VALUE"), found.items()))

@@ -1,7 +1,7 @@
 """`rewind status`: what a node knows of the cluster, for people and for programs, and what needs attention.
 
-Names, addresses and notes are nodes' texts: each goes through `_text`, so that neither rich nor a terminal takes a part
-of it for a command.
+Names, addresses and notes are nodes' texts: each goes through `_text` or `text_table`, so that neither rich nor a
+terminal takes a part of it for a command.
 """
 
 import time
@@ -18,16 +18,20 @@ from rich.text import Text
 
 from rewind.arguments import TIMEOUT_MAX_S, check_timeout
 from rewind.cli.cluster_operator import ClusterOperator, Status
-from rewind.cli.health import WAIT_DEFAULT_S, is_well, wait_until_well
 from rewind.cli.nodes import node_name
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, result_table, shown_text
+from rewind.cli.output import result_console, shown_text, text_table
 from rewind.errors import InvalidArgument, RewindError
+from rewind.urls import TIMEOUT_DEFAULT_S
 from rewind_cluster.names import CONTROL
 
 WATCH_S = 1.0
+WAIT_DEFAULT_S = 600.0  # replacing a disk of some tens of gigabytes
+POLL_S = 0.2
 EXIT_NOT_WELL = 1
 RUNS = {True: "which has the native module", False: "which runs in pure Python"}
+STATE_STYLES = {"up": "green", "down": "bold red"}
+NUMBERS = ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
 
 
 @click.command()
@@ -74,6 +78,35 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
     return EXIT_NOT_WELL if (check or wait) and not well else 0
 
 
+def is_well(status: Status) -> bool:
+    """Return whether a status says that all is well."""
+    return status.get("attention") == []
+
+
+def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status, bool]:
+    """Return the last status, and whether all was well in time. Raises the last error if no node ever answered."""
+    began_s = time.monotonic()
+    status: Status | None = None
+    while True:
+        waited_s = time.monotonic() - began_s
+        try:
+            status = operator.health(timeout=min(max(timeout_s - waited_s, POLL_S), TIMEOUT_DEFAULT_S))
+        except RewindError as error:
+            if not error.retriable or (status is None and time.monotonic() - began_s >= timeout_s):
+                raise
+        else:
+            if is_well(status) and _reported_within(status, waited_s):
+                return status, True
+        if status is not None and time.monotonic() - began_s >= timeout_s:
+            return status, False
+        time.sleep(POLL_S)
+
+
+def _reported_within(status: Status, seconds: float) -> bool:
+    """Return whether all reports are that recent: a machine that was switched off a moment ago still counts as up."""
+    return all((node.get("report_age_ms") or 0) <= seconds * 1000 for node in status["nodes"] if node["state"] == "up")
+
+
 def _watch(options: Options, operator: ClusterOperator) -> NoReturn:
     console = result_console()
     if options.as_json or not console.is_terminal:
@@ -118,45 +151,35 @@ def render(found: Status, *, plain: bool) -> RenderableType:
     )
 
 
-def _table(plain: bool, *columns: str) -> Table:
-    table = result_table(plain=plain)
-    for column in columns:
-        right = column in ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
-        table.add_column(column, justify="right" if right else "left", overflow="fold")
-    return table
-
-
 def _nodes(found: Status, *, plain: bool) -> Table:
-    table = _table(plain, "NODE", "STATE", "ADDRESS", "LEADS", "PID")
     leads = Counter(row.get("leader") for row in found.get("partitions", []) if row.get("partition") != CONTROL)
-    for node in found.get("nodes", []):
-        state = str(node.get("state"))
-        style = "" if plain else {"up": "green", "down": "bold red"}.get(state, "yellow")
-        table.add_row(
-            _text(node_name(node)),
-            _text(state, style=style),
-            _text(node.get("address")),
-            _text(node.get("leads", leads[node.get("name")])),
+    rows = [
+        (
+            node_name(node),
+            _text(node.get("state"), style="" if plain else STATE_STYLES.get(str(node.get("state")), "yellow")),
+            str(node.get("address")),
+            str(node.get("leads", leads[node.get("name")])),
             _known(node.get("pid")),
         )
-    return table
+        for node in found.get("nodes", [])
+    ]
+    return text_table(("NODE", "STATE", "ADDRESS", "LEADS", "PID"), rows, right=NUMBERS, plain=plain)
 
 
 def _partitions(found: Status, *, plain: bool) -> Table:
-    table = _table(plain, "PARTITION", "LEADER", "TERM", "COMMIT", "REPLICAS")
     # Nodes before 0.3.0 identify a replica's node by its name alone.
     nodes = {node.get(key): node for key in ("name", "id") for node in found.get("nodes", [])}
-    for partition in found.get("partitions", []):
-        leader, commit = partition.get("leader"), partition.get("commit")
-        replicas = [_replica(replica, commit, nodes) for replica in partition.get("replicas", [])]
-        table.add_row(
-            _known(partition.get("partition")),
-            _text(leader or "none", style="" if plain or leader else "bold red"),
-            _known(partition.get("term")),
-            _known(commit),
-            _text(", ".join(replicas)),
+    rows = [
+        (
+            _known(row.get("partition")),
+            _text(row.get("leader") or "none", style="" if plain or row.get("leader") else "bold red"),
+            _known(row.get("term")),
+            _known(row.get("commit")),
+            ", ".join(_replica(replica, row.get("commit"), nodes) for replica in row.get("replicas", [])),
         )
-    return table
+        for row in found.get("partitions", [])
+    ]
+    return text_table(("PARTITION", "LEADER", "TERM", "COMMIT", "REPLICAS"), rows, right=NUMBERS, plain=plain)
 
 
 def _replica(replica: Status, commit: Any, nodes: Mapping[Any, Status]) -> str:
@@ -170,8 +193,8 @@ def _replica(replica: Status, commit: Any, nodes: Mapping[Any, Status]) -> str:
     return node_name(node) + (f" ({', '.join(notes)})" if notes else "")
 
 
-def _known(value: Any) -> Text:
-    return _text("?" if value is None else value)
+def _known(value: Any) -> str:
+    return "?" if value is None else str(value)
 
 
 def _text(value: object, style: str = "") -> Text:

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from rewind.cli import health
 from rewind.cli.program import run
+from rewind.cli.status import wait_until_well
 from rewind.errors import AccessDenied, Unavailable
 
 
@@ -48,7 +48,7 @@ class Script:
 
     def __init__(self, monkeypatch, *answers):
         self.answers, self.now_s = list(answers), 0
-        monkeypatch.setattr(health, "time", self)
+        monkeypatch.setattr("rewind.cli.status.time", self)
 
     def monotonic(self):
         return self.now_s
@@ -71,17 +71,17 @@ def document(*attention, report_age_ms=0):
 def test_waiting_outlasts_nodes_that_do_not_answer(monkeypatch):
     script = Script(monkeypatch, Unavailable("no node"), document("n3 is down"), Unavailable("no node"), document())
 
-    assert health.wait_until_well(script, 60) == (document(), True)
+    assert wait_until_well(script, 60) == (document(), True)
 
 
 def test_waiting_does_not_trust_a_report_from_before_it_began(monkeypatch):
     script = Script(monkeypatch, document(report_age_ms=500), document(report_age_ms=1500), document("n3 is silent"))
 
-    assert health.wait_until_well(script, 2) == (document("n3 is silent"), False)
+    assert wait_until_well(script, 2) == (document("n3 is silent"), False)
 
 
 def test_waiting_ends_with_the_error_if_no_node_ever_answers_or_access_is_denied(monkeypatch):
     with pytest.raises(Unavailable):
-        health.wait_until_well(Script(monkeypatch, *[Unavailable("no node")] * 3), 2)
+        wait_until_well(Script(monkeypatch, *[Unavailable("no node")] * 3), 2)
     with pytest.raises(AccessDenied):
-        health.wait_until_well(Script(monkeypatch, AccessDenied("no")), 60)
+        wait_until_well(Script(monkeypatch, AccessDenied("no")), 60)

@@ -1,6 +1,10 @@
-"""`rewind user`: who may come in, and do what. A user's keys are drawn here; the cluster gets the public half only."""
+"""`rewind user` and `rewind token`: authentication and permissions, for applications and for browsers.
+
+Secrets are generated here. The cluster gets only the public half of a user's key, and only the digest of a token.
+"""
 
 import os
+import secrets
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import wraps
@@ -10,18 +14,21 @@ from typing import Any
 
 import click
 
-from rewind.cli.administering import change, rows_of, show, tell
-from rewind.cli.cluster_operator import ClusterOperator, Operation
-from rewind.cli.options import Options, pass_options
+from rewind.cli.cluster_operator import ClusterOperator, Operation, Plan
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.output import result_console, shown_text, text_table
 from rewind.credentials import VARIABLE, file_text
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
 from rewind_cluster.access.grants import Grant, Right
 from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.access.operations import KEYS_MAX
+from rewind_cluster.access.users import token_digest
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.obstacles import shown_age
 
+PREFIX = "rewind_"  # of a token, so that secret scanners recognise a leaked one
+TOKEN_BYTES = 32
 RIGHTS = {
     Right.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
     Right.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
@@ -48,6 +55,9 @@ def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
     for right, (metavar, text) in reversed(RIGHTS.items()):
         click.option(f"--{right}", multiple=True, metavar=metavar, help=text)(with_grants)
     return with_grants
+
+
+# ── users ────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 @click.group()
@@ -242,3 +252,78 @@ def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) 
 def _free_path(name: str) -> Path:
     names = chain([f"{name}.rewind"], (f"{name}.{number}.rewind" for number in count(2)))
     return Path(next(each for each in names if not os.path.lexists(each)))
+
+
+# ── HTTP tokens ──────────────────────────────────────────────────────────────────────────────────────────────────────
+
+
+@click.group()
+def token() -> None:
+    """Say who may see the dashboard and the metrics."""
+
+
+@token.command("add")
+@click.argument("name")
+@click.option("--read", "contexts", multiple=True, metavar="CONTEXT", help="Show its events, too; may end in *.")
+@pass_options
+def add_token(options: Options, name: str, contexts: tuple[str, ...]) -> None:
+    """Print a new token. It cannot be shown again."""
+    text = PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
+    plan = ask(options, "token add", name=name, digest=token_digest(text).hex(), contexts=",".join(contexts))
+    tell(options, plan, text, operation="token add", name=name, token=text)
+
+
+@token.command("remove")
+@click.argument("name")
+@pass_options
+def remove_token(options: Options, name: str) -> None:
+    """End a token."""
+    change(options, "token remove", f"the token {name} is removed", name=name)
+
+
+@token.command("list")
+@pass_options
+def list_tokens(options: Options) -> None:
+    """Show the tokens' names, and whose events each may read."""
+    rows = rows_of(options, "token list")
+    show(options, rows, ("TOKEN", "READS"), lambda row: [(row["token"], ", ".join(row["read"]) or "no events")])
+
+
+# ── requests and output ──────────────────────────────────────────────────────────────────────────────────────────────
+
+
+def ask(options: Options, verb: str, *, dry_run: bool = False, **arguments: str) -> Plan:
+    """Return the cluster's answer to an operation."""
+    with ClusterOperator(options.target) as operator:
+        return operator.operate(Operation(verb, arguments), dry_run=dry_run)
+
+
+def rows_of(options: Options, verb: str) -> list[Any]:
+    """Return one of the cluster's lists."""
+    return list(ask(options, verb, dry_run=True).result["rows"])
+
+
+def change(options: Options, verb: str, done: str, **arguments: str) -> None:
+    """Have something changed, and say that it is `done`."""
+    tell(options, ask(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
+
+
+def tell(options: Options, plan: Plan, done: str, **fields: str) -> None:
+    """Say that something is done, and which nodes do not know of it yet; as JSON its `fields`."""
+    if options.as_json:
+        print_json({**fields, "away": plan.result["away"]})
+        return
+    click.echo(shown_text(done))
+    for line in plan.lines:
+        click.echo(shown_text(line), err=True)
+
+
+def show(
+    options: Options, rows: Iterable[Any], columns: Sequence[str], cells: Callable[[Any], Iterable[Sequence[str]]]
+) -> None:
+    """Print rows as JSON, or as a table in which each has the lines that `cells` makes of it."""
+    if options.as_json:
+        for row in rows:
+            print_json(row)
+        return
+    result_console().print(text_table(columns, (line for row in rows for line in cells(row))))

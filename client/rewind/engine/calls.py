@@ -33,9 +33,7 @@ from rewind.errors import (
 )
 from rewind.events import Context, NewEvent
 from rewind.packing import (
-    EVENT_BYTES,
     RandomIds,
-    check_known_type,
     check_own_ids,
     given_events,
     new_events,
@@ -45,7 +43,7 @@ from rewind.packing import (
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
-from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, DATA_BYTES_MAX, shown, slot
+from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, shown, slot
 
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
 MARK_BYTES = 12  # what it adds to a mark's name, the value included
@@ -122,16 +120,6 @@ class Calls:
         if self.repeats.any:
             self.repeats.recognise(append)
         return append
-
-    def bare_append(self, stream: str, kind: str, data: bytes, expected: int) -> Append:
-        """Return what `append` does for an event of type and data alone, with less work. `Repeats` cannot know it."""
-        is_usual = type(kind) is str and type(data) is bytes and len(data) <= DATA_BYTES_MAX and type(expected) is int
-        is_usual = is_usual and 0 <= expected <= arguments.VERSION_MAX
-        if not is_usual or self._own_partition is None or self._tracing is not None:
-            return self.append(stream, NewEvent(kind, data), expected, None)
-        single = (arguments.check_stream(stream), expected, self._ids.take(), check_known_type(kind), data, None)
-        size = EVENT_BYTES + len(stream) + len(kind) + len(data)
-        return Append((), size, self._own_partition, self.origin, self.timeout_us, False, single)
 
     def append_many(
         self, appends: Iterable[PartArgument], timeout: float | None, marks: Mapping[str, int] | None = None

@@ -33,13 +33,12 @@ from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine import forks
 from rewind.engine.clock import now_us
-from rewind.engine.deadlines import STUCK, Outcome, Watchdog
-from rewind.engine.orders import Loops, Order
+from rewind.engine.deadlines import Outcome, Watchdog
 from rewind.engine.relay import RELAY_US
 from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.waiting import Callers, Consumer, Room
-from rewind.errors import Closed, InvalidArgument, OutcomeUnknown
+from rewind.errors import Closed, InvalidArgument
 
 __all__ = ["PROGRAM", "Engine", "hand_on", "now_us"]
 
@@ -68,7 +67,7 @@ class Engine:
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
-        self._inbox: deque[Call | Order | Callable[[int], None]] = deque()
+        self._inbox: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
         self._missing: dict[tuple[int, int], int] = {}  # as the core said before the last look into the queue
         self._wake_out, self._wake_in = socket.socketpair()
@@ -77,7 +76,6 @@ class Engine:
         self._room = Room()
         self._callers = Callers()
         self._relay = self._callers.relay
-        self._loops = Loops()
         self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
         self._changed = threading.Condition(self._lock)  # there is room, or the store takes no more calls
@@ -134,32 +132,6 @@ class Engine:
             raise call.error
         finally:
             del call  # which the error's traceback would keep, and it the error
-
-    def order(self, timeout_us: int, make: Callable[[Any], Append], source: object) -> Any:
-        """Do as `ask(make(source))`, but leave the making to the thread. No room is waited for: a caller has one."""
-        thread, told, relay = threading.get_ident(), threading.Lock(), self._relay
-        if thread == self._thread_id or self._pid != getpid():
-            return self.ask(make(source))  # which says why not
-        order = Order(make, source, thread, told)
-        told.acquire()
-        with self._lock:
-            if self._closed:
-                raise Closed(self._closed)
-            self._inbox.append(order)
-        if self._loops.are_tight:
-            is_last = not relay.pass_on()
-        else:
-            is_last = not relay.locks and len(self._inbox) >= min(self._missing.values(), default=0)
-        if is_last and not self._woken:
-            self._wake()
-        if not (told.acquire(True, timeout_us / 1e6) or told.acquire(True, self._watchdog.grace_s())):
-            self.tell(lambda time_us: self.core.withdraw(order.made, time_us) if type(order.made) is Append else None)
-            raise OutcomeUnknown(f"append: no answer within {timeout_us / 1e6:g} s ({STUCK}); it may have been written")
-        if not (self._loops.are_tight or relay.pass_on()) and self._inbox and not self._woken:
-            self._wake()
-        if type(order.made) is Append and order.made.error is None:
-            return order.made.result
-        raise order.take_error()
 
     def start(self, call: Call) -> Future[Any]:
         """Hand a call to the thread and return its future. `check_open` must have passed."""
@@ -366,26 +338,12 @@ class Engine:
             if type(call) is Append:
                 calls.add(call)
                 self.core.append(call, time_us)
-            elif isinstance(call, Order):
-                self._accept_order(call, time_us)
             elif isinstance(call, Request):
                 calls.add(call)
                 self.core.request(call, time_us)
             else:
                 assert not isinstance(call, Call)
                 call(time_us)
-
-    def _accept_order(self, order: Order, time_us: int) -> None:
-        try:
-            order.made = append = order.make(order.source)
-        except BaseException as error:  # noqa: BLE001 - it is raised in the caller's thread
-            order.refuse(error)
-            return
-        append.told = order.told
-        self._callers.calls.add(append)
-        self._room.admit(append)
-        self._loops.began(append, order.thread, time_us)
-        self.core.append(append, time_us)
 
     def _finished(self) -> bool:
         if self._stop_us is None or self._inbox:
@@ -397,8 +355,6 @@ class Engine:
             hand_on(work)
         if work.completed:
             self._has_left = self._room.leave(work.completed) or self._has_left
-            if self._loops.threads:
-                self._loops.ended(work.completed, now_us())
             self._callers.tell(work.completed)
         if self._has_left:
             self._tell_of_room()
@@ -421,8 +377,6 @@ class Engine:
             if isinstance(call, Call):
                 call.error = Closed(f"{call.what()}: {self._closed}; nothing was sent")
                 self._callers.tell([call])
-            elif isinstance(call, Order):
-                call.refuse(Closed(f"{self._closed}; nothing was sent"))
 
     def _opened(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):

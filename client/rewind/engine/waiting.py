@@ -43,11 +43,6 @@ class Room:
         self._entered_bytes += append.size
         return True
 
-    def admit(self, append: Append) -> None:
-        """Count an append whatever the room, in the thread that runs the core."""
-        self._left -= 1
-        self._left_bytes -= append.size
-
     def leave(self, ended: Iterable[Call]) -> bool:
         """Take off the appends among the calls that ended, and return whether there were any."""
         left_before = self._left

@@ -1,8 +1,6 @@
 """A recorder's context: the connection to it in each process, and its errors as the library's programs expect them."""
 
 import weakref
-from collections.abc import Callable
-from functools import partial
 from os import getpid  # noqa: TID251 - no part of the core
 
 from eventsourcing.persistence import (
@@ -12,14 +10,10 @@ from eventsourcing.persistence import (
     OperationalError,
     PersistenceError,
     ProgrammingError,
-    StoredEvent,
 )
 
 from rewind import errors
 from rewind.blocking.store import Store
-from rewind.core.append import Append
-from rewind.engine.calls import Calls
-from rewind.events import AppendResult
 from rewind.urls import Target
 
 ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
@@ -38,21 +32,6 @@ def translated(error: errors.RewindError) -> PersistenceError:
     return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
 
 
-class RecorderStore(Store):
-    """A store with a short way for what most saves are: `append_stored` appends one event under its own version."""
-
-    append_stored: Callable[[StoredEvent], AppendResult]
-
-    def __init__(self, target: Target) -> None:
-        super().__init__(target)
-        make = partial(_append_of, self._calls)
-        self.append_stored = partial(self._engine.order, target.timeout_us, make)
-
-
-def _append_of(calls: Calls, stored: StoredEvent) -> Append:
-    return calls.bare_append(str(stored.originator_id), stored.topic, stored.state, stored.originator_version - 1)
-
-
 class RewindDatastore:
     """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
 
@@ -62,17 +41,14 @@ class RewindDatastore:
     def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
         self._target = target
         self._ordered = ordered
-        self._stores: dict[int, RecorderStore] = {}  # by process: servers fork workers after the application is made
+        self._stores: dict[int, Store] = {}  # by process: servers fork workers after the application is made
         # Also once nobody holds it: the library never closes the factory of a view.
         self._close = weakref.finalize(self, _close_all, self._stores)
         self._close.atexit = False
         self._open(create=create)
 
-    def store(self) -> RecorderStore:
-        """Return this process's store. Outside `with`, its errors are its own."""
+    def __enter__(self) -> Store:
         return self._stores.get(getpid()) or self._open(create=False)
-
-    __enter__ = store
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if isinstance(error, errors.RewindError):
@@ -82,10 +58,10 @@ class RewindDatastore:
         """Close the connection for good."""
         self._close()
 
-    def _open(self, *, create: bool) -> RecorderStore:
+    def _open(self, *, create: bool) -> Store:
         if not self._close.alive:
             raise InterfaceError("the application is closed; make a new one")
-        store = RecorderStore(self._target)
+        store = Store(self._target)
         try:
             self._find_context(store, create=create)
             # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
@@ -118,6 +94,6 @@ def _is_ordered(store: Store) -> bool:
     return True
 
 
-def _close_all(stores: dict[int, RecorderStore]) -> None:
+def _close_all(stores: dict[int, Store]) -> None:
     for store in list(stores.values()):
         store.close()

@@ -20,7 +20,7 @@ from eventsourcing.persistence import (
 
 from rewind.blocking.store import Store
 from rewind.engine.calls import PartArgument
-from rewind.errors import RewindError, WrongExpectedVersion
+from rewind.errors import WrongExpectedVersion
 from rewind.events import AppendResult, Event
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, originator_version, parts_of
@@ -53,20 +53,7 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         return None
 
     def _insert(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
-        """Return the events' positions. Most saves are of one event, which takes less work."""
-        if len(stored_events) == 1 and tracking is None:
-            (stored,) = stored_events
-            if stored.originator_version > 0 and not (self._ahead and str(stored.originator_id) in self._ahead):
-                try:
-                    return [self.datastore.store().append_stored(stored).position]
-                except RewindError as error:
-                    with self.datastore as store:
-                        if not (isinstance(error, WrongExpectedVersion) and _is_only_ahead(store, error)):
-                            raise
-                self._remember(str(stored.originator_id))
-        return self._insert_parts(stored_events, tracking)
-
-    def _insert_parts(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
+        """Return the events' positions."""
         ahead: set[str] = set()
         with self.datastore as store:
             while True:

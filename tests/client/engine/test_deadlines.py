@@ -30,10 +30,6 @@ CALLS: dict[str, tuple[Callable[[rewind.Store], object], type[Exception]]] = {
     "append_many": (lambda store: store.append_many([("s", EVENT, 0)], timeout=SOON), rewind.OutcomeUnknown),
     "result": (lambda store: store.submit("s", EVENT, timeout=SOON).result(), rewind.OutcomeUnknown),
     "exception": (lambda store: store.submit("s", EVENT, timeout=SOON).exception(600), rewind.OutcomeUnknown),
-    "order": (
-        lambda store: store._engine.order(1000, lambda name: store._calls.bare_append(name, "T", b"", 0), "s"),
-        rewind.OutcomeUnknown,
-    ),
     "read": (lambda store: list(store.read("s", timeout=SOON)), rewind.DeadlineExceeded),
     "read_all": (lambda store: list(store.read_all(timeout=SOON)), rewind.DeadlineExceeded),
     "streams": (lambda store: list(store.streams(timeout=SOON)), rewind.DeadlineExceeded),

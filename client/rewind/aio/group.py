@@ -218,17 +218,11 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             raise self._deliveries.error
         raise StopAsyncIteration
 
-    async def poll(
-        self,
-        max_events: int = 100,
-        timeout: float | None = None,  # noqa: ASYNC109 - its end is an empty list, not an error
-    ) -> list[AsyncDelivery]:
+    async def poll(self, max_events: int = 100, timeout: float | None = None) -> list[AsyncDelivery]:
         """Return the deliveries at hand, `max_events` at most, waiting up to `timeout` seconds for the first.
 
-        The list is empty if none came. It has at most one event of each stream, because the next comes only when that
-        one is settled. `timeout`: 0 does not wait, None is the store's own. A call that `close` interrupts returns an
-        empty list, and later ones raise `Closed`. A cancelled call loses nothing. If the member has not begun, it
-        begins first, within the `timeout` of `group`.
+        Arguments, result and errors are those of `Group.poll`. A cancelled call loses nothing. If the member has not
+        begun, it begins first, within the `timeout` of `group`.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.group("warehouse") as group:
@@ -265,15 +259,11 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         self._in_a_row = 0
         self._waited_us = now_us()
 
-    async def close(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 - it bounds what is told, not the task
+    async def close(self, timeout: float | None = None) -> None:
         """End the iteration in all tasks, tell the cluster what was settled, and leave.
 
-        Waits for the cluster's answers, at most `timeout` seconds, the store's own where it is None. It does not wait
-        for what is in hand: let the tasks finish first, or it is delivered again elsewhere. More than once does no
-        harm.
-
-        An attempt is counted only of an event whose handling raised the exception that is being handled, if one is, or
-        that leaves the `async with` block.
+        It does not wait for what is in hand: let the tasks finish first, or it is delivered again elsewhere. See
+        `Group.close` for `timeout`, and for which attempts count.
         """
         timeout_us = self._timeout_us if timeout is None else check_timeout(timeout)
         await self._close(timeout_us, sys.exception(), guess=False)

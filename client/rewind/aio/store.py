@@ -16,7 +16,6 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.feed import Now
 from rewind.core.keychain import Keychain
-from rewind.core.requests import Request
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.clock import time_limit
 from rewind.engine.group_admin import Chosen, GroupAdmin, run_async
@@ -121,10 +120,7 @@ class AsyncStore:
     def with_context(self, name: str, *, timeout: float | None = None) -> Connecting:
         """Return a store for another context, over the same connections. Await it, or enter it; it costs one request.
 
-        It has this store's timeout and tracing. Closing it waits for its own appends and ends its own subscriptions and
-        groups. That need not be done: closing the store from `connect_async` closes all.
-
-        Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
+        See `Store.with_context` for its lifetime and the errors.
 
         >>> context = await store.create_context("tenant-8")
         >>> tenant = await store.with_context("tenant-8")
@@ -152,7 +148,7 @@ class AsyncStore:
     def __repr__(self) -> str:
         return f"<AsyncStore {self._target.context!r} at {','.join(self._target.addresses)}>"
 
-    async def close(self, timeout: float | None = None) -> None:  # noqa: ASYNC109 - it bounds what is told, not the task
+    async def close(self, timeout: float | None = None) -> None:
         """Wait for what is being written, at most `timeout` seconds, and close. More than once does no harm.
 
         What is still being written then fails with what is known of it; reads and subscriptions end with `Closed`.
@@ -184,22 +180,14 @@ class AsyncStore:
         events: EventsArgument,
         expected: int = ANY,
         *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
+        timeout: float | None = None,
         idempotent: bool = False,
     ) -> AppendResult:
         """Append an event, or several atomically, to a stream, and return where the last one stands.
 
-        `expected`: the version that the stream must have: a number, `NO_STREAM`, or `ANY`. When this returns, a
-        majority of the partition's replicas has the events on disk.
-
-        `idempotent`: write the events only if the stream does not hold their IDs, and else return the first result,
-        whoever wrote them and whenever. Each event needs an `id`. The same ID with another type or other data raises
-        `DuplicateEventId`. It reads the stream first: all of it once, later what was added.
-
-        Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded`, `StorageFull` where surely nothing was written;
-        `OutcomeUnknown` where that could not be learnt in time; `InvalidArgument`, `TooLarge`, `Closed`. After
-        `OutcomeUnknown` append the same event objects again, in the same task and within a minute: the append then
-        takes effect once, whatever was expected. From another task append the error's `parts`.
+        Arguments and errors are those of `Store.append`. After `OutcomeUnknown` append the same event objects again, in
+        the same task and within a minute: the append then takes effect once, whatever was expected. From another task
+        append the error's `parts`.
 
         Bound an append with `timeout`. `asyncio.wait_for` makes a task of each call in Python 3.11, so the next is not
         known again; and where it or `asyncio.timeout` ends the wait first, with `TimeoutError`, no repetition is.
@@ -220,12 +208,7 @@ class AsyncStore:
         return await self._append(self._calls.append(stream, events, expected, timeout, idempotent))  # type: ignore[no-any-return]
 
     async def submit(
-        self,
-        stream: str,
-        events: EventsArgument,
-        expected: int = ANY,
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
+        self, stream: str, events: EventsArgument, expected: int = ANY, *, timeout: float | None = None
     ) -> "asyncio.Future[AppendResult]":
         """Begin an append and return its future. Those to one stream take effect in the order they are submitted.
 
@@ -253,19 +236,11 @@ class AsyncStore:
         return future
 
     async def append_many(
-        self,
-        appends: Iterable[PartArgument],
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
-        marks: Mapping[str, int] | None = None,
+        self, appends: Iterable[PartArgument], *, timeout: float | None = None, marks: Mapping[str, int] | None = None
     ) -> list[AppendResult]:
         """Append to several streams of one partition atomically: `(stream, events, expected)` each.
 
-        Returns a result for each, in order. Raises `CrossPartition` if the streams live in several partitions; for
-        the rest see `append`.
-
-        `marks`: names and the numbers that they rise to, atomically with the events, of which there need be none.
-        Raises `StaleMark` where one is as far already. A mark lives in the partition of a stream of its name.
+        Returns a result for each, in order. Arguments and errors are those of `Store.append_many`.
 
         >>> added = NewEvent("Added", b"{}")
         >>> parts = [("{cart-7}items", [added, added], NO_STREAM), ("{cart-7}totals", added, ANY)]
@@ -302,11 +277,7 @@ class AsyncStore:
     ) -> AsyncEventReader:
         """Return an async iterator over a stream's events with versions above `after`, nothing where there is none.
 
-        `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
-        `at_least`, a token, it has caught up that far. `timeout` holds for each chunk of a thousand events or so.
-
-        The iterator raises `DeadlineExceeded` and `ProtocolError`, and goes on if it is asked again; its `token` tells
-        what it has seen.
+        Arguments, errors and the iterator's `token` are those of `Store.read`.
 
         >>> result = await store.append("order-2", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> [(event.version, event.type) async for event in store.read("order-2")]
@@ -334,14 +305,7 @@ class AsyncStore:
     ) -> AsyncContextReader:
         """Return an async iterator over the context's events after a checkpoint, None for all.
 
-        `after` may also be a `datetime` with a time zone or, in an ordered context, an event's `position`.
-        Events of one partition come in order, those of several in turn. It ends where the context ended when it began.
-        `types`: only events of these; `prefix`: only of streams whose names begin so; what is left out does not travel.
-        `limit`: that many at most. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
-        `at_least` and `timeout` are those of `read`. Memory does not grow with the number of events.
-
-        The iterator raises `DeadlineExceeded` and `ProtocolError`, and goes on if it is asked again; its `checkpoint`
-        includes the event just yielded.
+        Arguments, errors, the order of events and the iterator's `checkpoint` are those of `Store.read_all`.
 
         >>> placed = await store.append("order-3", NewEvent("OrderPlaced", b"{}"))
         >>> events = store.read_all(types=["OrderPlaced"], prefix="order-")
@@ -365,17 +329,9 @@ class AsyncStore:
     ) -> AsyncSubscription:
         """Return an async iterator over the context's events after a checkpoint, past ones first, then live.
 
-        It begins when it is entered, awaited, or first asked for an event. `after`: None for the start; `NOW` for what
-        is appended once it has begun; or a checkpoint, from a subscription or `read_all`. `types` and `prefix` are
-        those of `read_all`; checkpoints move on past what they leave out. `from_leaders`: have each partition's leader
-        send its events, the moment it acknowledges them; any replica does otherwise, some milliseconds later, and many
-        subscribers then cost the leaders nothing. `timeout`: seconds to find out where to begin, if need be; after that
-        there is none.
-
-        `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
-
-        Raises `InvalidArgument`, when it begins for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
-        It raises `Overloaded` when it begins if the store has too many subscriptions.
+        Arguments and errors are those of `Store.subscribe`, but the subscription begins only when it is entered,
+        awaited, or first asked for an event. `NOW` means that moment, and errors that need a node are raised then, as
+        is `Overloaded`.
 
         >>> placed = await store.append("order-4", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.subscribe(prefix="order-") as subscription:
@@ -396,11 +352,7 @@ class AsyncStore:
     ) -> AsyncSubscription:
         """Return an async iterator over one stream's events with versions above `after`: past ones first, then live.
 
-        The stream need not exist, and a version that is yet to come is waited for. `NOW` is the stream's version when
-        the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
-        partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
-
-        Raises `InvalidArgument`, `TooLarge`, `Overloaded`, and with `NOW` `DeadlineExceeded`.
+        Arguments and errors are those of `Store.subscribe_stream`. It begins as that of `subscribe` does.
 
         >>> result = await store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> async with store.subscribe_stream("order-4", after=1) as subscription:
@@ -446,7 +398,7 @@ class AsyncStore:
         *,
         consistency: Consistency = "linearizable",
         at_least: str | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
+        timeout: float | None = None,
     ) -> int:
         """Return a stream's version, 0 where there is no such stream. Raises `DeadlineExceeded`.
 
@@ -456,9 +408,9 @@ class AsyncStore:
         0
         """
         self._engine.check_open()
-        return await self._ask(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+        return await self._engine.start(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
 
-    async def mark(self, name: str, *, timeout: float | None = None) -> int:  # noqa: ASYNC109 - the same
+    async def mark(self, name: str, *, timeout: float | None = None) -> int:
         """Return where `append_many` has left a mark, 0 where it was never set. Raises `DeadlineExceeded`.
 
         >>> billed = ("{billing}invoice-1", NewEvent("Billed", b""), NO_STREAM)
@@ -467,10 +419,10 @@ class AsyncStore:
         17
         """
         self._engine.check_open()
-        found: dict[str, int] = await self._ask(self._calls.mark(name, timeout))
+        found: dict[str, int] = await self._engine.start(self._calls.mark(name, timeout))
         return found.get(name, 0)
 
-    async def marks(self, *, timeout: float | None = None) -> dict[str, int]:  # noqa: ASYNC109 - the same
+    async def marks(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return all marks of the context, in the order of their names. Raises `DeadlineExceeded`.
 
         >>> results = await store.append_many([], marks={"orders": 17})
@@ -505,7 +457,7 @@ class AsyncStore:
 
     # ── consumer groups ─────────────────────────────────────────────────────────────────────────────────────────────
 
-    async def groups(self, *, timeout: float | None = None) -> list[GroupStatus]:  # noqa: ASYNC109 - the same
+    async def groups(self, *, timeout: float | None = None) -> list[GroupStatus]:
         """Return the context's consumer groups, sorted by name, without their members. Raises `DeadlineExceeded`.
 
         >>> created = await store.reset_group("mailer", after=None)
@@ -514,7 +466,7 @@ class AsyncStore:
         """
         return await run_async(GroupAdmin(self._calls, timeout).groups(), self._engine.ask_all)
 
-    async def group_status(self, name: str, *, timeout: float | None = None) -> GroupStatus:  # noqa: ASYNC109 - the same
+    async def group_status(self, name: str, *, timeout: float | None = None) -> GroupStatus:
         """Return a consumer group's lag, its number of parked events, its partitions and its members.
 
         Raises `InvalidArgument` if there is no such group, and `DeadlineExceeded`.
@@ -527,28 +479,20 @@ class AsyncStore:
         """
         return await run_async(GroupAdmin(self._calls, timeout).status(name), self._engine.ask_all)
 
-    async def reset_group(
-        self,
-        name: str,
-        after: After | Now,
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
-    ) -> bool:
+    async def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
 
-        Running members go on from there. Parked events up to there stay parked. Raises `InvalidArgument`,
-        `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`; some partitions may be reset then, so repeat the call.
+        Arguments and errors are those of `Store.reset_group`.
 
         >>> await store.reset_group("mailer", after=rewind.NOW), await store.reset_group("mailer", after=None)
         (True, False)
         """
         return await run_async(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.ask_all)
 
-    async def delete_group(self, name: str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109 - the same
+    async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a consumer group, with its checkpoint and its list of parked events.
 
-        Raises `Unavailable` while it has members, `InvalidArgument` if there is no such group, `DeadlineExceeded`,
-        `OutcomeUnknown`.
+        Arguments and errors are those of `Store.delete_group`.
 
         >>> created = await store.reset_group("mailer", after=None)
         >>> await store.delete_group("mailer")
@@ -558,17 +502,11 @@ class AsyncStore:
         await run_async(GroupAdmin(self._calls, timeout).delete(name), self._engine.ask_all)
 
     async def parked(
-        self,
-        name: str,
-        *,
-        after: ParkedEvent | None = None,
-        limit: int | None = None,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
+        self, name: str, *, after: ParkedEvent | None = None, limit: int | None = None, timeout: float | None = None
     ) -> list[ParkedEvent]:
         """Return the events that a consumer group has parked, sorted by partition and position.
 
-        To read them in pages, give a `limit`, and the last one of the previous page as `after`. Raises
-        `InvalidArgument` if there is no such group, and `DeadlineExceeded`.
+        Arguments and errors are those of `Store.parked`.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.group("mailer") as group:
@@ -578,17 +516,10 @@ class AsyncStore:
         """
         return await run_async(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.ask_all)
 
-    async def replay_parked(
-        self,
-        name: str,
-        events: Chosen | None = None,
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
-    ) -> int:
+    async def replay_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
         """Have parked events delivered once more, and return how many. Each stays parked until it is acknowledged.
 
-        `events`: what `parked` returned, or `(partition, position)` pairs; None for all. Those that are not parked are
-        skipped. Raises `InvalidArgument`, `TooLarge`, `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
+        Arguments and errors are those of `Store.replay_parked`.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> async with store.group("mailer") as group:
@@ -600,13 +531,7 @@ class AsyncStore:
             GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.ask_all
         )
 
-    async def discard_parked(
-        self,
-        name: str,
-        events: Chosen | None = None,
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
-    ) -> int:
+    async def discard_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
         """Remove events from a group's parked ones, and return how many. The events stay in their streams.
 
         Arguments and errors are those of `replay_parked`.
@@ -623,24 +548,17 @@ class AsyncStore:
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 
-    async def create_context(  # the contract's signature
-        self,
-        name: str,
-        ordered: bool = False,
-        *,
-        timeout: float | None = None,  # noqa: ASYNC109 - the same
-    ) -> Context:
+    async def create_context(self, name: str, ordered: bool = False, *, timeout: float | None = None) -> Context:
         """Create a context, or find it where it is there already and of the same kind.
 
-        `ordered`: all of it lives in one partition, with one order and atomic appends to any of its streams. Raises
-        `InvalidArgument` if it is of the other kind, `Unavailable`, `OutcomeUnknown`.
+        Arguments and errors are those of `Store.create_context`.
 
         >>> (await store.create_context("ledger", ordered=True)).ordered
         True
         """
-        return await self._ask(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
+        return await self._engine.start(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
-    async def delete_context(self, name: str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109 - the same
+    async def delete_context(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a context for good. Its name is free again; its bytes stay on the nodes' disks.
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
@@ -652,18 +570,18 @@ class AsyncStore:
         False
         """
         listing = self._calls.contexts(timeout)
-        await self._ask(listing)
-        await self._ask(self._calls.delete_context(name, listing, now_us()))
+        await self._engine.start(listing)
+        await self._engine.start(self._calls.delete_context(name, listing, now_us()))
 
-    async def contexts(self, *, timeout: float | None = None) -> list[Context]:  # noqa: ASYNC109 - the same
+    async def contexts(self, *, timeout: float | None = None) -> list[Context]:
         """Return all contexts of the cluster. Raises `DeadlineExceeded`.
 
         >>> (await store.contexts())[0].name
         'default'
         """
-        return await self._ask(self._calls.contexts(timeout))  # type: ignore[no-any-return]
+        return await self._engine.start(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
-    async def status(self, *, timeout: float | None = None) -> Status:  # noqa: ASYNC109 - the same
+    async def status(self, *, timeout: float | None = None) -> Status:
         """Return what a node knows of the cluster, as `/api/status` has it; no quorum is needed.
 
         The result is a plain `dict`. A node of an older version leaves out the newer fields. Raises `DeadlineExceeded`.
@@ -671,7 +589,4 @@ class AsyncStore:
         >>> sorted(node["state"] for node in (await store.status())["nodes"])
         ['up', 'up', 'up']
         """
-        return await self._ask(self._calls.status(timeout))  # type: ignore[no-any-return]
-
-    async def _ask(self, request: Request) -> Any:
-        return await self._engine.start(request)
+        return await self._engine.start(self._calls.status(timeout))  # type: ignore[no-any-return]

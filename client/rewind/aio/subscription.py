@@ -49,9 +49,7 @@ class AsyncSubscription(AsyncIterator[Event]):
     def caught_up(self) -> bool:
         """Whether all was yielded that was there when a replica of each partition was (last) asked for its events.
 
-        It turns true with the last event of the past, or, if the past has none, while the first is waited for: so a
-        loop may stop at an event that finds it true. To know which is the last, that event may be held back until all
-        partitions were heard, but no longer than a second after the last news of the past: then it comes unknowing.
+        See `Subscription.caught_up` for when it turns true.
         """
         return self._waiting is not None and self._waiting.inbox.caught_up
 
@@ -105,15 +103,11 @@ class AsyncSubscription(AsyncIterator[Event]):
             raise StopAsyncIteration
         return event
 
-    async def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Event]:  # noqa: ASYNC109 - it is no error
+    async def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Event]:
         """Return the events that have arrived, `max_events` at most; wait for the first, never for more.
 
-        `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
-        time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
-        and what the filter has left out: so it may move though the list is empty. A cancelled poll loses no event.
-        If the subscription has not begun, it begins first, within the `timeout` of `subscribe`.
-
-        Raises what the iteration raises, and `Closed` once the subscription is closed.
+        Arguments, errors and `checkpoint` are those of `Subscription.poll`. A cancelled poll loses no event. If the
+        subscription has not begun, it begins first, within the `timeout` of `subscribe`.
 
         >>> result = await store.append("order-1", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> async with store.subscribe_stream("order-1") as subscription:

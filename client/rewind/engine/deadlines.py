@@ -13,8 +13,8 @@ from typing import Any
 
 from rewind.core.append import Append
 from rewind.core.requests import Call, Kind, Request
-from rewind.engine import forks
 from rewind.engine.clock import now_us
+from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
 
 GRACE_US = 750_000  # after a deadline: the I/O thread of a busy machine is late by tenths of a second at times
@@ -106,7 +106,7 @@ class Outcome(Future[Any]):
     def _wait(self, timeout_s: float | None) -> float | None:
         """Wait until the future is complete, unless `timeout_s` ends first; return how long is left to wait."""
         if self.watchdog.pid != getpid():
-            raise forks.belongs_to(self.watchdog.pid)
+            raise fork_error(self.watchdog.pid)
         left_s = max(0, self.deadline_us - now_us()) / 1e6
         if timeout_s is not None and timeout_s <= left_s:
             return timeout_s

@@ -27,8 +27,8 @@ from rewind.core.core import Core
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AGAIN_US
-from rewind.engine import forks
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
+from rewind.engine.ownership import fork_error
 from rewind.engine.replies import AsyncReply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread import Engine, hand_on
@@ -85,7 +85,7 @@ class LoopEngine:
     def check_here(self) -> None:
         """Raise `Closed` in another process, and `InvalidArgument` on another event loop."""
         if self._pid != getpid():
-            raise forks.belongs_to(self._pid)
+            raise fork_error(self._pid)
         # Loops do not nest: ours runs here if it runs and this is its thread. To ask which one does is a system call.
         if threading.get_ident() != self._thread or not self._loop.is_running():
             raise InvalidArgument("this store belongs to another event loop; connect in the one that uses it")

@@ -2,11 +2,17 @@
 
 A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
 `with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
+
+A store belongs to the process that has connected it: its thread and its sockets do not survive a fork. Callers compare
+`os.getpid()` at each call. A cached ID would be wrong under servers that fork in C, such as uWSGI, because Python's
+at-fork hooks do not run there.
 """
 
 import warnings
 import weakref
 from typing import Any, Generic, Protocol, TypeVar
+
+from rewind.errors import Closed
 
 T = TypeVar("T")
 
@@ -54,6 +60,11 @@ class Ownership(Generic[E]):
         if self.owner is not None:
             self.consumers.add(consumer)
         return self.share(consumer)
+
+
+def fork_error(owner: int) -> Closed:
+    """Return the error of a store that belongs to another process."""
+    return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
 
 
 def _close_unclosed(engine: Connections, name: str) -> None:

@@ -31,9 +31,9 @@ from rewind.core.core import Core
 from rewind.core.feed import Tail
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
-from rewind.engine import forks
 from rewind.engine.clock import now_us
 from rewind.engine.deadlines import Outcome, Watchdog
+from rewind.engine.ownership import fork_error
 from rewind.engine.relay import RELAY_US
 from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
@@ -99,7 +99,7 @@ class Engine:
         if self._closed:
             raise Closed(self._closed)
         if self._pid != getpid():
-            raise forks.belongs_to(self._pid)
+            raise fork_error(self._pid)
 
     @property
     def is_ours(self) -> bool:
@@ -114,7 +114,7 @@ class Engine:
     def check_process(self) -> None:
         """Raise `Closed` if the store belongs to another process."""
         if self._pid != getpid():
-            raise forks.belongs_to(self._pid)
+            raise fork_error(self._pid)
 
     def ask(self, call: Call) -> Any:
         """Hand a call to the thread and return its result, in any thread but the engine's own."""
@@ -159,7 +159,7 @@ class Engine:
         try:
             if call.told is not None:
                 if self._pid != getpid():  # first: in a fork nobody may be left to give the lock back
-                    raise forks.belongs_to(self._pid)
+                    raise fork_error(self._pid)
                 if threading.get_ident() == self._thread_id:
                     raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
             with self._lock:

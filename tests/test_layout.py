@@ -38,16 +38,16 @@ LAYERS = {
         "aio blocking",
         "engine",
         "core",
-        "group_failures group_status otel packing",
+        "group_status otel packing",
         "events urls",
         "arguments credentials tokens",
         "errors",
         "new_events tracing",
     ),
     "rewind_cluster": (
-        "control_group planning",
+        "planning",
         "cluster_map",
-        "founding next_step",
+        "bootstrap",
         "placements",
         "control_records group_records",
         "access batches group_messages ranges",
@@ -55,7 +55,7 @@ LAYERS = {
         "columns peer_messages raft",
         "wire",
         "entry names settings",
-        "clock domains errors fast levels status terminal __init__",
+        "clock errors fast feature_levels formatting resolver status terminal __init__",
     ),
 }
 SHARED = "rewind_cluster"  # the only package that the others may import

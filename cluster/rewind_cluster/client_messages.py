@@ -14,7 +14,7 @@ import msgspec
 
 from rewind_cluster.columns import Column
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.levels import FIRST
+from rewind_cluster.feature_levels import FIRST
 from rewind_cluster.wire import ENCODER, Codec, Frame, message
 
 CLIENT_CODEC = Codec()

@@ -8,23 +8,23 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.access.users import Access, AccessChange
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo, odd
 from rewind_cluster.control_records import (
     KINDS,
     Change,
     ContextDeletion,
-    LevelRise,
+    FeatureLevelChange,
     NodeState,
-    Place,
+    PlacementChange,
+    PlacementConverged,
     SettingChange,
-    Settled,
     StateChange,
     holds_level,
     unpack_change,
 )
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
-from rewind_cluster.founding import Founding, NodeInfo, odd
 from rewind_cluster.names import (
     CONTEXT_NUMBER_MAX,
     CONTEXTS_MAX,
@@ -33,7 +33,7 @@ from rewind_cluster.names import (
     are_in_slots,
     check_context_name,
 )
-from rewind_cluster.placements import IDS_PER_RECORD, PartitionPlaces, Placement
+from rewind_cluster.placements import IDS_PER_RECORD, PartitionPlacement, Placement
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.settings import Settings
@@ -61,7 +61,7 @@ class Since(NamedTuple):
 class ClusterMap:
     """The state that partition 0's log has led to, up to `index`."""
 
-    def __init__(self, founding: Founding) -> None:
+    def __init__(self, founding: BootstrapRecord) -> None:
         self.founding = founding
         count = founding.partitions
         self._first_slots = [-(-place * SLOTS // count) for place in range(count + 1)]  # of each partition, and the end
@@ -74,7 +74,7 @@ class ClusterMap:
         self.contexts = {default.number: default}
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # the highest number that was given
-        self.level = levels.FIRST
+        self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # the names of nodes that are out for ever, by ID
         replicas = odd(founding.replication_factor)
         # The founding deals replicas out in turn, whatever the labels say: balancing parts those that share a zone.
@@ -83,7 +83,7 @@ class ClusterMap:
         self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
-        self._places = {partition: PartitionPlaces(founding.places(partition)) for partition in self.partitions}
+        self._places = {partition: PartitionPlacement(founding.places(partition)) for partition in self.partitions}
 
     @property
     def cluster_id(self) -> str:
@@ -139,17 +139,17 @@ class ClusterMap:
         if misfit := self._misfit(change):
             raise DamagedError(f"a record of partition 0 at {index} does not fit: {misfit}")
         match change:
-            case LevelRise():
-                if change.level > levels.PROGRAM:
+            case FeatureLevelChange():
+                if change.level > feature_levels.PROGRAM:
                     raise DamagedError(
                         f"the cluster has level {change.level}, which this program lacks; upgrade this node"
                     )
                 self.level = max(self.level, change.level)
             case StateChange():
                 self._apply_state(change)
-            case Place():
+            case PlacementChange():
                 self._places[change.partition].place(index, change)
-            case Settled():
+            case PlacementConverged():
                 self._places[change.partition].settle(change)
             case SettingChange():
                 self._set(change.name, change.value)
@@ -191,9 +191,9 @@ class ClusterMap:
                 return f"there is no node {change.node}"
             case StateChange(state=NodeState.REMOVED) if not self.is_empty(change.node):
                 return f"the node {change.node} may have data that is needed"
-            case Place() | Settled() if change.partition not in self.partitions:
+            case PlacementChange() | PlacementConverged() if change.partition not in self.partitions:
                 return f"there is no partition {change.partition}"
-            case Place() if strangers := [node for node in change.nodes if node not in self.nodes]:
+            case PlacementChange() if strangers := [node for node in change.nodes if node not in self.nodes]:
                 return f"there is no node {strangers[0]}"
         return ""
 
@@ -203,22 +203,24 @@ class ClusterMap:
         Nothing else makes records of level 2 or above. Each entry is to be made of a map that has applied all before.
         """
         level = self.level
-        if level < levels.PLACES and holds_level(changes):  # behind what changes nothing, where old nodes do not look
+        if level < feature_levels.PLACES and holds_level(
+            changes
+        ):  # behind what changes nothing, where old nodes do not look
             return pack_record(RecordKind.NODE, (self.nodes[min(self.nodes)].pack(), tuple(changes[0])))
         gone = {change.node for change in changes if type(change) is StateChange and change.state in _GOING}
         for change in changes:
-            if type(change) is LevelRise:
+            if type(change) is FeatureLevelChange:
                 assert level < change.level <= self.possible_level(gone), "a node would stop at what it does not know"
                 level = change.level
-            assert level >= levels.PLACES, "a node of level 1 would stop at this record"
-            assert level >= levels.KEYS or not isinstance(change, AccessChange)
+            assert level >= feature_levels.PLACES, "a node of level 1 would stop at this record"
+            assert level >= feature_levels.KEYS or not isinstance(change, AccessChange)
             assert not self._misfit(change), self._misfit(change)
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 
     def possible_level(self, without: Collection[str] = ()) -> int:
         """Return the level that the cluster may rise to: what all nodes know that are there, `without` some."""
         known = [node.level for node in self.nodes.values() if node.id not in without]
-        return min([levels.PROGRAM, *known])
+        return min([feature_levels.PROGRAM, *known])
 
     def first_changes(self) -> list[Change]:
         """Return what the first leader of partition 0 writes first: founders of one level begin with it.
@@ -226,7 +228,7 @@ class ClusterMap:
         A cluster that was founded by nodes of level 1 gets nothing here, now or later.
         """
         level = min(self.possible_level(), *(node.level for node in self.founding.nodes))
-        return [LevelRise(level)] if level > self.level else []
+        return [FeatureLevelChange(level)] if level > self.level else []
 
     def state(self, node_id: str) -> NodeState:
         """Return what is intended for a node."""

@@ -23,7 +23,7 @@ class NodeState(StrEnum):
     REMOVED = "removed"  # for ever: its ID is let in nowhere
 
 
-class LevelRise(NamedTuple):
+class FeatureLevelChange(NamedTuple):
     """From here on what this level brings may be written and sent."""
 
     level: int
@@ -37,7 +37,7 @@ class StateChange(NamedTuple):
     successor: str = ""
 
 
-class Place(NamedTuple):
+class PlacementChange(NamedTuple):
     """Where a partition's replicas should be: node IDs, in the order in which they should lead.
 
     `anew`: those of them whose replica there has lost its vote, and gets a new ID. `by_hand`: an operator wants it so,
@@ -50,8 +50,8 @@ class Place(NamedTuple):
     by_hand: bool = False
 
 
-class Settled(NamedTuple):
-    """The group's committed members are those of the `Place` at index `place`, and each answers and has the log."""
+class PlacementConverged(NamedTuple):
+    """The committed members are those of the `PlacementChange` at index `place`, and each answers and has the log."""
 
     partition: int
     place: int
@@ -70,13 +70,21 @@ class ContextDeletion(NamedTuple):
     number: int
 
 
-Change = LevelRise | StateChange | Place | Settled | SettingChange | ContextDeletion | AccessChange
+Change = (
+    FeatureLevelChange
+    | StateChange
+    | PlacementChange
+    | PlacementConverged
+    | SettingChange
+    | ContextDeletion
+    | AccessChange
+)
 
 KINDS: dict[type[Any], RecordKind] = {
-    LevelRise: RecordKind.LEVEL,
+    FeatureLevelChange: RecordKind.LEVEL,
     StateChange: RecordKind.STATE,
-    Place: RecordKind.PLACE,
-    Settled: RecordKind.SETTLED,
+    PlacementChange: RecordKind.PLACE,
+    PlacementConverged: RecordKind.SETTLED,
     SettingChange: RecordKind.SETTING,
     ContextDeletion: RecordKind.CONTEXT_DELETION,
     **ACCESS_KINDS,
@@ -91,7 +99,7 @@ def holds_level(changes: Sequence[Change]) -> bool:
 def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - one for each kind
     """Return the change in a record's payload, None for a record of another kind, or raise `ProtocolError`."""
     if kind == RecordKind.LEVEL:
-        return LevelRise(*check_shape("a level", payload, int)[:1])
+        return FeatureLevelChange(*check_shape("a level", payload, int)[:1])
     if kind == RecordKind.STATE:
         node, state, successor = check_shape("a node's state", payload, str, str, str)[:3]
         if state not in set(NodeState):
@@ -101,9 +109,9 @@ def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - 
         partition, nodes, anew, by_hand = check_shape("a place", payload, int, list, list, bool)[:4]
         if not nodes or not all(type(node) is str for node in (*nodes, *anew)) or len(set(nodes)) != len(nodes):
             raise ProtocolError("a place is no list of different nodes")
-        return Place(partition, tuple(nodes), tuple(anew), by_hand)
+        return PlacementChange(partition, tuple(nodes), tuple(anew), by_hand)
     if kind == RecordKind.SETTLED:
-        return Settled(*check_shape("what is settled", payload, int, int)[:2])
+        return PlacementConverged(*check_shape("what is settled", payload, int, int)[:2])
     if kind == RecordKind.SETTING:
         return SettingChange(*check_shape("a setting", payload, str, str)[:2])
     if kind == RecordKind.CONTEXT_DELETION:

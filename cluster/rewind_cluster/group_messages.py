@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.errors import ProtocolError, TooLargeError
 from rewind_cluster.names import TYPES_MAX, check_identifier, check_stream_name, check_type_name
@@ -110,7 +110,7 @@ class ClaimGroup:
     start: int
     max_attempts: int
     deadline_us: int
-    level: int = levels.FIRST
+    level: int = feature_levels.FIRST
 
 
 @message(CLIENT_CODEC, 63)
@@ -132,7 +132,7 @@ class ClaimIs:
     settled: list[Any]
     attempts: list[Any]
     replays: list[Any]
-    level: int = levels.FIRST
+    level: int = feature_levels.FIRST
     delays: list[Any] | None = None
     backlogs: list[Any] | None = None
 
@@ -174,7 +174,7 @@ class SettledIs:
     checkpoint: int
     unparked: list[Any]
     replays: list[Any]
-    level: int = levels.FIRST
+    level: int = feature_levels.FIRST
 
 
 @message(CLIENT_CODEC, 66)

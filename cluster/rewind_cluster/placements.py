@@ -1,14 +1,15 @@
 """Where replicas should be, and where clients find them: the places that partition 0's log has named.
 
-Intent is the newest place of a partition; what its group has made of it is told by `Settled`, and only then do clients
-hear of it. Without a place the founding's placement holds. A replica's ID belongs to one log on one disk: a node keeps
-the one it has for as long as its data may be there, and gets a new one, never used before, when it comes anew.
+Intent is the newest place of a partition; what its group has made of it is told by `PlacementConverged`, and only
+then do clients hear of it. Without a place the founding's placement holds. A replica's ID belongs to one log on one
+disk: a node keeps the one it has for as long as its data may be there, and gets a new one, never used before, when it
+comes anew.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from rewind_cluster.control_records import Place, Settled
+from rewind_cluster.control_records import PlacementChange, PlacementConverged
 from rewind_cluster.raft.messages import ReplicaId
 
 IDS_PER_RECORD = 1 << 32  # far above the replica IDs of foundings and learners, and room for any number of places
@@ -30,7 +31,7 @@ class Placement:
         return tuple(self.replicas)
 
 
-class PartitionPlaces:
+class PartitionPlacement:
     """What is known of one partition's placement."""
 
     def __init__(self, founded: Placement) -> None:
@@ -53,7 +54,7 @@ class PartitionPlaces:
         """Return whether the data of a node's replica is still needed: not once the group has settled without it."""
         return self._ids.get(node) == replica or (node, replica) in self._former
 
-    def place(self, index: int, change: Place) -> None:
+    def place(self, index: int, change: PlacementChange) -> None:
         """Take in a newer place."""
         self._former.update((node, self._ids[node]) for node in change.anew if node in self._ids)
         replicas: dict[str, ReplicaId] = {}
@@ -64,7 +65,7 @@ class PartitionPlaces:
         self.intended = Placement(index, replicas)
         self.by_hand = change.by_hand
 
-    def settle(self, change: Settled) -> None:
+    def settle(self, change: PlacementConverged) -> None:
         """Take in that the group is where it should be; that counts for the newest place only."""
         if change.place == self.intended.index:
             self.settled = self.intended

@@ -67,7 +67,7 @@ class Record(msgspec.Struct, frozen=True):
     events: bytes
 
 
-class Run(NamedTuple):
+class RecordBatch(NamedTuple):
     """Appends of one session, numbered from `first_sequence` on, as columns: see `rewind_cluster.columns`.
 
     `place` counts the events that stand before it in its entry; `streams` and `first_versions` name each part's stream
@@ -159,7 +159,7 @@ def pack_session(client_id: str) -> bytes:
     return pack_record(RecordKind.SESSION, (client_id,) if client_id else ())
 
 
-def pack_run(run: Run, events: bytes) -> bytes:
+def pack_run(run: RecordBatch, events: bytes) -> bytes:
     """Return the bytes of a record of appends. `events` are packed."""
     return pack_record(RUN, run, events)
 
@@ -183,14 +183,14 @@ def unpack_record(record: bytes | memoryview) -> Record:
         raise DamagedError(f"a record cannot be read: {error}") from error
 
 
-@shortcut(Run, STREAM_BYTES_MAX, VERSION_MAX)
-def unpack_run(payload: Sequence[Any]) -> Run:
+@shortcut(RecordBatch, STREAM_BYTES_MAX, VERSION_MAX)
+def unpack_run(payload: Sequence[Any]) -> RecordBatch:
     """Return appends from their record's payload, or raise `DamagedError`."""
-    if type(payload) is Run:
+    if type(payload) is RecordBatch:
         return payload
     if type(payload) is not list or len(payload) < RUN_FIELDS:
         raise DamagedError(f"a record of appends is no array of {RUN_FIELDS} or more")
-    run = Run._make(payload[:RUN_FIELDS])
+    run = RecordBatch._make(payload[:RUN_FIELDS])
     if (
         set(map(type, run[:NUMBERS])) != _INTEGERS_ONLY
         or min(run.session, run.first_sequence, run.low, run.place) < 0

@@ -77,7 +77,7 @@ class PartitionStatus(TypedDict):
     work: str | None
 
 
-class GroupStatus(TypedDict):
+class GroupSummary(TypedDict):
     """One consumer group, summed over its partitions."""
 
     context: str
@@ -130,7 +130,7 @@ class Status(TypedDict):
     keys: KeyStatus
     nodes: list[NodeStatus]
     partitions: list[PartitionStatus]
-    groups: list[GroupStatus]
+    groups: list[GroupSummary]
     history: list[HistoryStatus]  # the newest first
     settings: dict[str, str]
     level: int | None  # the cluster's feature level

@@ -13,12 +13,11 @@ from typing import Any
 from stores.system import Client
 
 from rewind.bench.command_workload import Commands
-from rewind.bench.connection_pool import ConnectionPool
-from rewind.bench.driver import Account, Driver, Operation, calm_collector, paced_loop
+from rewind.bench.driver import Account, ConnectionPool, Driver, Operation, calm_collector, paced_loop
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes
-from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
-from rewind.bench.tasks import AppendTask, CommandTask, FillTask, Outcome, ReadTask, parse_task
+from rewind.bench.tasks import AppendTask, CommandTask, FillTask, ReadTask, TaskResult, parse_task
+from rewind.bench.worker_channel import Lines, first_line, serve, tell_outcome, tell_ready
 
 LOAD_MAX_S = 3600.0  # of a load that ends with a count, or a read: a store that is stuck must not hold up the others
 ANSWER_TIMEOUT_S = 60.0  # for the last answers
@@ -78,11 +77,11 @@ async def _append(clients: Sequence[Client], task: AppendTask) -> Account:
     return await Driver(task.pace).run(direct if len(clients) == 1 else pooled)
 
 
-async def _read(client: Client, task: ReadTask) -> Outcome:
+async def _read(client: Client, task: ReadTask) -> TaskResult:
     began_s, cpu_s = time.monotonic(), time.process_time()
     async with asyncio.timeout(LOAD_MAX_S):
         count = await client.read(task.events)
-    return Outcome(
+    return TaskResult(
         began_s=began_s,
         ended_s=time.monotonic(),
         cpu_s=time.process_time() - cpu_s,

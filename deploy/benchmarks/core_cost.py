@@ -28,8 +28,8 @@ import structlog
 from rewind import Context, NewEvent
 from rewind.core.core import Core
 from rewind.engine.calls import Calls
-from rewind_cluster import levels
-from rewind_cluster.founding import NodeInfo
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.config.options import Plan
@@ -62,7 +62,7 @@ class Host:
         self.from_peers: list[tuple[bytes, Frames]] = []
         self.from_client: list[Frames] = []
         self.node = Node(
-            NodeInfo(name * 16, name, f"{name}:1", f"{name}:2", f"{name}:3", level=levels.PROGRAM),
+            NodeInfo(name * 16, name, f"{name}:1", f"{name}:2", f"{name}:3", level=feature_levels.PROGRAM),
             Plan(tuple(f"{each}:2" for each in NAMES), partitions, len(NAMES)),
             store,
             RaftOptions(),

@@ -20,7 +20,7 @@ from tables import OUTPUT, Table, conditions, publish
 from workloads import BATCHES, ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind import NewEvent, connect
-from rewind.bench.figures import Run, figures_of
+from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, soon
 from rewind.bench.machine import look_at_machine
 from rewind.bench.nodes import Usage, local_nodes, usage_of
@@ -203,15 +203,17 @@ def _step(
         before_s = sum(map(cpu_s_of, cluster.nodes))
         runs = []
         for pause in [*between, _settle]:
-            runs.append(Run(fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends)), Usage(), Usage()))
+            runs.append(
+                MeasuredRun(fleet.do(tasks_of(workload, ENDLESS_S, EVENT_BYTES, appends=appends)), Usage(), Usage())
+            )
             pause()
         used_s = sum(map(cpu_s_of, cluster.nodes)) - before_s
-    run = Run([outcome for each in runs for outcome in each.outcomes], Usage(), Usage())
+    run = MeasuredRun([outcome for each in runs for outcome in each.outcomes], Usage(), Usage())
     if run.failures:
         raise BenchError(f"not all events could be appended ({dict(run.failures)}); is the disk full, or too slow?")
     count = sum(run.events.values())
     with clients_of("rewind", address, 1, 1) as fleet:
-        alone = figures_of(Run(fleet.do(tasks_of(ONE, seconds, EVENT_BYTES)), Usage(), Usage()))
+        alone = figures_of(MeasuredRun(fleet.do(tasks_of(ONE, seconds, EVENT_BYTES)), Usage(), Usage()))
     used = usage_of(local_nodes(status_of(cluster)))
     step = Step(
         held=held,
@@ -242,7 +244,7 @@ def _disk_bytes(cluster: LocalCluster) -> int:
 
 def _read(cluster: LocalCluster, events: int) -> float:
     with clients_of("rewind", {"servers": cluster.servers}, 1, 1) as fleet:
-        run = Run(fleet.do([ReadTask(soon(), events, decode=False)]), Usage(), Usage())
+        run = MeasuredRun(fleet.do([ReadTask(soon(), events, decode=False)]), Usage(), Usage())
     return run.events["read"] / run.seconds
 
 

@@ -24,7 +24,7 @@ from stores.rewind_servers import PARTITIONS
 from tables import OUTPUT, Table, cell, conditions, publish
 from workloads import SINGLES, Workload, clients_of, tasks_of
 
-from rewind.bench.figures import Run
+from rewind.bench.figures import MeasuredRun
 from rewind.bench.fleet import BenchError, Fleet
 from rewind.bench.machine import look_at_machine
 from rewind.bench.nodes import Usage
@@ -53,7 +53,7 @@ class Subject:
     def measure(self, seconds: float) -> Round:
         """Append as fast as the cluster answers, and return the figures."""
         before_s = self.cpu_s()
-        run = Run(self.fleet.do(tasks_of(self.workload, seconds, EVENT_BYTES)), Usage(), Usage())
+        run = MeasuredRun(self.fleet.do(tasks_of(self.workload, seconds, EVENT_BYTES)), Usage(), Usage())
         used_s = self.cpu_s() - before_s
         if run.failures:
             raise BenchError(f"appends failed ({dict(run.failures)}); raise --quota, or use a quieter machine")

@@ -17,10 +17,10 @@ from programs import ended_in_one_line, numbers, rotated, say
 from tables import OUTPUT, cell, conditions, publish
 from workloads import RATES, SETTLE_S, SINGLES, Workload, clients_of, tasks_of
 
-from rewind.bench.figures import Run, figures_of
+from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.machine import look_at_machine
 from rewind.bench.nodes import Usage
-from rewind.engine.waiting import APPENDS_MAX
+from rewind.engine.pending_calls import APPENDS_MAX
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.local.local_cluster import LocalCluster
 
@@ -79,7 +79,7 @@ def _under_load(cluster: LocalCluster, seconds: float, rate: float, under_way: S
 
         def run(workload: Workload, seconds: float) -> dict[str, float]:
             time.sleep(SETTLE_S)
-            return figures_of(Run(fleet.do(tasks_of(workload, seconds, EVENT_BYTES)), Usage(), Usage()))
+            return figures_of(MeasuredRun(fleet.do(tasks_of(workload, seconds, EVENT_BYTES)), Usage(), Usage()))
 
         run(SINGLES, WARM_UP_S)
         found = {f"at {rate:,.0f} a second, median ms": run(replace(RATES[0], rate=rate), seconds)["append p50, ms"]}

@@ -16,12 +16,12 @@ from programs import say
 from stores.system import Servers
 
 import rewind.bench
-from rewind.bench.figures import Run, figures_of
+from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, Fleet
 from rewind.bench.machine import cpu_seconds
 from rewind.bench.nodes import Usage
 from rewind.bench.plan import ENDLESS, ENDLESS_S, new_tag
-from rewind.bench.tasks import AppendTask, CommandTask, Events, FillTask, Pace, ReadTask, Task
+from rewind.bench.tasks import AppendTask, CommandTask, EventSpec, FillTask, Pace, ReadTask, Task
 
 CLIENT_PROGRAM = Path(__file__).with_name("client_process.py")
 # Runs it with any installation's client library, but always with this checkout's driver.
@@ -99,7 +99,7 @@ def tasks_of(workload: Workload, seconds: float, event_bytes: int, *, appends: i
     if workload.name == COMMAND.name:
         return [CommandTask(pace) for pace in paces]
     return [
-        AppendTask(pace, Events(f"{tag}-{number}", event_bytes, workload.batch, "none", 1))
+        AppendTask(pace, EventSpec(f"{tag}-{number}", event_bytes, workload.batch, "none", 1))
         for number, pace in enumerate(paces)
     ]
 
@@ -138,7 +138,7 @@ class Session:
             return self._read(fleet)
         if workload == COMMAND:
             streams = [
-                Events(new_tag("command"), sizes.event_bytes, 1, "exact", COMMAND_STREAMS) for _ in fleet.processes
+                EventSpec(new_tag("command"), sizes.event_bytes, 1, "exact", COMMAND_STREAMS) for _ in fleet.processes
             ]
             fleet.prepare([FillTask(each) for each in streams])
         if sizes.warm_up_s:
@@ -170,14 +170,14 @@ class Session:
             self._fleets[key] = self._stack.enter_context(fleet)
         return self._fleets[key]
 
-    def _run(self, fleet: Fleet, tasks: Sequence[Task], victim: int | None = None) -> Run:
+    def _run(self, fleet: Fleet, tasks: Sequence[Task], victim: int | None = None) -> MeasuredRun:
         before, used = self._usage(), fleet.processes[: len(tasks)]
         for process, task in zip(used, tasks, strict=True):
             process.give(task)
         if victim:
             time.sleep(KILL_AFTER_S)
             os.kill(victim, signal.SIGKILL)
-        run = Run([process.outcome() for process in used], before, self._usage())
+        run = MeasuredRun([process.outcome() for process in used], before, self._usage())
         if failures := {name: count for each in run.outcomes for name, count in each.failures.items()}:
             raise BenchError(f"operations failed: {failures}")
         return run
@@ -187,7 +187,7 @@ class Session:
         sizes = self._sizes
         self._run(fleet, tasks_of(READ, ENDLESS_S, sizes.event_bytes, appends=-(-sizes.events // READ.batch)))
         time.sleep(SETTLE_S)
-        runs: list[Run] = []
+        runs: list[MeasuredRun] = []
         while sum(run.seconds for run in runs) < sizes.seconds / 2:
             runs.append(self._run(fleet, [ReadTask(0.0, sizes.events, decode=False)]))
             if runs[-1].events["read"] != sizes.events:

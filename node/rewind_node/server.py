@@ -17,8 +17,8 @@ from pathlib import Path
 
 import structlog
 
-from rewind_cluster import fast, levels
-from rewind_cluster.founding import NodeInfo
+from rewind_cluster import fast, feature_levels
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import AdminProcess, snapshot
@@ -126,7 +126,7 @@ def _make_node(
         options.peer_advertise,
         options.http_advertise,
         options.labels,
-        levels.PROGRAM,
+        feature_levels.PROGRAM,
     )
     source = random.SystemRandom()
     return Node(

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -62,7 +62,7 @@ class State:
     sightings: KeyUsage = field(default_factory=KeyUsage)
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
-    founding: Founding | None = None
+    founding: BootstrapRecord | None = None
     cluster_id: str = ""  # of the cluster this node belongs to, as the founding record has it
     map: ClusterMap | None = None
     control: ControlPartition | None = None

@@ -18,10 +18,10 @@ from uuid import uuid4
 import structlog
 from msgspec.structs import replace
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch, AppendsDone
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_cluster.raft.options import RaftOptions
@@ -130,7 +130,7 @@ def _found(transport: Transport, partitions: int) -> Node:
     bring_to_format(engine)
     store = Store(engine)
     address, peer_address = transport.addresses()
-    me = NodeInfo(uuid4().hex, "memory", address, peer_address, ANY_PORT, {}, levels.PROGRAM)
+    me = NodeInfo(uuid4().hex, "memory", address, peer_address, ANY_PORT, {}, feature_levels.PROGRAM)
     now_us, time_us = monotonic_us(), wall_us()
     node = Node(
         me,
@@ -146,7 +146,7 @@ def _found(transport: Transport, partitions: int) -> Node:
         wall_us=time_us - FOUNDING_US,
         version=VERSION,
     )
-    node.accept_founding(Founding(uuid4().hex, partitions, 1, (me,)).pack())
+    node.accept_founding(BootstrapRecord(uuid4().hex, partitions, 1, (me,)).pack())
     for ago_us in range(FOUNDING_US, 0, -MAINTENANCE_INTERVAL_US):
         turn(node, transport, set(), store, now_us - ago_us, time_us - ago_us, monotonic_us)
     return node

@@ -13,8 +13,8 @@ from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.connection import Traffic
 from rewind.core.core import Core
-from rewind.core.feed import Batch, Beginning, Tail
-from rewind.core.inbox import Inbox
+from rewind.core.feed import Batch, StartPosition, SubscriptionState
+from rewind.core.receive_buffer import ReceiveBuffer
 from rewind.core.requests import Call, Request
 from rewind.engine.calls import Calls
 from rewind.errors import RewindError
@@ -26,12 +26,14 @@ START_US = 1_000_000_000
 class Watcher:
     """The consumer of a subscription. `take` pops what has come."""
 
-    def __init__(self, lab: "Lab", tail: Tail, eager: bool) -> None:
+    def __init__(self, lab: "Lab", tail: SubscriptionState, eager: bool) -> None:
         self.tail = tail
         self.eager = eager
         self.events: list[Event] = []
         self._lab = lab
-        self.inbox = Inbox(tail.origin, tail.positions, lambda batch: lab.core.feeds.consumed(batch, lab.now_us))
+        self.inbox = ReceiveBuffer(
+            tail.origin, tail.positions, lambda batch: lab.core.feeds.consumed(batch, lab.now_us)
+        )
         tail.consumer = self
         lab.core.feeds.add(tail, lab.now_us)
 
@@ -249,7 +251,7 @@ class Lab:
         """Begin a subscription to one stream."""
         return self._watch(self.calls.subscribe_stream(stream, after, None), eager)
 
-    def _watch(self, beginning: Beginning, eager: bool) -> "Watcher":
+    def _watch(self, beginning: StartPosition, eager: bool) -> "Watcher":
         for partition, request in beginning.wanted():
             beginning.accept(partition, self.ask(request).result)
         return Watcher(self, beginning.tail(), eager)

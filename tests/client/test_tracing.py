@@ -132,7 +132,7 @@ def test_an_append_that_fails_says_so_in_its_span(store: rewind.Store, exporter:
 def test_an_append_for_which_there_is_no_room_ends_its_span(
     store: rewind.Store, exporter: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 0)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 0)
 
     with pytest.raises(rewind.Overloaded):
         store.append("order-1", NewEvent("Placed", b"{}"), timeout=0.01)
@@ -206,7 +206,7 @@ def test_the_asyncio_store_is_traced_alike(
     async def run() -> list[str]:
         async with rewind.connect_async(server.addresses, tracing=tracing) as store:
             await (await store.submit("order-1", NewEvent("Placed", b"{}")))
-            monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 0)
+            monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 0)
             with pytest.raises(rewind.Overloaded):
                 await store.append("order-1", NewEvent("Placed", b"{}"), timeout=0.01)
             waiting = asyncio.create_task(store.append("order-1", NewEvent("Placed", b"{}")))

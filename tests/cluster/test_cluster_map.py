@@ -2,8 +2,8 @@
 
 import pytest
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import PARTITIONS_MAX, SLOTS
 
 NODE = NodeInfo("id", "name", "h:1", "h:2", "h:3")
@@ -11,7 +11,7 @@ NODE = NodeInfo("id", "name", "h:1", "h:2", "h:3")
 
 @pytest.mark.parametrize("partitions", [2, 3, 7, PARTITIONS_MAX])
 def test_a_partition_owns_its_slots_and_none_beside_them(partitions):
-    cluster_map = ClusterMap(Founding("cluster", partitions, 1, (NODE,)))
+    cluster_map = ClusterMap(BootstrapRecord("cluster", partitions, 1, (NODE,)))
     ranges = cluster_map.slot_ranges()
     ends = [first for first, _ in ranges[1:]] + [SLOTS]
 

@@ -10,7 +10,7 @@ from rewind_cluster.batches import BATCH_APPENDS_MAX, AppendRun, pack_runs, unpa
 from rewind_cluster.columns import Events, are_counts, check_events, pack_events, starts, unpack_events
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX
-from rewind_cluster.records import Run, iterate_body, pack_run, unpack_record, unpack_run
+from rewind_cluster.records import RecordBatch, iterate_body, pack_run, unpack_record, unpack_run
 
 NO_EVENTS = pack_events(Events(bytes(16), ["T"], [b""], None))
 
@@ -180,7 +180,7 @@ def test_an_event_as_large_as_may_be_is_taken_among_others() -> None:
 
 
 def test_a_record_of_appends_comes_back_whole() -> None:
-    run = Run(7, 40, 38, 5, ["a", "b"], [1, 9], [2, 1], [1, 1])
+    run = RecordBatch(7, 40, 38, 5, ["a", "b"], [1, 9], [2, 1], [1, 1])
     events = pack_events(events_of(3))
 
     record = unpack_record(pack_run(run, events))
@@ -191,7 +191,7 @@ def test_a_record_of_appends_comes_back_whole() -> None:
 
 
 def test_every_flipped_bit_of_a_record_is_noticed() -> None:
-    record = pack_run(Run(7, 40, 38, 5, ["a"], [1], None, None), NO_EVENTS)
+    record = pack_run(RecordBatch(7, 40, 38, 5, ["a"], [1], None, None), NO_EVENTS)
 
     for place in range(len(record) * 8):
         damaged = bytearray(record)
@@ -222,7 +222,7 @@ def test_a_record_whose_columns_do_not_fit_is_damage(payload: list[object]) -> N
 
 
 def test_the_records_of_a_body_tell_their_places() -> None:
-    runs_stored = [Run(1, 1, 1, 0, ["a"], [1], None, None), Run(2, 1, 1, 1, ["b"], [1], None, None)]
+    runs_stored = [RecordBatch(1, 1, 1, 0, ["a"], [1], None, None), RecordBatch(2, 1, 1, 1, ["b"], [1], None, None)]
     packed = [pack_run(run, NO_EVENTS) for run in runs_stored]
 
     records = list(iterate_body(b"".join(packed)))

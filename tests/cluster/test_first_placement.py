@@ -6,18 +6,18 @@ from uuid import UUID
 
 import pytest
 
-from rewind_cluster import levels
-from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 
 NEW_ID = UUID(int=1, version=4).hex
 
 
-def record(node_levels: list[int], partitions: int = 16, replicas: int = 3) -> Founding:
+def record(node_levels: list[int], partitions: int = 16, replicas: int = 3) -> BootstrapRecord:
     nodes = [NodeInfo(f"n{n}", f"n{n}", "h:1", "h:2", "h:3", level=level) for n, level in enumerate(node_levels)]
-    return Founding.create(NEW_ID, partitions, replicas, tuple(nodes))
+    return BootstrapRecord.create(NEW_ID, partitions, replicas, tuple(nodes))
 
 
-def placements(founding: Founding) -> list[tuple[str, ...]]:
+def placements(founding: BootstrapRecord) -> list[tuple[str, ...]]:
     return [founding.places(partition).nodes for partition in range(1, founding.partitions + 1)]
 
 
@@ -25,7 +25,7 @@ def placements(founding: Founding) -> list[tuple[str, ...]]:
 def test_replicas_and_leaders_are_even_from_the_bootstrap_on(replicas: int) -> None:
     for count in range(replicas, 16):
         for partitions in (1, 4, 7, 16, 48):
-            founding = record([levels.V0_3] * count, partitions, replicas)
+            founding = record([feature_levels.V0_3] * count, partitions, replicas)
 
             held = Counter(node for nodes in placements(founding) for node in nodes)
             led = Counter(nodes[0] for nodes in placements(founding))
@@ -34,16 +34,16 @@ def test_replicas_and_leaders_are_even_from_the_bootstrap_on(replicas: int) -> N
                 assert max(counts) - min(counts) <= 1, (count, partitions)
 
 
-@pytest.mark.parametrize("old", [levels.FIRST, levels.MARKS])
+@pytest.mark.parametrize("old", [feature_levels.FIRST, feature_levels.MARKS])
 def test_with_one_older_seed_the_placement_is_the_one_that_older_nodes_derive(old: int) -> None:
-    founding = record([levels.V0_3] * 4 + [old], partitions=3)
+    founding = record([feature_levels.V0_3] * 4 + [old], partitions=3)
 
     assert placements(founding) == [("n1", "n2", "n0"), ("n3", "n1", "n2"), ("n2", "n3", "n4")]
 
 
 def test_a_record_keeps_its_placement_when_an_older_node_passes_it_on_without_levels() -> None:
-    founding = record([levels.V0_3] * 12)
+    founding = record([feature_levels.V0_3] * 12)
 
-    passed_on = replace(founding, nodes=tuple(replace(node, level=levels.FIRST) for node in founding.nodes))
+    passed_on = replace(founding, nodes=tuple(replace(node, level=feature_levels.FIRST) for node in founding.nodes))
 
-    assert placements(Founding.unpack(passed_on.pack())) == placements(founding)
+    assert placements(BootstrapRecord.unpack(passed_on.pack())) == placements(founding)

@@ -13,7 +13,7 @@ from rich.console import Console
 from rewind.bench.fleet import BenchError
 from rewind.bench.latencies import Latencies
 from rewind.bench.machine import MachineLoad
-from rewind.bench.tasks import Outcome
+from rewind.bench.tasks import TaskResult
 
 SIZES = Sizes(missed_bytes=2_560_000, event_bytes=256, rate=100.0, around_s=2.0)
 QUIET = MachineLoad(2, (0.0, 0.0, 0.0), 0.0, ())
@@ -23,7 +23,7 @@ def slice_at(middle_s: float, done: int, ms: float, not_begun: int = 0) -> Slice
     latencies = Latencies()
     for _ in range(done):
         latencies.add(ms / 1000)
-    outcome = Outcome(
+    outcome = TaskResult(
         began_s=middle_s - 0.5,
         ended_s=middle_s + 0.7,
         cpu_s=0.0,

@@ -14,11 +14,11 @@ from fuzzing.stored import ANY_BODIES, COLUMN, GROUP_RECORDS
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import Founding, NodeInfo
-from rewind_cluster.records import RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
+from rewind_cluster.records import RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.partition.applying import SLICE_ROWS, EventIndex
 from rewind_node.partition.uncommitted_state import UncommittedState
 from rewind_node.storage.memory_engine import MemoryEngine
@@ -67,7 +67,7 @@ def bodies(draw: st.DrawFn) -> tuple[bytes, int]:
                 if kind == "odd run":
                     fields[draw(st.integers(0, 7))] = draw(ODD_COLUMNS)
                 place += length if counts is None else sum(counts)
-                packed.append(pack_run(Run(*fields), draw(st.binary(max_size=5))))
+                packed.append(pack_run(RecordBatch(*fields), draw(st.binary(max_size=5))))
     return b"".join(packed), place
 
 
@@ -187,12 +187,12 @@ def test_a_context_whose_number_no_key_could_hold_is_corrupt(number: int) -> Non
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
 
     with pytest.raises(DamagedError):
-        ClusterMap(Founding("c", 1, 1, (node,))).apply(1, RecordKind.CONTEXT, [number, "name", None])
+        ClusterMap(BootstrapRecord("c", 1, 1, (node,))).apply(1, RecordKind.CONTEXT, [number, "name", None])
 
 
 @pytest.mark.parametrize("count", [2, 1 << 32, 1 << 63])
 def test_a_part_with_more_events_than_its_entry_is_corrupt(count: int) -> None:
-    run = Run(1, 1, 1, 0, ["s"], [1], [count], None)
+    run = RecordBatch(1, 1, 1, 0, ["s"], [1], [count], None)
     body = pack_run(run, b"")
     entry = Entry.build(
         EntryKind.RECORDS,

@@ -153,7 +153,7 @@ def test_no_message_from_a_node_crashes_the_client_and_every_call_finishes_in_ti
         lab.calls.origin,
         1,
         "s",
-        request_types.View(fresh=True, at_least=0),
+        request_types.ReadConsistency(fresh=True, at_least=0),
         10_000_000,
         after=0,
         limit=None,
@@ -183,7 +183,7 @@ def test_no_message_from_a_node_crashes_the_client_and_every_call_finishes_in_ti
 @search(400)
 @given(st.lists(CHUNKS, min_size=1, max_size=3), st.booleans())
 def test_any_chunk_becomes_events_in_order_or_a_rewind_error(chunks: list[bytes], reverse: bool) -> None:
-    view = request_types.View(fresh=True, at_least=0)
+    view = request_types.ReadConsistency(fresh=True, at_least=0)
     read = StreamRead(Origin("c", 1), 1, "s", view, 1, after=0, limit=None, reverse=reverse)
     for number, frame in enumerate(chunks):
         request = read.next_request()

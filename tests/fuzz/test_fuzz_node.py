@@ -31,6 +31,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rewind_cluster.batches import AppendRun, pack_runs
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
     AppendBatch,
@@ -50,7 +51,6 @@ from rewind_cluster.client_messages import (
     Refused,
 )
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
     EntriesAre,

@@ -25,18 +25,18 @@ from fuzzing.stored import BODIES, ODD_RECORDS, PAYLOADS, RECORDS, REFUSALS, RUN
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.columns import Events, check_events, pack_events, unpack_columns, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, Entry, EntryKind, read_place
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import STREAM_BYTES_MAX, check_context_name, check_stream_name, slot
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.records import (
+    RecordBatch,
     RecordKind,
     Refusal,
-    Run,
     iterate_body,
     pack_refusal,
     pack_run,
@@ -99,7 +99,7 @@ def test_any_corruption_of_a_header_is_detected_when_only_the_header_is_read(dat
 
 @search(200)
 @given(st.lists(st.one_of(st.tuples(RUNS, st.binary(max_size=9)), REFUSALS), max_size=4))
-def test_records_round_trip(written: list[tuple[Run, bytes] | Refusal]) -> None:
+def test_records_round_trip(written: list[tuple[RecordBatch, bytes] | Refusal]) -> None:
     packed = [pack_refusal(each) if isinstance(each, Refusal) else pack_run(*each) for each in written]
 
     for records in (iterate_body(b"".join(packed)), map(unpack_record, packed)):
@@ -112,7 +112,7 @@ def test_records_round_trip(written: list[tuple[Run, bytes] | Refusal]) -> None:
         assert read == written
 
 
-def check_run(run: Run) -> None:
+def check_run(run: RecordBatch) -> None:
     """Assert what everything after `unpack_run` relies on."""
     assert all(type(number) is int and 0 <= number <= UINT_MAX for number in run[:4])
     assert len(run.streams) == len(run.first_versions) == len(run.last_versions) >= run.append_count > 0
@@ -398,7 +398,7 @@ NODES = st.builds(
     st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=2),
 )
 BOOTSTRAP_RECORDS = st.builds(
-    Founding,
+    BootstrapRecord,
     st.text("abc", min_size=1),
     st.integers(1, 1024),
     st.integers(1, UINT_MAX),
@@ -408,8 +408,8 @@ BOOTSTRAP_RECORDS = st.builds(
 
 @search(150)
 @given(BOOTSTRAP_RECORDS)
-def test_a_bootstrap_record_round_trips_and_assigns_an_odd_number_of_voters(founding: Founding) -> None:
-    assert Founding.unpack(founding.pack()) == founding
+def test_a_bootstrap_record_round_trips_and_assigns_an_odd_number_of_voters(founding: BootstrapRecord) -> None:
+    assert BootstrapRecord.unpack(founding.pack()) == founding
 
     if len({node.id for node in founding.nodes}) == len(founding.nodes):
         assert len(founding.placement(1).voters) % 2 == 1
@@ -429,7 +429,10 @@ def odd_bootstrap_records(draw: st.DrawFn) -> bytes:
 @search(600)
 @given(
     st.one_of(
-        st.binary(max_size=60), mutations(BOOTSTRAP_RECORDS.map(Founding.pack)), odd_bootstrap_records(), RAW_VALUES
+        st.binary(max_size=60),
+        mutations(BOOTSTRAP_RECORDS.map(BootstrapRecord.pack)),
+        odd_bootstrap_records(),
+        RAW_VALUES,
     )
 )
 def test_any_bootstrap_record_is_valid_or_is_a_protocol_error(packed: bytes) -> None:
@@ -438,7 +441,7 @@ def test_any_bootstrap_record_is_valid_or_is_a_protocol_error(packed: bytes) -> 
     except ProtocolError:
         return
 
-    assert Founding.unpack(founding.pack()) == founding
+    assert BootstrapRecord.unpack(founding.pack()) == founding
     assert founding.placement(1).voters
     assert founding.first_leader(0)
 
@@ -461,7 +464,7 @@ def test_a_node_with_labels_beyond_all_limits_is_a_protocol_error(labels: dict[s
 @given(NUMBERS, st.sampled_from([*RecordKind, 0, 99]), PAYLOADS)
 def test_any_record_of_partition_0_is_applied_or_is_corrupt(index: int, kind: int, payload: Any) -> None:
     node = NodeInfo("id", "name", "h:1", "h:2", "h:3", {})
-    cluster_map = ClusterMap(Founding("c", 1, 1, (node,)))
+    cluster_map = ClusterMap(BootstrapRecord("c", 1, 1, (node,)))
     try:
         cluster_map.apply(index, kind, payload)
     except DamagedError:

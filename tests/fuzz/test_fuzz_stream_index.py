@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import checksums_of
-from rewind_cluster.records import Run
+from rewind_cluster.records import RecordBatch
 from rewind_node.partition import stream_index
 from rewind_node.partition.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
 from rewind_node.storage import segment_tree, segments, stream_blocks
@@ -31,7 +31,7 @@ class IndexModel(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.store = Store(MemoryEngine())
-        self.log: list[tuple[int, Run]] = []
+        self.log: list[tuple[int, RecordBatch]] = []
         self.mark = self.durable_mark = 0
         self.applied = 0
         self.frozen = 0  # the applied index of the checkpoint in progress
@@ -40,7 +40,7 @@ class IndexModel(RuleBasedStateMachine):
         self.store.commit()
         self.index = StreamIndex(1, self.store, 0)
 
-    def apply(self, context: int, run: Run) -> None:
+    def apply(self, context: int, run: RecordBatch) -> None:
         self.applied += 1
         self.index.add(context, run, self.applied, 5, 50)
 
@@ -61,7 +61,7 @@ class IndexModel(RuleBasedStateMachine):
             rows[name].append(StreamRow(before + 1, count, self.applied + 1, 5, 50))
             first_versions.append(before + 1)
         counts = None if all(count == 1 for _, count in parts) else [count for _, count in parts]
-        run = Run(1, 1, 1, 0, [name for name, _ in parts], first_versions, counts, None)
+        run = RecordBatch(1, 1, 1, 0, [name for name, _ in parts], first_versions, counts, None)
         self.log.append((context, run))
         self.apply(context, run)
 
@@ -145,7 +145,7 @@ def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged
     index = StreamIndex(1, store, 0)
     for number in range(1, segment_tree.MERGED_AT_ONCE + 1):
         streams = ["s", "t"] if number in (1, 4) else [f"other-{number}"]
-        index.add(1, Run(1, number, 1, 0, streams, [1] * len(streams), None, None), number, 5, 50)
+        index.add(1, RecordBatch(1, number, 1, 0, streams, [1] * len(streams), None, None), number, 5, 50)
         index.freeze()
         assert index.write(100)
         index.thaw(number)
@@ -158,7 +158,7 @@ def test_rows_of_one_hot_stream_are_written_in_slices() -> None:
     store = Store(MemoryEngine())
     index = StreamIndex(1, store, 0)
     for version in range(1, 3001):
-        index.add(1, Run(1, version, 1, 0, ["hot"], [version], None, None), version, 5, 50)
+        index.add(1, RecordBatch(1, version, 1, 0, ["hot"], [version], None, None), version, 5, 50)
     index.freeze()
 
     slices = 1
@@ -173,7 +173,7 @@ def test_rows_of_one_hot_stream_are_written_in_slices() -> None:
 def test_a_slice_of_a_hot_stream_costs_the_same_however_many_rows_it_has() -> None:
     count = 20_000
     index = StreamIndex(1, Store(MemoryEngine()), 0)
-    index.add(1, Run(1, 1, 1, 0, ["hot"] * count, list(range(1, count + 1)), None, None), 1, 5, 50)
+    index.add(1, RecordBatch(1, 1, 1, 0, ["hot"] * count, list(range(1, count + 1)), None, None), 1, 5, 50)
     index.freeze()
 
     tracemalloc.start()

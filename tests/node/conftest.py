@@ -13,7 +13,8 @@ import pytest
 import structlog
 from appends_by_hand import AppendPart, AppendRequest, again, answers_by_number, pack_batch
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import (
     ANY_VERSION,
     CLIENT_CODEC,
@@ -30,7 +31,6 @@ from rewind_cluster.client_messages import (
     unpack_chunk,
 )
 from rewind_cluster.columns import Events, pack_events, unpack_events
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import slot
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
@@ -185,7 +185,7 @@ class Cluster:
     """Hosts and the network between them."""
 
     def __init__(
-        self, hosts: int, partitions: int = 2, factor: int = 3, seed: int = 1, level: int = levels.FIRST
+        self, hosts: int, partitions: int = 2, factor: int = 3, seed: int = 1, level: int = feature_levels.FIRST
     ) -> None:
         self.random = random.Random(seed)
         self.now_us = 1_000_000

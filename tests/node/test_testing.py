@@ -11,7 +11,7 @@ import pytest
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_node.testing import MemoryCluster
 
 SHORT_S = 0.5  # the timeout of a call that is to fail
@@ -46,7 +46,7 @@ def test_it_is_whole_before_its_thread_has_had_a_turn(monkeypatch: pytest.Monkey
     monkeypatch.setattr(MemoryCluster, "_run", lambda self: self._transport.close())
 
     with MemoryCluster() as memory:
-        assert (memory._node.leads, memory._node.state.map.level) == (17, levels.PROGRAM)
+        assert (memory._node.leads, memory._node.state.map.level) == (17, feature_levels.PROGRAM)
 
 
 def test_it_has_subscriptions_groups_and_contexts(store: rewind.Store) -> None:

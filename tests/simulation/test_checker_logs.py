@@ -22,7 +22,7 @@ from rewind import AppendResult, Event, NewEvent, OutcomeUnknown, StorageFull, W
 from rewind.tokens import Origin
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
-from rewind_cluster.records import RecordKind, Run, pack_record, pack_run
+from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_run
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.dump import dump
 from rewind_node.storage.memory_engine import MemoryEngine
@@ -49,11 +49,16 @@ def fill(store: Store) -> None:
     """Store four entries of partition 1: a session, one event, a run of two appends, and one event of another run."""
     bodies = [
         (pack_record(RecordKind.SESSION, ()), 0, 0, 0),
-        (pack_run(Run(1, 1, 1, 0, ["a"], [1], None, None), columns(EVENTS[:1])), 1, 1, 700),
-        (pack_run(Run(1, 2, 1, 0, ["a", "b", "a"], [2, 1, 3], [1, 2, 1], [2, 1]), columns(EVENTS[1:5])), 4, 2, 900),
+        (pack_run(RecordBatch(1, 1, 1, 0, ["a"], [1], None, None), columns(EVENTS[:1])), 1, 1, 700),
         (
-            pack_run(Run(1, 4, 1, 0, ["b"], [3], None, None), columns(EVENTS[5:6]))
-            + pack_run(Run(9, 7, 1, 1, ["c"], [1], None, None), columns(EVENTS[6:])),
+            pack_run(RecordBatch(1, 2, 1, 0, ["a", "b", "a"], [2, 1, 3], [1, 2, 1], [2, 1]), columns(EVENTS[1:5])),
+            4,
+            2,
+            900,
+        ),
+        (
+            pack_run(RecordBatch(1, 4, 1, 0, ["b"], [3], None, None), columns(EVENTS[5:6]))
+            + pack_run(RecordBatch(9, 7, 1, 1, ["c"], [1], None, None), columns(EVENTS[6:])),
             2,
             6,
             1000,

@@ -17,7 +17,7 @@ from simulator.shrink import shrink
 from simulator.story import story
 
 from rewind.core.subscriptions import Feeds
-from rewind_cluster.raft import electorate
+from rewind_cluster.raft import voter_set
 from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
 
@@ -134,7 +134,7 @@ def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
 
 
 def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_shrinks(monkeypatch):
-    monkeypatch.setattr(electorate, "agreed_index", max)
+    monkeypatch.setattr(voter_set, "agreed_index", max)
     plan = forsaken_leaders()
     tries = iter(range(25))
 

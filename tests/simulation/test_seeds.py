@@ -8,7 +8,7 @@ from simulator.campaign import run_seed
 from simulator.faults.outages import OUTAGES
 from simulator.flavours import draw_plan
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 
 SEEDS = range(1, 201)
 SHORT_SEEDS = range(short_runs.FIRST_SEED, short_runs.FIRST_SEED + 100)
@@ -36,9 +36,9 @@ def test_every_promise_is_kept_in_short_runs(first: int) -> None:
 def test_most_seeds_run_the_current_product_with_all_its_features(seeds: range) -> None:
     plans = [draw_plan(seed) for seed in seeds]
 
-    first_levels = Counter(plan.shape.old_level if plan.shape.elastic else levels.FIRST for plan in plans)
+    first_levels = Counter(plan.shape.old_level if plan.shape.elastic else feature_levels.FIRST for plan in plans)
     assert first_levels[0] > len(plans) * 0.55
-    assert first_levels[levels.MARKS]
+    assert first_levels[feature_levels.MARKS]
     assert {plan.shape.zones for plan in plans} == {0, 2, 3}
     assert {operation.kind for plan in plans for operation in plan.operations} >= {"track", "mark", "delete"}
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from rewind.blocking.group import Delivery
-from rewind.core.group_deliveries import Deliveries
+from rewind.core.groups.deliveries import Deliveries
 from rewind.events import ANY, Event, NewEvent
 from rewind_cluster.group_messages import GROUP_WINDOW
 

@@ -4,10 +4,10 @@ from collections import Counter
 from random import Random
 from typing import Any
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Change, NodeState, Place, Settled
-from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster.control_records import Change, NodeState, PlacementChange, PlacementConverged
 from rewind_cluster.planning.layout import COPIES_IN_MAX, COPIES_OUT_MAX, Situation
 from rewind_cluster.planning.planner import next_changes
 from rewind_cluster.records import RecordKind, iterate_body
@@ -16,7 +16,7 @@ TERABYTE = 10**12
 STEPS_MAX = 5000  # of a run: ten times what any of these clusters needs
 
 
-def node(name: str, level: int = levels.PROGRAM, node_id: str = "", **labels: str) -> NodeInfo:
+def node(name: str, level: int = feature_levels.PROGRAM, node_id: str = "", **labels: str) -> NodeInfo:
     return NodeInfo(node_id or name, name, "h:1", "h:2", "h:3", labels, level)
 
 
@@ -24,7 +24,7 @@ class PlacedCluster:
     """Partition 0's log and map, and the state of the nodes as the controller sees it."""
 
     def __init__(self, *nodes: NodeInfo, partitions: int = 16, replicas: int = 3) -> None:
-        self.map = ClusterMap(Founding("cluster", partitions, replicas, nodes))
+        self.map = ClusterMap(BootstrapRecord("cluster", partitions, replicas, nodes))
         self.silent: dict[str, int] = {}
         self.unconfirmed: set[str] = set()
         self.cuts: set[tuple[str, str]] = set()
@@ -47,7 +47,7 @@ class PlacedCluster:
             self.map.apply(self.map.index + 1, RecordKind.NODE, [each.pack()])
 
     def settle(self, partition: int) -> None:
-        self.write(Settled(partition, self.map.placement(partition).index))
+        self.write(PlacementConverged(partition, self.map.placement(partition).index))
 
     @property
     def situation(self) -> Situation:
@@ -59,13 +59,13 @@ class PlacedCluster:
         """Let the controller make its next changes, and check the invariants of each."""
         changes = next_changes(self.situation)
         for change in changes:
-            if isinstance(change, Place):
+            if isinstance(change, PlacementChange):
                 self._check(change)
         if changes:
             self.write(*changes)
         return changes
 
-    def _check(self, place: Place) -> None:
+    def _check(self, place: PlacementChange) -> None:
         known = self.map.placement(place.partition).nodes
         added = set(place.nodes) - set(known)
         assert len(set(place.nodes)) == len(place.nodes)

@@ -2,7 +2,7 @@
 
 import msgpack
 
-from rewind_cluster.founding import NodeInfo
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.peer_messages import PEER_CODEC, PeerHello
 
 

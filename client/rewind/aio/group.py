@@ -18,13 +18,13 @@ from typing import Any, Self
 
 from rewind.aio.subscription import EVENTS_IN_A_ROW
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
-from rewind.core.group_claim import Claim, Held
-from rewind.core.group_deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
-from rewind.core.group_requests import Joining
-from rewind.core.inbox import check_poll
+from rewind.core.groups.claim import HeldEvent, PartitionClaim
+from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
+from rewind.core.groups.failures import check_reason
+from rewind.core.groups.requests import PendingMember
+from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
-from rewind.group_failures import check_reason
 
 WITHOUT_WAITING_US = 100_000  # that a consumer goes on while there are events: then other tasks have their turn
 
@@ -38,7 +38,9 @@ class Verdict(Awaitable[bool]):
 
     __slots__ = ("_changed", "_claim", "_deliveries", "_said_us", "_taken", "_wait_us")
 
-    def __init__(self, taken: bool, claim: Claim, deliveries: Deliveries, changed: asyncio.Event, wait_us: int) -> None:
+    def __init__(
+        self, taken: bool, claim: PartitionClaim, deliveries: Deliveries, changed: asyncio.Event, wait_us: int
+    ) -> None:
         self._wait_us = wait_us
         self._taken = taken
         self._claim = claim
@@ -79,7 +81,12 @@ class AsyncDelivery:
     __slots__ = ("_changed", "_deliveries", "_group", "_held", "_wait_us", "attempt", "event")
 
     def __init__(
-        self, group: object, deliveries: Deliveries, held: Held, changed: asyncio.Event, wait_us: int = VERDICT_WAIT_US
+        self,
+        group: object,
+        deliveries: Deliveries,
+        held: HeldEvent,
+        changed: asyncio.Event,
+        wait_us: int = VERDICT_WAIT_US,
     ) -> None:
         self._wait_us = wait_us
         self._group = group  # whose membership lasts for as long as anybody holds it, or an event of it
@@ -132,7 +139,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     ('OrderPlaced', 1, True)
     """
 
-    def __init__(self, engine: LoopEngine, joining: Joining, timeout_us: int) -> None:
+    def __init__(self, engine: LoopEngine, joining: PendingMember, timeout_us: int) -> None:
         self._engine = engine
         self._joining = joining
         self._timeout_us = timeout_us
@@ -190,7 +197,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 thread = engine.for_groups()
                 groups = thread.core.groups
                 leave = partial(thread.tell, partial(groups.abandon, self._deliveries))
-                self._deliveries.changed = _Bell(self._changed, leave).ring
+                self._deliveries.changed = _LoopNotifier(self._changed, leave).ring
                 self._deliveries.holder = weakref.ref(self, lambda _: leave())
                 thread.watch_over(self._deliveries, partial(groups.join, self._joining.membership(), self._deliveries))
                 self._joined = True  # last: what has failed is begun again
@@ -250,7 +257,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             raise self._deliveries.error
         return []
 
-    def _deliver(self, held: Held) -> AsyncDelivery:
+    def _deliver(self, held: HeldEvent) -> AsyncDelivery:
         # What is written because of the event is stamped after it, though another core writes it.
         self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
         return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
@@ -296,7 +303,7 @@ def _this_task() -> int | None:
         return None
 
 
-class _Bell:
+class _LoopNotifier:
     """Has the consumers on an event loop look again, whatever thread it rings in; `leave` is called if it has ended."""
 
     def __init__(self, changed: asyncio.Event, leave: Callable[[], None]) -> None:

@@ -8,8 +8,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from rewind.core.feed import Batch, Beginning, Tail
-from rewind.core.inbox import Inbox, check_poll
+from rewind.core.feed import Batch, StartPosition, SubscriptionState
+from rewind.core.receive_buffer import ReceiveBuffer, check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 from rewind.errors import Closed, InvalidArgument, RewindError
@@ -28,13 +28,13 @@ class AsyncSubscription(AsyncIterator[Event]):
     `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: LoopEngine, beginning: Beginning, timeout_us: int) -> None:
+    def __init__(self, engine: LoopEngine, beginning: StartPosition, timeout_us: int) -> None:
         self._timeout_us = timeout_us
         self._engine = engine
         self._beginning = beginning
         self._begun = asyncio.Lock()
-        self._tail: Tail | None = None
-        self._waiting: _Waiting | None = None
+        self._tail: SubscriptionState | None = None
+        self._waiting: _AsyncBuffer | None = None
         self._closed = False
         self._in_a_row = 0
 
@@ -65,7 +65,7 @@ class AsyncSubscription(AsyncIterator[Event]):
     ) -> None:
         await self.close()
 
-    async def _begin(self) -> "_Waiting | None":
+    async def _begin(self) -> "_AsyncBuffer | None":
         async with self._begun:
             if self._waiting is None and not self._closed:
                 self._engine.check_open()
@@ -80,8 +80,8 @@ class AsyncSubscription(AsyncIterator[Event]):
             return
         engine, feeds = self._engine, self._engine.core.feeds
         tail = self._beginning.tail()
-        inbox = Inbox(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
-        tail.consumer = waiting = _Waiting(inbox)
+        inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
+        tail.consumer = waiting = _AsyncBuffer(inbox)
         engine.watch_over(waiting, partial(feeds.add, tail))
         if tail.error is not None:  # the store has too many subscriptions
             raise tail.error
@@ -140,10 +140,10 @@ class AsyncSubscription(AsyncIterator[Event]):
             self._engine.tell(partial(self._engine.core.feeds.remove, self._tail))
 
 
-class _Waiting:
+class _AsyncBuffer:
     """An inbox that the engine fills and tasks empty."""
 
-    def __init__(self, inbox: Inbox) -> None:
+    def __init__(self, inbox: ReceiveBuffer) -> None:
         self.inbox = inbox
         self.holder: weakref.ref[AsyncSubscription] | None = None  # kept here: a finalizer would keep the whole store
         self._changed = asyncio.Event()

@@ -15,10 +15,9 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.connection_pool import ConnectionPool
-from rewind.bench.driver import LATE_MAX_S, Account, Driver, Operation
-from rewind.bench.sightings import Sightings
-from rewind.bench.tasks import AppendTask, Events, MixedTask
+from rewind.bench.driver import LATE_MAX_S, Account, ConnectionPool, Driver, Operation
+from rewind.bench.position_times import PositionTimes
+from rewind.bench.tasks import AppendTask, EventSpec, MixedTask
 from rewind.blocking.store import Store
 from rewind.errors import RewindError
 from rewind.events import ANY, NO_STREAM, AppendResult, NewEvent
@@ -36,7 +35,7 @@ READ_EVENTS_MAX = 100  # of a stream: its newest, as an application reads on fro
 class Appends:
     """Which streams come next, and where what was appended came to stand."""
 
-    def __init__(self, events: Events, sightings: Sightings | None = None) -> None:
+    def __init__(self, events: EventSpec, sightings: PositionTimes | None = None) -> None:
         self._events = events
         self._sightings = sightings
         # Random bytes: what is stored must not be easier to store than what people store.
@@ -113,9 +112,9 @@ class Submitting:
             self._appends.failed(stream)
 
 
-async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Account, Appends, Sightings]:
+async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Account, Appends, PositionTimes]:
     """Do the task."""
-    sightings = Sightings()
+    sightings = PositionTimes()
     appends = Appends(task.events, sightings if task.sightings else None)
     noting = task.sightings or task.events.expected == "exact"
     account = await Driver(task.pace).run(Submitting(stores, task.pace.in_flight, appends, noting=noting).operation)

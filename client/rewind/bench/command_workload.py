@@ -12,9 +12,8 @@ from itertools import cycle, islice
 from typing import Protocol
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.connection_pool import ConnectionPool
-from rewind.bench.driver import Account, Driver, Operation
-from rewind.bench.tasks import Events, Pace
+from rewind.bench.driver import Account, ConnectionPool, Driver, Operation
+from rewind.bench.tasks import EventSpec, Pace
 from rewind.events import NewEvent
 
 COMMAND = "command"
@@ -59,7 +58,7 @@ class Commands:
         self._data = b""
         self._idle: deque[tuple[str, int]] = deque()  # each stream with the version before its newest 20 events
 
-    async def fill(self, events: Events) -> None:
+    async def fill(self, events: EventSpec) -> None:
         """Create the streams."""
         self._data = os.urandom(events.event_bytes)
         numbers = iter(range(events.streams))

@@ -13,7 +13,7 @@ import click
 from rewind.bench import chart, report, workloads
 from rewind.bench.failover import SIGNALS, FailoverPlan
 from rewind.bench.failover import failover as lose_leaders
-from rewind.bench.figures import Findings, Run, findings_of
+from rewind.bench.figures import Findings, MeasuredRun, findings_of
 from rewind.bench.machine import look_at_machine
 from rewind.bench.plan import (
     CLIENTS_MAX,
@@ -213,7 +213,9 @@ def _settings(given: Mapping[str, Any]) -> dict[str, Any]:
     return {name.replace("_", "-"): value for name, value in given.items() if name != "chart"}
 
 
-def _measure(options: Options, workload: str, given: Mapping[str, Any], runs: Callable[[Bench], list[Run]]) -> int:
+def _measure(
+    options: Options, workload: str, given: Mapping[str, Any], runs: Callable[[Bench], list[MeasuredRun]]
+) -> int:
     settings = _settings(given)
 
     def work(bench: Bench, machine: str, warnings: Sequence[str]) -> Findings:

@@ -8,21 +8,22 @@ import asyncio
 import gc
 import selectors
 import time
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections import Counter, defaultdict, deque
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from functools import partial
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from rewind.bench.latencies import Latencies
 from rewind.bench.machine import anonymous_bytes
-from rewind.bench.tasks import Outcome, Pace
+from rewind.bench.tasks import Pace, TaskResult
 from rewind.errors import OutcomeUnknown, RewindError
 
 LATE_MAX_S = 1.0  # many times what a timer on a busy machine is late, and little beside any run
 GC_THRESHOLDS = (50_000, 20, 100)  # at its default of 700 objects it looks at each operation under way, and in vain
 
 Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]  # its kind, its events, and what begins it
+Connection = TypeVar("Connection")
 
 
 def calm_collector() -> None:
@@ -82,10 +83,10 @@ class Account:
         elif self._fatal is None:
             self._fatal = error
 
-    def outcome(self, cpu_before_s: float) -> Outcome:
+    def outcome(self, cpu_before_s: float) -> TaskResult:
         """Return the result of the task. `cpu_before_s`: this process's CPU time when the task arrived."""
         held = anonymous_bytes()
-        return Outcome(
+        return TaskResult(
             began_s=self.began_s,
             ended_s=self.ended_s,
             cpu_s=time.process_time() - cpu_before_s,
@@ -160,3 +161,17 @@ class Driver:
         delay_s = time_s - self._loop.time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
+
+
+class ConnectionPool(Generic[Connection]):
+    """Spreads a process's `in_flight` operations evenly over its connections. The driver never starts more."""
+
+    def __init__(self, connections: Sequence[Connection], in_flight: int) -> None:
+        self._free = deque(connections[slot % len(connections)] for slot in range(in_flight))
+
+    async def start(self, operation: Callable[[Connection], Awaitable[asyncio.Future[Any]]]) -> asyncio.Future[Any]:
+        """Start an operation on a connection with a free slot, and return the future of its result."""
+        connection = self._free.popleft()
+        future = await operation(connection)
+        future.add_done_callback(lambda _: self._free.append(connection))
+        return future

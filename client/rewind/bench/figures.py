@@ -13,7 +13,7 @@ from typing import Any
 
 from rewind.bench.latencies import Histogram, merged, total
 from rewind.bench.nodes import Usage
-from rewind.bench.tasks import Outcome
+from rewind.bench.tasks import TaskResult
 
 MIB = 1 << 20
 US = 1_000_000
@@ -22,14 +22,14 @@ UNSTABLE = 0.2  # runs that lie further apart than this share of their median ar
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class MeasuredRun:
     """One run: what the client processes told, and what local nodes had used before and after it.
 
     `more`: histograms that were made of several processes' tellings, by what they time; `notes`: counts, likewise.
     `event_bytes` is None where nothing was written.
     """
 
-    outcomes: Sequence[Outcome]
+    outcomes: Sequence[TaskResult]
     before: Usage
     after: Usage
     event_bytes: int | None = None
@@ -66,7 +66,7 @@ class Run:
         } | dict(self.more)
 
 
-def figures_of(run: Run) -> dict[str, float]:
+def figures_of(run: MeasuredRun) -> dict[str, float]:
     """Return the figures of one run, by name; what is not known is not in it."""
     figures: dict[str, float] = {"seconds": run.seconds}
     for kind, count in run.done.items():
@@ -80,7 +80,7 @@ def figures_of(run: Run) -> dict[str, float]:
     return figures | _costs(run) | _memory(run) | _disk(run) | {name: float(count) for name, count in run.notes.items()}
 
 
-def _costs(run: Run) -> dict[str, float]:
+def _costs(run: MeasuredRun) -> dict[str, float]:
     events = sum(run.events.values()) or sum(run.done.values())
     if not events:
         return {}
@@ -97,7 +97,7 @@ def _costs(run: Run) -> dict[str, float]:
     return costs
 
 
-def _memory(run: Run) -> dict[str, float]:
+def _memory(run: MeasuredRun) -> dict[str, float]:
     memory = {f"RssAnon of {name}, MiB": held / MIB for name, held in run.after.anonymous_bytes.items()}
     early, most = (
         max(held) for held in zip(*((each.early_bytes, each.most_bytes) for each in run.outcomes), strict=True)
@@ -108,7 +108,7 @@ def _memory(run: Run) -> dict[str, float]:
     return memory
 
 
-def _disk(run: Run) -> dict[str, float]:
+def _disk(run: MeasuredRun) -> dict[str, float]:
     written = run.events.get("append", 0) * (run.event_bytes or 0)
     if not written:
         return {}
@@ -167,7 +167,7 @@ GRAVE = ("lost", "doubled", "never delivered", "events missing")  # what no run 
 
 
 def findings_of(
-    workload: str, settings: Mapping[str, Any], machine: str, warnings: Sequence[str], runs: Sequence[Run]
+    workload: str, settings: Mapping[str, Any], machine: str, warnings: Sequence[str], runs: Sequence[MeasuredRun]
 ) -> Findings:
     """Return what runs found."""
     failures = sum((run.failures for run in runs), Counter[str]())

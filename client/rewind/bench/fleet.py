@@ -12,7 +12,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
-from rewind.bench.tasks import Outcome, Task, task_line
+from rewind.bench.tasks import Task, TaskResult, task_line
 from rewind.errors import RewindError
 
 PROGRAM = (sys.executable, "-P", "-m", "rewind.bench.worker")
@@ -52,9 +52,9 @@ class ClientProcess:
         """Wait until it says that it is ready."""
         self._hear("said")
 
-    def outcome(self) -> Outcome:
+    def outcome(self) -> TaskResult:
         """Wait for the outcome of its task."""
-        return Outcome(**self._hear("outcome"))
+        return TaskResult(**self._hear("outcome"))
 
     def _hear(self, what: str) -> Any:
         assert self._process.stdout is not None
@@ -109,7 +109,7 @@ class Fleet:
     ) -> None:
         self.end(END_PATIENCE_S if error is None else 0.0)
 
-    def do(self, tasks: Sequence[Task]) -> list[Outcome]:
+    def do(self, tasks: Sequence[Task]) -> list[TaskResult]:
         """Give each process its task and wait for all outcomes."""
         assert len(tasks) == len(self.processes)
         for process, task in zip(self.processes, tasks, strict=True):

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from uuid import uuid4
 
 from rewind.bench.fleet import BenchError
-from rewind.bench.tasks import Client, Events, Expected, Pace, Shell
+from rewind.bench.tasks import ClientSpec, EventSpec, Expected, Pace, Shell
 from rewind_cluster.names import APPEND_BYTES_MAX
 
 CONTEXT = "bench"  # where events of benchmarks go unless told otherwise: nothing of an application's stands there
@@ -25,10 +25,10 @@ class Where:
     timeout_s: float | None
     credentials: str | None = field(default=None, repr=False)
 
-    def client(self, *, paced: bool = False, connections: int = 1) -> Client:
+    def client(self, *, paced: bool = False, connections: int = 1) -> ClientSpec:
         """Return what client processes are told."""
         timeout_s = self.timeout_s or TIMEOUT_DEFAULT_S
-        return Client(self.servers, self.context or CONTEXT, timeout_s, paced, self.credentials, connections)
+        return ClientSpec(self.servers, self.context or CONTEXT, timeout_s, paced, self.credentials, connections)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +117,10 @@ class LoadPlan:
         appends = -(-(self.events or 0) // self.events_per_append)
         return appends // self.clients + (number < appends % self.clients)
 
-    def events_of(self, tag: str) -> Events:
+    def events_of(self, tag: str) -> EventSpec:
         """Return what one process appends."""
         streams = max(1, self.streams // self.clients)
-        return Events(tag, self.event_bytes, self.events_per_append, self.expected, streams)
+        return EventSpec(tag, self.event_bytes, self.events_per_append, self.expected, streams)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 import time
 
 from rewind.bench.machine import anonymous_bytes
-from rewind.bench.tasks import Outcome, ReadTask
+from rewind.bench.tasks import ReadTask, TaskResult
 from rewind.blocking.store import Store
 from rewind.events import Event
 from rewind.urls import Target
@@ -23,7 +23,7 @@ def decode(event: Event) -> int:
     return touch(event) + event.id.int + len(event.metadata) + event.time.year
 
 
-def read(target: Target, task: ReadTask) -> Outcome:
+def read(target: Target, task: ReadTask) -> TaskResult:
     """Do the task, through a blocking store of its own: connecting is not counted, memory is."""
     use = decode if task.decode else touch
     early = most = count = 0
@@ -41,7 +41,7 @@ def read(target: Target, task: ReadTask) -> Outcome:
                 most = max(most, held)
         ended_s, cpu_s = time.monotonic(), time.process_time() - cpu_s
     held = anonymous_bytes()
-    return Outcome(
+    return TaskResult(
         began_s=began_s,
         ended_s=ended_s,
         cpu_s=cpu_s,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.sightings import Sightings
+from rewind.bench.position_times import PositionTimes
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 from rewind.events import Event
@@ -28,7 +28,7 @@ class Listener:
     """Notes events as they come."""
 
     def __init__(self) -> None:
-        self.sightings = Sightings()
+        self.sightings = PositionTimes()
         self._seen: Heads = {}
 
     def accept(self, event: Event) -> None:

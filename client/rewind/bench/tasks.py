@@ -1,8 +1,8 @@
 """What client processes are told and what they tell, as lines of JSON.
 
-A process is first told its `Client`, connects, and says that it is ready. Then it is given one task after the other and
-answers each with an `Outcome`, or with an error in one line. All times are the machine's monotonic clock in seconds,
-which its processes share, so a task's `begin_s` lets all of them begin together.
+A process is first told its `ClientSpec`, connects, and says that it is ready. Then it is given one task after the other
+and answers each with a `TaskResult`, or with an error in one line. All times are the machine's monotonic clock in
+seconds, which its processes share, so a task's `begin_s` lets all of them begin together.
 """
 
 import json
@@ -19,7 +19,7 @@ Shell = Literal["asyncio", "blocking"]
 
 
 @dataclass(frozen=True, slots=True)
-class Client:
+class ClientSpec:
     """Whom a client process talks to. `paced`: its tasks keep a rate, so its timers must be finer than usual."""
 
     servers: str
@@ -67,7 +67,7 @@ class Pace:
 
 
 @dataclass(frozen=True, slots=True)
-class Events:
+class EventSpec:
     """Which events are appended: their size, how many an append, what it expects, and to which streams.
 
     `expected`: `none`: each append begins a new stream; `any`: to `streams` in turn; `exact`: the same, each with its
@@ -89,7 +89,7 @@ class AppendTask:
     """
 
     pace: Pace
-    events: Events
+    events: EventSpec
     shell: Shell = "asyncio"
     sightings: bool = False
 
@@ -99,7 +99,7 @@ class MixedTask:
     """Append and read streams back, so many reads in a hundred operations."""
 
     pace: Pace
-    events: Events
+    events: EventSpec
     reads_percent: float
     seed: int
 
@@ -108,7 +108,7 @@ class MixedTask:
 class FillTask:
     """Create the streams that later command tasks use."""
 
-    events: Events
+    events: EventSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,11 +144,11 @@ TASKS: dict[str, type[Any]] = {
     "read": ReadTask,
     "subscribe": SubscribeTask,
 }
-PARTS: dict[str, type[Any]] = {"pace": Pace, "events": Events}  # the fields of tasks that are objects themselves
+PARTS: dict[str, type[Any]] = {"pace": Pace, "events": EventSpec}  # the fields of tasks that are objects themselves
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class TaskResult:
     """What a client process did. `done`: acknowledged appends and answered reads, by kind; `events`: theirs.
 
     `latencies`: histograms, encoded, by kind. `failures`: how often what went wrong. `not_begun`: operations that a

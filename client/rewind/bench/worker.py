@@ -1,6 +1,6 @@
 """`python -m rewind.bench.worker`: one client process of a benchmark.
 
-It is told and tells line by line, see `rewind.bench.tasks` and `rewind.bench.talking`.
+It is told and tells line by line, see `rewind.bench.tasks` and `rewind.bench.worker_channel`.
 """
 
 import asyncio
@@ -18,18 +18,18 @@ from rewind.bench.driver import Account, calm_collector, paced_loop
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.reading import read
 from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_blocking
-from rewind.bench.talking import Lines, first_line, serve, tell_outcome, tell_ready
 from rewind.bench.tasks import (
     AppendTask,
-    Client,
+    ClientSpec,
     CommandTask,
     FillTask,
     MixedTask,
-    Outcome,
     ReadTask,
     SubscribeTask,
+    TaskResult,
     parse_task,
 )
+from rewind.bench.worker_channel import Lines, first_line, serve, tell_outcome, tell_ready
 from rewind.blocking.store import Store
 from rewind.urls import Target
 
@@ -38,14 +38,14 @@ SELECT_CONNECTIONS_MAX = 8  # `select` takes only descriptors below 1,024, and a
 
 def main() -> None:
     """Run until standard input ends."""
-    client = Client(**json.loads(first_line()))
+    client = ClientSpec(**json.loads(first_line()))
     calm_collector()
     is_paced = client.paced and client.connections <= SELECT_CONNECTIONS_MAX
     with asyncio.Runner(loop_factory=paced_loop if is_paced else asyncio.SelectorEventLoop) as runner:
         runner.run(serve(partial(_work, client)))
 
 
-async def _work(client: Client, lines: Lines) -> None:
+async def _work(client: ClientSpec, lines: Lines) -> None:
     target = client.target
     async with AsyncExitStack() as stack:
         stores = [await stack.enter_async_context(Connecting(target)) for _ in range(client.connections)]
@@ -65,7 +65,7 @@ async def _work(client: Client, lines: Lines) -> None:
 
 async def _do(
     task: AppendTask | MixedTask | ReadTask | SubscribeTask, stores: Sequence[AsyncStore], target: Target, lines: Lines
-) -> Outcome:
+) -> TaskResult:
     cpu_s = time.process_time()
     match task:
         case AppendTask():
@@ -85,7 +85,7 @@ async def _do(
             return await _listen(task, stores[0], target, lines)
 
 
-async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> Outcome:
+async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> TaskResult:
     began_s, cpu_s = time.monotonic(), time.process_time()
 
     async def told() -> Heads:
@@ -96,7 +96,7 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
     else:
         listener = await subscribe_blocking(target, tell_ready, told, from_leaders=task.from_leaders)
     held = anonymous_bytes()
-    return Outcome(
+    return TaskResult(
         began_s=began_s,
         ended_s=time.monotonic(),
         cpu_s=time.process_time() - cpu_s,
@@ -109,7 +109,7 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
     )
 
 
-def _outcome(account: Account, cpu_s: float, heads: Heads, sightings: dict[str, list[str]]) -> Outcome:
+def _outcome(account: Account, cpu_s: float, heads: Heads, sightings: dict[str, list[str]]) -> TaskResult:
     by_name = {str(partition): head for partition, head in heads.items()}
     return replace(account.outcome(cpu_s), heads=by_name, sightings=sightings)
 

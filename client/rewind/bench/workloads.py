@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
-from rewind.bench.figures import RATE, Run, figures_of
+from rewind.bench.figures import RATE, MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, ClientProcess, Fleet, soon
 from rewind.bench.nodes import LocalNode, local_nodes, usage_of
 from rewind.bench.plan import CONTEXT, LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Where, new_tag
-from rewind.bench.sightings import decoded, delays
-from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, Outcome, ReadTask, SubscribeTask, Task
+from rewind.bench.position_times import decoded, delays
+from rewind.bench.tasks import AppendTask, CommandTask, FillTask, MixedTask, ReadTask, SubscribeTask, Task, TaskResult
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 
@@ -27,7 +27,7 @@ class Bench:
     runs: Runs
     say: Say
 
-    def measure(self, once: Callable[[], Run]) -> list[Run]:
+    def measure(self, once: Callable[[], MeasuredRun]) -> list[MeasuredRun]:
         """Do it as often as asked; say how each run went."""
         found = []
         for number in range(1, self.runs.count + 1):
@@ -49,7 +49,7 @@ def opened(where: Where, runs: Runs, say: Say) -> Iterator[Bench]:
         yield Bench(where, store, local_nodes(store.status()), runs, say)
 
 
-def append(bench: Bench, plan: LoadPlan) -> list[Run]:
+def append(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
     """Append as planned."""
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
@@ -62,7 +62,7 @@ def append(bench: Bench, plan: LoadPlan) -> list[Run]:
     return _load(bench, plan, tasks)
 
 
-def mixed(bench: Bench, plan: MixedPlan) -> list[Run]:
+def mixed(bench: Bench, plan: MixedPlan) -> list[MeasuredRun]:
     """Append and read back as planned."""
     load = plan.load
 
@@ -78,7 +78,7 @@ def mixed(bench: Bench, plan: MixedPlan) -> list[Run]:
     return _load(bench, load, tasks)
 
 
-def command(bench: Bench, plan: LoadPlan) -> list[Run]:
+def command(bench: Bench, plan: LoadPlan) -> list[MeasuredRun]:
     """Fill the streams, then run commands on them as planned."""
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
@@ -96,16 +96,16 @@ def _clients(bench: Bench, plan: LoadPlan) -> Fleet:
 
 def _load(
     bench: Bench, plan: LoadPlan, tasks: Callable[[float, float | None], list[Task]], fill: Sequence[Task] = ()
-) -> list[Run]:
+) -> list[MeasuredRun]:
     with _clients(bench, plan) as fleet:
         if fill:
             fleet.prepare(fill)
         _warm_up(bench, fleet, tasks)
 
-        def once() -> Run:
+        def once() -> MeasuredRun:
             before = usage_of(bench.nodes)
             outcomes = fleet.do(tasks(soon(), None))
-            return Run(outcomes, before, usage_of(bench.nodes), plan.event_bytes)
+            return MeasuredRun(outcomes, before, usage_of(bench.nodes), plan.event_bytes)
 
         return bench.measure(once)
 
@@ -117,23 +117,25 @@ def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], 
         fleet.do(tasks(soon(), bench.runs.warm_up_s))
 
 
-def read(bench: Bench, plan: ReadPlan) -> list[Run]:
+def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
     """Read as planned, after the events that are missing were appended. Each run has processes of its own."""
     _fill(bench, plan)
     if bench.runs.warm_up_s > 0:
         bench.say("warming up with one read")
         _read_once(bench, plan)
 
-    def once() -> Run:
+    def once() -> MeasuredRun:
         before = usage_of(bench.nodes)
         outcomes = _read_once(bench, plan)
         missing = sum(plan.events - each.events["read"] for each in outcomes)
-        return Run(outcomes, before, usage_of(bench.nodes), notes={"events missing": missing} if missing else {})
+        return MeasuredRun(
+            outcomes, before, usage_of(bench.nodes), notes={"events missing": missing} if missing else {}
+        )
 
     return bench.measure(once)
 
 
-def _read_once(bench: Bench, plan: ReadPlan) -> list[Outcome]:
+def _read_once(bench: Bench, plan: ReadPlan) -> list[TaskResult]:
     with Fleet(bench.where.client().line(), plan.clients) as fleet:
         return fleet.do([ReadTask(soon(), plan.events, plan.decode)] * plan.clients)
 
@@ -168,7 +170,7 @@ def count_events(store: Store) -> int:
     return sum(int(place.partition(":")[2]) for place in places.split(",") if place)
 
 
-def subscribe(bench: Bench, plan: SubscribePlan) -> list[Run]:
+def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
     """Append as planned while one more process subscribes, and hold what one was told against what the other saw."""
     load = plan.load
 
@@ -186,18 +188,18 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[Run]:
         (listener,) = listeners.processes
         _warm_up(bench, fleet, tasks)
 
-        def once() -> Run:
+        def once() -> MeasuredRun:
             listener.give(SubscribeTask(plan.shell, plan.from_leaders))
             listener.wait_ready()
             before = usage_of(bench.nodes)
             outcomes = fleet.do(tasks(soon(), None))
-            run = Run(outcomes, before, usage_of(bench.nodes), load.event_bytes)
+            run = MeasuredRun(outcomes, before, usage_of(bench.nodes), load.event_bytes)
             return _delivered(run, _stop(listener, outcomes))
 
         return bench.measure(once)
 
 
-def _stop(listener: ClientProcess, outcomes: Sequence[Outcome]) -> Outcome:
+def _stop(listener: ClientProcess, outcomes: Sequence[TaskResult]) -> TaskResult:
     """Tell a listener up to where events were acknowledged, and return what it saw up to there."""
     heads: dict[str, int] = {}
     for outcome in outcomes:
@@ -207,7 +209,7 @@ def _stop(listener: ClientProcess, outcomes: Sequence[Outcome]) -> Outcome:
     return listener.outcome()
 
 
-def _delivered(run: Run, heard: Outcome) -> Run:
+def _delivered(run: MeasuredRun, heard: TaskResult) -> MeasuredRun:
     """Return the run with how soon the listener had what the others were told of; what it used counts, too."""
     acknowledged: dict[tuple[int, int], float] = {}
     for outcome in run.outcomes:

@@ -9,12 +9,12 @@ from types import TracebackType
 from typing import Self
 
 from rewind.arguments import RETRY_AFTER_S, check_retry_after, check_timeout
-from rewind.core.group_claim import Held
-from rewind.core.group_deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
-from rewind.core.group_requests import Membership
-from rewind.core.inbox import check_poll
+from rewind.core.groups.claim import HeldEvent
+from rewind.core.groups.deliveries import JOIN_WAIT_US, VERDICT_WAIT_US, Deliveries
+from rewind.core.groups.failures import check_reason
+from rewind.core.groups.requests import MemberSpec
+from rewind.core.receive_buffer import check_poll
 from rewind.engine.thread import Engine, now_us
-from rewind.group_failures import check_reason
 
 
 class Delivery:
@@ -28,7 +28,7 @@ class Delivery:
 
     __slots__ = ("_deliveries", "_group", "_held", "attempt", "event")
 
-    def __init__(self, group: object, deliveries: Deliveries, held: Held) -> None:
+    def __init__(self, group: object, deliveries: Deliveries, held: HeldEvent) -> None:
         self._group = group  # whose membership lasts for as long as anybody holds it, or an event of it
         self.event = held.event
         self.attempt = held.attempts + 1
@@ -75,7 +75,7 @@ class Group(Iterator[Delivery]):
     ('OrderPlaced', 1, 2, True, True)
     """
 
-    def __init__(self, engine: Engine, who: Membership, timeout_us: int, join_timeout_us: int) -> None:
+    def __init__(self, engine: Engine, who: MemberSpec, timeout_us: int, join_timeout_us: int) -> None:
         self._engine = engine
         self._who = who
         self._timeout_us = timeout_us

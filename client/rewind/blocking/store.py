@@ -12,12 +12,12 @@ from rewind.blocking.group import Group
 from rewind.blocking.readers import ContextReader, EventReader, NameReader
 from rewind.blocking.subscription import Subscription
 from rewind.core import request_types
-from rewind.core.feed import Beginning, Now
+from rewind.core.feed import Now, StartPosition
 from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
+from rewind.engine.deduplication import this_caller
 from rewind.engine.group_admin import Chosen, GroupAdmin, run
 from rewind.engine.ownership import NOT_PICKLED, Ownership
-from rewind.engine.repeats import this_caller
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import ANY, AppendResult, Context
@@ -359,7 +359,7 @@ class Store:
         self._engine.check_open()
         return self._subscribe(self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders))
 
-    def _subscribe(self, beginning: Beginning) -> Subscription:
+    def _subscribe(self, beginning: StartPosition) -> Subscription:
         deadline_us = now_us() + beginning.timeout_us
         for partition, newest in self._engine.ask_all(beginning.wanted()):
             beginning.accept(partition, newest)

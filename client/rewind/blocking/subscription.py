@@ -7,8 +7,8 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
-from rewind.core.feed import Batch, Tail
-from rewind.core.inbox import Inbox, check_poll
+from rewind.core.feed import Batch, SubscriptionState
+from rewind.core.receive_buffer import ReceiveBuffer, check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -23,12 +23,12 @@ class Subscription(Iterator[Event]):
     `Store.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: Engine, tail: Tail, timeout_us: int) -> None:
+    def __init__(self, engine: Engine, tail: SubscriptionState, timeout_us: int) -> None:
         self._engine = engine
         self._timeout_us = timeout_us
         feeds = engine.core.feeds
-        inbox = Inbox(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
-        self._waiting = _Waiting(inbox)
+        inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
+        self._waiting = _BlockingBuffer(inbox)
         tail.consumer = self._waiting
         engine.watch_over(self._waiting, partial(feeds.add, tail))
         # Also once nobody holds the subscription any more: who leaves its loop by `break` may never close it.
@@ -99,10 +99,10 @@ class Subscription(Iterator[Event]):
             self._leave()
 
 
-class _Waiting:
+class _BlockingBuffer:
     """An inbox that is filled by one thread and emptied by others, and looked at only while neither is at it."""
 
-    def __init__(self, inbox: Inbox) -> None:
+    def __init__(self, inbox: ReceiveBuffer) -> None:
         self._inbox = inbox
         self._changed = threading.Condition()
 

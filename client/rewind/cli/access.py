@@ -14,26 +14,26 @@ from typing import Any
 
 import click
 
-from rewind.cli.cluster_operator import ClusterOperator, Operation, Plan
+from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, shown_text, text_table
 from rewind.credentials import VARIABLE, file_text
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
-from rewind_cluster.access.grants import Grant, Right
+from rewind_cluster.access.grants import Grant, Permission
 from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.access.operations import KEYS_MAX
 from rewind_cluster.access.users import token_digest
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.planning.obstacles import shown_age
+from rewind_cluster.formatting import shown_age
 
 PREFIX = "rewind_"  # of a token, so that secret scanners recognise a leaked one
 TOKEN_BYTES = 32
 RIGHTS = {
-    Right.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
-    Right.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
-    Right.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
-    Right.ADMINISTER: ("CONTEXT", "All in the context; with '*' also users and nodes."),
+    Permission.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
+    Permission.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
+    Permission.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
+    Permission.ADMINISTER: ("CONTEXT", "All in the context; with '*' also users and nodes."),
 }
 
 _file_option = click.option(
@@ -47,7 +47,7 @@ def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def with_grants(*given: Any, **named: Any) -> None:
         try:
-            grants = [Grant.parse(f"{right} {names}") for right in Right for names in named.pop(right)]
+            grants = [Grant.parse(f"{right} {names}") for right in Permission for names in named.pop(right)]
         except InvalidArgumentError as error:
             raise click.UsageError(str(error)) from None
         command(*given, grants=",".join(map(str, grants)), **named)
@@ -292,7 +292,7 @@ def list_tokens(options: Options) -> None:
 # ── requests and output ──────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def ask(options: Options, verb: str, *, dry_run: bool = False, **arguments: str) -> Plan:
+def ask(options: Options, verb: str, *, dry_run: bool = False, **arguments: str) -> OperationPlan:
     """Return the cluster's answer to an operation."""
     with ClusterOperator(options.target) as operator:
         return operator.operate(Operation(verb, arguments), dry_run=dry_run)
@@ -308,7 +308,7 @@ def change(options: Options, verb: str, done: str, **arguments: str) -> None:
     tell(options, ask(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
 
 
-def tell(options: Options, plan: Plan, done: str, **fields: str) -> None:
+def tell(options: Options, plan: OperationPlan, done: str, **fields: str) -> None:
     """Say that something is done, and which nodes do not know of it yet; as JSON its `fields`."""
     if options.as_json:
         print_json({**fields, "away": plan.result["away"]})

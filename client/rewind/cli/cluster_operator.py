@@ -9,9 +9,9 @@ from typing import Any
 
 from rewind.blocking.store import Store
 from rewind.core.request_types import get_status
-from rewind.core.requests import Kind, Place, Request
+from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.errors import DeadlineExceeded, InvalidArgument
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_cluster.wire import Frame
@@ -30,7 +30,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class OperationPlan:
     """What follows from an operation: lines for people, and the same for programs."""
 
     lines: list[str]
@@ -55,7 +55,7 @@ class ClusterOperator(Store):
             if told is not None and "map_index" in told:
                 return list(told["nodes"])
             if told is not None:
-                row.update(level=levels.FIRST, version="0.1")
+                row.update(level=feature_levels.FIRST, version="0.1")
         return rows
 
     def health(self, timeout: float | None = None) -> Status:
@@ -63,7 +63,7 @@ class ClusterOperator(Store):
         status: Status = dict(self.status(timeout=timeout))
         if "well" not in status:
             for row in status["nodes"]:
-                may_know = row["state"] == "up" and row.get("level", levels.V0_3) >= levels.V0_3
+                may_know = row["state"] == "up" and row.get("level", feature_levels.V0_3) >= feature_levels.V0_3
                 if may_know and (other := self._status_of(row["id"])) is not None and "well" in other:
                     return other
         return status
@@ -76,12 +76,12 @@ class ClusterOperator(Store):
         except DeadlineExceeded:
             return None
 
-    def operate(self, operation: Operation, *, dry_run: bool) -> Plan:
+    def operate(self, operation: Operation, *, dry_run: bool) -> OperationPlan:
         """Have an operation begin, or with `dry_run` only be told what would follow."""
         _check_leader(dict(self.status()))
         request = _operate(operation, self._calls.timeout_us, dry_run=dry_run)
         try:
-            plan: Plan = self._engine.ask(request)
+            plan: OperationPlan = self._engine.ask(request)
         except InvalidArgument:
             assert request.last_refusal is not None
             raise InvalidArgument(request.last_refusal.text) from None  # it says all that there is to say
@@ -98,8 +98,8 @@ def _counts(status: Status, name: str) -> dict[str, int]:
 
 
 def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request:
-    def take(message: OperateDone, _: Sequence[Frame]) -> Plan:
-        return Plan([str(line) for line in message.lines], message.result)
+    def take(message: OperateDone, _: Sequence[Frame]) -> OperationPlan:
+        return OperationPlan([str(line) for line in message.lines], message.result)
 
     return Request(
         f"asking for `{operation.verb}`",
@@ -107,8 +107,8 @@ def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request
         lambda number, deadline_us: Operate(number, operation.verb, dict(operation.arguments), dry_run, deadline_us),
         OperateDone,
         take,
-        place=Place.LEADER,
-        kind=Kind.READ if dry_run else Kind.WRITE,
+        place=RequestTarget.LEADER,
+        kind=RequestKind.READ if dry_run else RequestKind.WRITE,
     )
 
 
@@ -117,5 +117,5 @@ def _check_leader(status: Status) -> None:
     nodes = {node["name"]: node for node in status["nodes"]}
     leader = next((row["leader"] for row in status["partitions"] if row["partition"] == CONTROL), None)
     for name in (status.get("node"), leader):  # who was asked tells no levels if it has the first one
-        if name in nodes and nodes[name].get("level", levels.FIRST) < levels.PLACES:
+        if name in nodes and nodes[name].get("level", feature_levels.FIRST) < feature_levels.PLACES:
             raise InvalidArgument(f"{name} runs an older version, which cannot do this: upgrade it first")

@@ -23,7 +23,7 @@ UNLIKE = (
 SHOWN = ("checkpoint", "lag", "waiting", "parked", "replaying")  # to people: what they may have to act on
 
 
-class PlaceType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
+class PositionType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
     """A partition and a position in it."""
 
     name = "place"
@@ -162,7 +162,7 @@ def _parked_line(each: ParkedEvent) -> str:
 
 @group.command("replay")
 @click.argument("name")
-@click.argument("places", nargs=-1, type=PlaceType(), metavar="[PARTITION:POSITION]...")
+@click.argument("places", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
 @pass_options
 def replay(options: Options, name: str, places: Sequence[tuple[int, int]]) -> None:
     """Deliver parked events of the group NAME again.
@@ -176,7 +176,7 @@ def replay(options: Options, name: str, places: Sequence[tuple[int, int]]) -> No
 
 @group.command("discard")
 @click.argument("name")
-@click.argument("places", nargs=-1, type=PlaceType(), metavar="[PARTITION:POSITION]...")
+@click.argument("places", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
 @click.option("--all", "everything", is_flag=True, help="All parked events.")
 @pass_options
 def discard(options: Options, name: str, places: Sequence[tuple[int, int]], everything: bool) -> None:

@@ -12,8 +12,8 @@ from rewind.cli.cluster_operator import ClusterOperator, Operation, Status
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
-from rewind.cli.sizes import size_text
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.formatting import shown_bytes
 
 COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
@@ -55,7 +55,7 @@ def _cells(row: dict[str, Any]) -> list[str]:
         str(row.get("labels", {}).get("zone", "-")),
         str(row["leads"]),
         str(row["replicas"]),
-        *("-" if row.get("level") == levels.FIRST else size_text(row.get(key)) for key in ("bytes", "room")),
+        *("-" if row.get("level") == feature_levels.FIRST else shown_bytes(row.get(key)) for key in ("bytes", "room")),
         str(row.get("version") or "?"),
     ]
 

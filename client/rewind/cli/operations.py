@@ -13,7 +13,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from rewind.cli.cluster_operator import ClusterOperator, Operation, Plan, Status
+from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan, Status
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import shown_text
 from rewind.cli.terminal import EscapingConsole
@@ -50,7 +50,7 @@ def operate(options: Options, asked: Operation, until: Until, *, dry_run: bool, 
         return _wait(operator, plan.result["map_index"], until) if wait and not dry_run else 0
 
 
-def _print_plan(options: Options, asked: Operation, plan: Plan, *, dry_run: bool, hint: bool) -> None:
+def _print_plan(options: Options, asked: Operation, plan: OperationPlan, *, dry_run: bool, hint: bool) -> None:
     if options.as_json:
         print_json({"operation": asked.verb, **asked.arguments, "dry_run": dry_run, "lines": plan.lines, **plan.result})
         return

@@ -19,13 +19,13 @@ from rewind.cli.access import token, unsecure, user
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.groups import group
+from rewind.cli.import_export import export, import_events
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
 from rewind.cli.partitions import balance, partition
 from rewind.cli.settings import settings
 from rewind.cli.status import status
 from rewind.cli.terminal import escaped_output
-from rewind.cli.transfer import export, import_events
 from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target

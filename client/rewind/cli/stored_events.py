@@ -16,7 +16,7 @@ from rewind.events import Event
 KEPT_EVENTS_MAX = 65_536  # sixteen partitions, whose chunks of 4,096 events come in turn
 KEPT_BYTES_MAX = 32 * 1024 * 1024  # of their data
 
-Place = tuple[str, int]  # a stream and a version
+StreamVersion = tuple[str, int]  # a stream and a version
 
 T = TypeVar("T")
 
@@ -30,11 +30,11 @@ class StoredEvents:
         self._check_patience = check_patience
         self._context: AsyncIterator[Event] | None = None  # most imports meet nothing
         self._reading = asyncio.Lock()
-        self._kept: dict[Place, Event] = {}
+        self._kept: dict[StreamVersion, Event] = {}
         self._kept_bytes = 0
         self._goes_on = True
 
-    async def find(self, places: Sequence[Place]) -> dict[Place, Event]:
+    async def find(self, places: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
         """Return the events at these places. The versions of a stream stand together, ascending."""
         async with self._reading:
             found = {place: event for place in places if (event := await self._next(place)) is not None}
@@ -46,7 +46,7 @@ class StoredEvents:
             found.update(((event.stream, event.version), event) for event in events)
         return found
 
-    async def _next(self, place: Place) -> Event | None:
+    async def _next(self, place: StreamVersion) -> Event | None:
         """Read on to an event. Return None if it is not found before too many others are kept."""
         if self._context is None:
             self._context = self._store.read_all(timeout=self._timeout_s)

@@ -34,7 +34,7 @@ Same = tuple[tuple[str, int, tuple[int, ...]], ...]  # of each part: stream, exp
 
 
 @dataclass(eq=False, frozen=True, slots=True)
-class Attempt:
+class AppendAttempt:
     """An append whose outcome is unknown, as it was sent. `given` keeps its events alive, and so their identities."""
 
     caller: ref[object]
@@ -46,7 +46,7 @@ class Attempt:
     size: int
 
 
-class Recogniser(Protocol):
+class Deduplicator(Protocol):
     """Who knows an append again that is made once more."""
 
     def told(self, append: "Append", caller: object) -> None:
@@ -90,7 +90,7 @@ class Append(Call):
         given: NewEvent | tuple[Given, ...] = (),
     ) -> None:
         self.future = self.told = self.result = self.error = self.trace = None
-        self.asker: tuple[Recogniser, object] | None = (
+        self.asker: tuple[Deduplicator, object] | None = (
             None  # of one with a future: who is to know it again, and from whom
         )
         self.timeout_us = timeout_us
@@ -104,7 +104,7 @@ class Append(Call):
         self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given
-        self.repeats: Attempt | None = None  # the one before, whose outcome its caller was told is unknown
+        self.repeats: AppendAttempt | None = None  # the one before, whose outcome its caller was told is unknown
         self.sequence = 0
         self.open: tuple[int, ...] = ()  # epochs of the copies that may have been taken
         self.refusal: tuple[int, str] | None = None  # code and text of the last one

@@ -12,7 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from rewind.core.requests import Request
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import CLIENT_CODEC, PING_INTERVAL_US, PINGS_MISSED_MAX, Hello, Ping, Pong, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
 
@@ -61,7 +61,7 @@ class Connection:
         self.node_id = ""
         self.name = ""
         self.refusal_code = ""  # of the last refusal
-        self.level = levels.FIRST  # that the node's program knows
+        self.level = feature_levels.FIRST  # that the node's program knows
         self.refusal = ""
         self.obstacle = ""  # why it cannot be made, as far as is known
         self.rebuff: tuple[type[RewindError], str] | None = None  # why it does not get in, and as which error

@@ -12,12 +12,12 @@ from itertools import count
 from msgspec import Struct
 
 from rewind.core.connection import TRAFFIC_US, Connection, Phase, Traffic
-from rewind.core.feed import Batch, Tail
+from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.keychain import Keychain
-from rewind.core.requests import Call, Kind
+from rewind.core.requests import Call, RequestKind
 from rewind.core.routing import Routing
 from rewind.errors import AccessDenied, RewindError, Unavailable
-from rewind_cluster.access.dialling import Rebuff
+from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.client_messages import Refused, Welcome
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.wire import Frame
@@ -39,7 +39,7 @@ class Work(Struct):
     send: list[tuple[str, list[tuple[Frame, ...]]]] = []
     completed: list[Call] = []
     batches: list[Batch] = []
-    ended: list[Tail] = []
+    ended: list[SubscriptionState] = []
 
 
 class Connections:
@@ -93,7 +93,7 @@ class Connections:
         lingering = {
             address
             for address in unwanted.intersection(self._seeds)
-            if any(request.kind is Kind.WRITE for request in self.by_address[address].requests.values())
+            if any(request.kind is RequestKind.WRITE for request in self.by_address[address].requests.values())
         }
         self._has_lingering = bool(lingering)
         for address in sorted(unwanted - lingering):
@@ -195,11 +195,11 @@ class Connections:
 
     # ── not getting in ──────────────────────────────────────────────────────────────────────────────────────────────
 
-    def rebuffed(self, connection: Connection, rebuff: Rebuff | None) -> bool:
+    def rebuffed(self, connection: Connection, rebuff: HandshakeFailure | None) -> bool:
         """Take in why a node does not let this client in, None if that is not known; return whether it is news."""
         before, connection.rebuff = connection.rebuff, None
         if rebuff is not None:
-            error = Unavailable if rebuff is Rebuff.FOREIGN else AccessDenied
+            error = Unavailable if rebuff is HandshakeFailure.FOREIGN else AccessDenied
             connection.rebuff = error, self._keychain.explain(connection.address, rebuff)
             if connection.rebuff != before and self.cluster_id and self.shut_out() is None:
                 logger.warning("%s; going on with the other nodes", connection.trouble)
@@ -211,7 +211,7 @@ class Connections:
             connection.suspect = not self._keychain.is_consent(message.consent, self._client_id)
             if connection.suspect:
                 connection.refused("", now_us)
-                self.rebuffed(connection, Rebuff.PLAIN)
+                self.rebuffed(connection, HandshakeFailure.PLAIN)
         return not connection.suspect or isinstance(message, Refused)
 
     def shut_out(self) -> tuple[type[RewindError], str] | None:

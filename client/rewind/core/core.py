@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from rewind.core.append import Append
 from rewind.core.connection import SILENCE_US, Connection, Phase, Traffic
 from rewind.core.connections import Connections, Work
-from rewind.core.group_member import Groups
+from rewind.core.groups.member import Groups
 from rewind.core.idempotency import IdempotentAppends
 from rewind.core.keychain import Keychain
 from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
@@ -23,7 +23,7 @@ from rewind.core.routing import Leader, Routing
 from rewind.core.subscriptions import Feeds
 from rewind.core.writers import Writers
 from rewind.errors import AccessDenied, Closed, ProtocolError, RewindError
-from rewind_cluster.access.dialling import Rebuff
+from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
     AppendsDone,
@@ -179,7 +179,7 @@ class Core:
         if connection is not None:
             connection.obstacle = why
 
-    def rebuffed(self, address: str, rebuff: Rebuff | None) -> bool:
+    def rebuffed(self, address: str, rebuff: HandshakeFailure | None) -> bool:
         """Take in why handshakes at `address` fail, None if that is not known; return whether `take` is due."""
         connection = self._connections.by_address.get(address)
         is_news = connection is not None and self._connections.rebuffed(connection, rebuff)
@@ -313,7 +313,7 @@ class Core:
         connection.refusal_code = code
         self._lose(connection)
         if code == "access" and self.keychain.said:
-            self._connections.rebuffed(connection, Rebuff.UNKNOWN_KEY)
+            self._connections.rebuffed(connection, HandshakeFailure.UNKNOWN_KEY)
         else:
             error = {"access": AccessDenied, "version": ProtocolError}.get(code)
             connection.rebuff = error and (error, f"{connection.address}: {connection.refusal}")

@@ -16,9 +16,9 @@ from functools import partial
 from operator import attrgetter
 from typing import Any, Protocol
 
-from rewind.core.feed import MESSAGE_BYTES, Batch, Tail
+from rewind.core.feed import MESSAGE_BYTES, Batch, SubscriptionState
 from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
-from rewind.core.request_types import Chunk, Range, View, get_position, read_chunk, read_range
+from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
 from rewind.core.requests import Request
 from rewind.core.retrying import PATIENCE_US
 from rewind.core.rows import EventList, Filter, Rows
@@ -41,13 +41,13 @@ Key = str | tuple[str, str | None]  # of the index: a stream, or a prefix and a 
 class Host(Protocol):
     """The part of `Feeds` that shared feeds use."""
 
-    def add(self, tail: Tail, now_us: int, /) -> None:
+    def add(self, tail: SubscriptionState, now_us: int, /) -> None:
         """Start a feed."""
 
-    def remove(self, tail: Tail, now_us: int, /) -> None:
+    def remove(self, tail: SubscriptionState, now_us: int, /) -> None:
         """Stop a feed."""
 
-    def fail(self, tail: Tail, error: RewindError) -> None:
+    def fail(self, tail: SubscriptionState, error: RewindError) -> None:
         """End a subscription with an error."""
 
     def deliver(self, batch: Batch) -> None:
@@ -91,7 +91,7 @@ class Follower:
 
     __slots__ = ("budget", "busy", "head", "held", "is_first", "partition", "shared", "tail", "through", "version")
 
-    def __init__(self, tail: Tail, partition: int, shared: "SharedFeed", budget: ReadBudget) -> None:
+    def __init__(self, tail: SubscriptionState, partition: int, shared: "SharedFeed", budget: ReadBudget) -> None:
         self.budget = budget
         self.tail = tail
         self.partition = partition
@@ -194,7 +194,9 @@ class SharedFeed:
     def __init__(self, source: Source, fanout: "Fanout", host: Host) -> None:
         self.source = source
         self.followers: dict[Follower, None] = {}
-        self.tail: Tail | None = None  # of the feed itself, which starts once the partition's newest position is known
+        self.tail: SubscriptionState | None = (
+            None  # of the feed itself, which starts once the partition's newest position is known
+        )
         self.published = 0  # any thread may read it
         self._fanout = fanout
         self._host = host
@@ -314,7 +316,9 @@ class SharedFeed:
         self._history_bytes_max = min(HISTORY_BYTES, first.tail.window)
         source = self.source
         positions = {source.partition: self._through}
-        self.tail = Tail(source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders)
+        self.tail = SubscriptionState(
+            source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
+        )
         self.tail.window = first.tail.window
         self.tail.consumer = self
         self._host.add(self.tail, now_us)
@@ -339,7 +343,9 @@ class SharedFeed:
         """Ask once for all new followers. Those that come meanwhile need a later answer."""
         asking, self._new = self._new, []
         self._is_asking = True
-        request = get_position(self.source.origin, self.source.partition, View(fresh=True, at_least=0), READ_TIMEOUT_US)
+        request = get_position(
+            self.source.origin, self.source.partition, ReadConsistency(fresh=True, at_least=0), READ_TIMEOUT_US
+        )
         self._fanout.ask(request, partial(self._head_answered, asking), now_us)
 
     def _head_answered(self, asking: list[Follower], request: Request) -> None:
@@ -351,7 +357,7 @@ class SharedFeed:
 
     def _read(self, follower: Follower, now_us: int) -> None:
         tail, partition = follower.tail, follower.partition
-        view = View(fresh=False, at_least=self._oldest)
+        view = ReadConsistency(fresh=False, at_least=self._oldest)
         where = tail.origin, partition
         budget_bytes = self._fanout.window(follower) * len(tail.positions)
         if follower.budget.used >= budget_bytes:
@@ -385,13 +391,13 @@ class SharedFeed:
         follower.budget.release(size)
         self._resume(follower, error)
 
-    def _accept_range(self, follower: Follower, found: Range) -> None:
+    def _accept_range(self, follower: Follower, found: ContextRange) -> None:
         if not follower.through == found.after < found.through:
             raise ProtocolError(f"a node sent positions {found.after} to {found.through} after {follower.through}")
         size = MESSAGE_BYTES + sum(len(row.events) for row, _ in found.rows.rows)
         self._deliver(follower, found.rows, found.through, size, attached=False)
 
-    def _accept_chunk(self, follower: Follower, read: StreamRead, chunk: Chunk) -> None:
+    def _accept_chunk(self, follower: Follower, read: StreamRead, chunk: StreamChunk) -> None:
         events = read.accept(chunk)
         self._deliver_events(follower, events, events[-1].position if chunk.more else chunk.position, _size(events))
 
@@ -414,12 +420,12 @@ class Fanout:
         self.due: dict[SharedFeed, None] = {}  # have something to do in `dispatch`
         self._host = host
         self._ask = ask
-        self._followers: dict[Tail, list[Follower]] = {}
+        self._followers: dict[SubscriptionState, list[Follower]] = {}
         self._count = 0  # of followers
         self._requests: dict[Request, Callable[[Request], None]] = {}
         self._failed: dict[Follower, RewindError] = {}
 
-    def add(self, tail: Tail, prefix: str) -> None:
+    def add(self, tail: SubscriptionState, prefix: str) -> None:
         """Serve a subscription from the shared feeds that have this prefix as their filter."""
         followers = self._followers[tail] = []
         budget = ReadBudget()
@@ -432,7 +438,7 @@ class Fanout:
             shared.followers[follower] = None
             shared.schedule(follower)
 
-    def remove(self, tail: Tail) -> None:
+    def remove(self, tail: SubscriptionState) -> None:
         """End a subscription if it is served here, and the shared feeds that only it has used."""
         for follower in self._followers.pop(tail, ()):
             shared = follower.shared

@@ -3,7 +3,7 @@
 It begins at the start, at a checkpoint, or now. Now is when the partitions' leaders were asked, which is before
 `subscribe` returns: whatever is appended after that is seen. A checkpoint is held against the leaders' positions, for
 one that is beyond them is a mistake that would otherwise look like a context in which nothing happens.
-It may also begin at a time or a position, see `rewind.core.starts`; a position that is yet to come is waited for.
+It may also begin at a time or a position, see `rewind.core.seek`; a position that is yet to come is waited for.
 
 A feed keeps the one promise that matters: what it hands on joins what it handed on before. It believes no range that
 leaves a hole or overlaps, holds something else than was asked for, or cannot be read; then it begins anew after
@@ -19,11 +19,11 @@ from enum import Enum
 from typing import Final, Protocol
 
 from rewind.core.connection import Connection
-from rewind.core.request_types import View, get_position, get_version
+from rewind.core.request_types import ReadConsistency, get_position, get_version
 from rewind.core.requests import Request
 from rewind.core.retrying import Backoff
 from rewind.core.rows import EventList, Filter, Rows, accept_rows
-from rewind.core.starts import Seek, Start
+from rewind.core.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.client_messages import CLIENT_CODEC
@@ -40,14 +40,14 @@ STEADY_US = 5_000_000  # a feed that a node served this long is in order: longer
 class Producer(Protocol):
     """The origin of a batch: a feed, or a follower of a shared feed (see `rewind.core.fanout`)."""
 
-    tail: "Tail"
+    tail: "SubscriptionState"
     partition: int
 
     def consumed(self, batch: "Batch") -> None:
         """Free the window of a batch."""
 
 
-class Progress(Protocol):
+class FeedProgress(Protocol):
     """The position up to which a shared feed has delivered everything."""
 
     published: int
@@ -66,16 +66,16 @@ class Batch:
     through: int
     size: int  # as its window counts it
     head: int | None
-    progress: Progress | None = None
+    progress: FeedProgress | None = None
 
     @property
-    def consumer(self) -> "Consumer":
+    def consumer(self) -> "BatchConsumer":
         """Who gets it."""
         assert self.feed.tail.consumer is not None
         return self.feed.tail.consumer
 
 
-class Consumer(Protocol):
+class BatchConsumer(Protocol):
     """Who takes what a subscription brings; the shell's to provide."""
 
     def put(self, batch: Batch) -> None:
@@ -85,7 +85,7 @@ class Consumer(Protocol):
         """Take in that nothing comes any more."""
 
 
-class Tail:
+class SubscriptionState:
     """A subscription as the core sees it. `positions`: after what it begins in each partition.
 
     `sharing`: how many feeds share the memory for a subscription's windows, its own only if it is not given.
@@ -105,24 +105,28 @@ class Tail:
         self.wanted = wanted
         self.from_leaders = from_leaders
         self.error: RewindError | None = None
-        self.consumer: Consumer | None = None
+        self.consumer: BatchConsumer | None = None
         self.positions = dict(positions)
         self.ahead: dict[int, int] = {}  # the newest position of partitions that had not got to where it begins
         self.newest: dict[int, int] = {}  # the newest position of the partitions that were asked when it began
-        self.may_share = False  # a shared feed may serve it: its consumer is an `Inbox`
+        self.may_share = False  # a shared feed may serve it: its consumer is a `ReceiveBuffer`
         self.stream = ""  # the only stream that is wanted, if any …
         self.version = 0  # … and after which version
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
-    def feeds(self, random: Callable[[], float]) -> list["Feed"]:
+    def feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
         """Return a feed for each partition."""
-        return [Feed(self, partition, after, self.window, random) for partition, after in self.positions.items()]
+        return [
+            PartitionFeed(self, partition, after, self.window, random) for partition, after in self.positions.items()
+        ]
 
 
-class Feed:
+class PartitionFeed:
     """A subscription's events of one partition."""
 
-    def __init__(self, tail: Tail, partition: int, after: int, window: int, random: Callable[[], float]) -> None:
+    def __init__(
+        self, tail: SubscriptionState, partition: int, after: int, window: int, random: Callable[[], float]
+    ) -> None:
         self.tail = tail
         self.partition = partition
         self.through = after  # everything up to here was handed on
@@ -257,7 +261,7 @@ NOW: Final = Now.NOW
 """`after` of a subscription that takes only what is appended from now on."""
 
 
-class Beginning:
+class StartPosition:
     """The beginning of a subscription: answer what `wanted` returns through `accept`, then use `tail`.
 
     `positions`: after which to begin in each partition, None for now. `seek` finds them instead.
@@ -286,16 +290,16 @@ class Beginning:
         """Return the requests that must be answered before it is known where to begin, by partition."""
         ask = self._seek or get_position
         return [
-            (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self.timeout_us))
+            (partition, ask(self._origin, partition, ReadConsistency(fresh=True, at_least=0), self.timeout_us))
             for partition, position in self._positions.items()
             if position != 0 or self._seek
         ]
 
-    def accept(self, partition: int, newest: int | Start) -> None:
+    def accept(self, partition: int, newest: int | SeekResult) -> None:
         """Take in a partition's newest position, or its start. Raises `InvalidArgument` for a checkpoint beyond."""
         position = self._positions[partition]
-        self._newest[partition] = newest.newest if isinstance(newest, Start) else newest
-        if isinstance(newest, Start):
+        self._newest[partition] = newest.newest if isinstance(newest, SeekResult) else newest
+        if isinstance(newest, SeekResult):
             self._positions[partition] = newest.after
             if newest.after > newest.newest:
                 self._ahead[partition] = newest.newest
@@ -307,9 +311,9 @@ class Beginning:
                 f"{newest}; give one that this cluster returned"
             )
 
-    def tail(self) -> Tail:
+    def tail(self) -> SubscriptionState:
         """Return the subscription."""
-        tail = Tail(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
+        tail = SubscriptionState(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
         tail.ahead, tail.newest, tail.may_share = self._ahead, self._newest, True
         return tail
 
@@ -318,7 +322,7 @@ class Beginning:
         return {partition: position or 0 for partition, position in self._positions.items()}
 
 
-class StreamBeginning(Beginning):
+class StreamStartPosition(StartPosition):
     """The beginning of a subscription to one stream, after `version`; None is its version now."""
 
     def __init__(
@@ -333,16 +337,16 @@ class StreamBeginning(Beginning):
         """Return the request for the stream's version, if that is needed."""
         if self._version is not None:
             return []
-        view = View(fresh=True, at_least=0)
+        view = ReadConsistency(fresh=True, at_least=0)
         return [(self._partition, get_version(self._origin, self._partition, self._stream, view, self.timeout_us))]
 
-    def accept(self, partition: int, newest: int | Start) -> None:
+    def accept(self, partition: int, newest: int | SeekResult) -> None:
         """Record the stream's version."""
         assert partition == self._partition
         assert isinstance(newest, int)
         self._version = newest
 
-    def tail(self) -> Tail:
+    def tail(self) -> SubscriptionState:
         """Return the subscription."""
         assert self._version is not None
         tail = super().tail()

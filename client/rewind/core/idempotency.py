@@ -17,7 +17,7 @@ from uuid import UUID
 from rewind.core.append import Append
 from rewind.core.reads import StreamRead
 from rewind.core.refusals import not_taken
-from rewind.core.request_types import View
+from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Call, Request
 from rewind.errors import (
     Closed,
@@ -130,7 +130,7 @@ class _Operation:
         return AppendResult(last.version, last.position, last.partition, last.timestamp, self.append.origin)
 
     def _read(self, limit: int | None) -> StreamRead:
-        append, view = self.append, View(fresh=True, at_least=0)
+        append, view = self.append, ReadConsistency(fresh=True, at_least=0)
         place = append.origin, append.partition, self._stream
         return StreamRead(*place, view, append.timeout_us, after=self._searched, limit=limit, reverse=False)
 

@@ -9,16 +9,22 @@ from collections.abc import Sequence
 import msgspec
 
 from rewind.credentials import Credentials
-from rewind_cluster.access.dialling import Curve, Rebuff, Way
+from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
 from rewind_cluster.access.keys import SECRETS_MAX, is_key
 from rewind_cluster.errors import ProtocolError
 
 _REBUFFS = {
-    Rebuff.WANTS_KEY: "wants credentials: give --credentials FILE; an administrator makes one: rewind user add NAME",
-    Rebuff.UNKNOWN_KEY: "does not know the key of {file}: ask for a new file: {renew}",
-    Rebuff.OTHER_KEY: "has another cluster key than {file}: is it the right cluster? If its key was changed: {renew}",
-    Rebuff.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or take the right address",
-    Rebuff.FOREIGN: "is no node: something answers there that speaks no ZeroMQ; take a node's address for clients",
+    HandshakeFailure.WANTS_KEY: (
+        "wants credentials: give --credentials FILE; an administrator makes one: rewind user add NAME"
+    ),
+    HandshakeFailure.UNKNOWN_KEY: "does not know the key of {file}: ask for a new file: {renew}",
+    HandshakeFailure.OTHER_KEY: (
+        "has another cluster key than {file}: is it the right cluster? If its key was changed: {renew}"
+    ),
+    HandshakeFailure.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or take the right address",
+    HandshakeFailure.FOREIGN: (
+        "is no node: something answers there that speaks no ZeroMQ; take a node's address for clients"
+    ),
 }
 
 
@@ -73,10 +79,10 @@ class Keychain:
         assert self._credentials is not None
         return any(key.consent(client_id) in said for key in self._credentials.cluster)
 
-    def explain(self, address: str, rebuff: Rebuff) -> str:
+    def explain(self, address: str, rebuff: HandshakeFailure) -> str:
         """Return why this client does not get in at an address, and the way out."""
         credentials = self._credentials
         if credentials is None:
-            return f"{address} {_REBUFFS[rebuff if rebuff is Rebuff.FOREIGN else Rebuff.WANTS_KEY]}"
+            return f"{address} {_REBUFFS[rebuff if rebuff is HandshakeFailure.FOREIGN else HandshakeFailure.WANTS_KEY]}"
         renew = "copy it from a node" if credentials.cluster else f"rewind user renew {credentials.file.user}"
         return f"{address} {_REBUFFS[rebuff].format(file=credentials.name, renew=renew)}"

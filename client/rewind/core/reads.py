@@ -18,10 +18,18 @@ import heapq
 from collections import deque
 from collections.abc import Iterator
 
-from rewind.core.request_types import Chunk, Names, Range, View, list_streams, read_chunk, read_range
+from rewind.core.request_types import (
+    ContextRange,
+    Names,
+    ReadConsistency,
+    StreamChunk,
+    list_streams,
+    read_chunk,
+    read_range,
+)
 from rewind.core.requests import Request
 from rewind.core.rows import Cursor, Filter
-from rewind.core.starts import Seek, Start
+from rewind.core.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
@@ -39,7 +47,7 @@ class StreamRead:
         origin: Origin,
         partition: int,
         stream: str,
-        view: View,
+        view: ReadConsistency,
         timeout_us: int,
         *,
         after: int,
@@ -84,7 +92,7 @@ class StreamRead:
             reverse=self._reverse,
         )
 
-    def accept(self, chunk: Chunk) -> list[Event]:
+    def accept(self, chunk: StreamChunk) -> list[Event]:
         """Return the events of a chunk that were asked for, in order. After a `ProtocolError` it is as if none came."""
         low, high = self._after, UINT_MAX  # versions beyond the one and up to the other are wanted
         if self._last is not None:
@@ -105,7 +113,7 @@ class StreamRead:
         self._ended = not chunk.more or not events or self._left == 0 or self._last == first
         return events
 
-    def _begin(self, chunk: Chunk) -> None:
+    def _begin(self, chunk: StreamChunk) -> None:
         """Note that whoever answers from now on must have got as far: one that lags would say there is no more."""
         self._view = self._view.from_here(chunk.position)
 
@@ -138,7 +146,7 @@ class ContextRead:
         self,
         origin: Origin,
         positions: dict[int, int],
-        views: dict[int, View],
+        views: dict[int, ReadConsistency],
         timeout_us: int,
         *,
         wanted: Filter,
@@ -148,7 +156,7 @@ class ContextRead:
     ) -> None:
         self._origin = origin
         self._seek = seek
-        self._starts: dict[int, Start] = {}
+        self._starts: dict[int, SeekResult] = {}
         self._cursor = Cursor(origin, positions)
         self._lowest = dict(positions)  # what is wanted lies beyond
         self._through: dict[int, int | None] = dict.fromkeys(positions) if reverse else dict(positions)
@@ -193,9 +201,9 @@ class ContextRead:
             reverse=self._reverse,
         )
 
-    def accept(self, partition: int, chunk: Range | Start) -> None:
+    def accept(self, partition: int, chunk: ContextRange | SeekResult) -> None:
         """Take in a chunk. After a `ProtocolError` it is as if none came: put it back, or take another."""
-        if isinstance(chunk, Start):
+        if isinstance(chunk, SeekResult):
             self._start(partition, chunk)
             return
         asked = self._through[partition]
@@ -221,7 +229,7 @@ class ContextRead:
         self._under_way -= 1
         self._turns.appendleft(partition)
 
-    def _start(self, partition: int, start: Start) -> None:
+    def _start(self, partition: int, start: SeekResult) -> None:
         """Note where a partition is read from; once that is known of all, let those be read that have something."""
         self._under_way -= 1
         self._starts[partition] = start
@@ -232,14 +240,14 @@ class ContextRead:
             self._seek = None
             self._turns.extend(number for number, each in self._starts.items() if each.after < each.newest)
 
-    def _begin(self, partition: int, chunk: Range) -> None:
+    def _begin(self, partition: int, chunk: ContextRange) -> None:
         """Note where the read ends, and that whoever answers from now on must have got there."""
         self._newest[partition] = chunk.position
         self._views[partition] = self._views[partition].from_here(chunk.position)
         if self._reverse:
             self._cursor.positions[partition] = max(chunk.after, self._lowest[partition])
 
-    def _has_ended(self, partition: int, chunk: Range) -> bool:
+    def _has_ended(self, partition: int, chunk: ContextRange) -> bool:
         if self._reverse:
             return chunk.through <= self._lowest[partition]
         return chunk.through >= self._newest.get(partition, chunk.position)
@@ -267,7 +275,12 @@ class StreamList:
     """One listing. Answer what `wanted` returns through `accept`, then `pop` names, until neither gives anything."""
 
     def __init__(
-        self, origin: Origin, partitions: tuple[int, ...], prefix: str, views: dict[int, View], timeout_us: int
+        self,
+        origin: Origin,
+        partitions: tuple[int, ...],
+        prefix: str,
+        views: dict[int, ReadConsistency],
+        timeout_us: int,
     ) -> None:
         self._origin = origin
         self._prefix = prefix

@@ -5,7 +5,7 @@ from itertools import chain
 
 from rewind.core.connection import Connection
 from rewind.core.connections import Connections
-from rewind.core.requests import Kind, Place, Request
+from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
 from rewind_cluster.client_messages import Code, Failed
@@ -52,19 +52,19 @@ class RequestQueue:
                 request.refused(Failed(0, Code.INVALID, text, "", 0))
                 self._done(request)
             else:
-                until_us = now_us + ELSEWHERE_US if request.place is Place.REPLICA else request.deadline_us
+                until_us = now_us + ELSEWHERE_US if request.place is RequestTarget.REPLICA else request.deadline_us
                 connection.ask(request, now_us, min(until_us, request.deadline_us))
 
     def _choose(self, request: Request) -> Connection | None:
         if request.node_id:
             return self._connections.to_node(request.node_id)
-        if request.place is Place.REPLICA:
+        if request.place is RequestTarget.REPLICA:
             replicas = self._routing.replicas.get(request.partition, ())
             chosen = self._connections.any_ready(replicas, avoid=request.avoid)
             if chosen is not None:
                 return chosen
         leader = self._connections.to_node(self._routing.leader(request.partition).node_id)
-        if request.place is not Place.ANYONE:
+        if request.place is not RequestTarget.ANYONE:
             return leader
         if leader is not None and leader.node_id != request.avoid:
             return leader
@@ -121,7 +121,7 @@ class RequestQueue:
         """Turn to a partition's new leader with what waits for it, here or at a node that leads no longer."""
         leader = self._routing.leader(partition).node_id
         for request in self.waiting:
-            if request.partition == partition and request.place is Place.LEADER:
+            if request.partition == partition and request.place is RequestTarget.LEADER:
                 request.not_before_us = 0
         for connection in self._connections:
             if connection.requests and connection.node_id != leader:
@@ -130,7 +130,7 @@ class RequestQueue:
                     [
                         number
                         for number, request in connection.requests.items()
-                        if request.partition == partition and request.place is Place.LEADER
+                        if request.partition == partition and request.place is RequestTarget.LEADER
                     ],
                 )
 
@@ -141,7 +141,7 @@ class RequestQueue:
             [
                 number
                 for number, request in connection.requests.items()
-                if request.place is not Place.LEADER and now_us - request.sent_us >= ELSEWHERE_US
+                if request.place is not RequestTarget.LEADER and now_us - request.sent_us >= ELSEWHERE_US
             ],
         )
 
@@ -167,7 +167,9 @@ class RequestQueue:
                 request.expire_unserved(why)
             else:
                 request.expire(
-                    self._connections.add_leader(why, request.partition) if request.place is Place.LEADER else why
+                    self._connections.add_leader(why, request.partition)
+                    if request.place is RequestTarget.LEADER
+                    else why
                 )
             self._done(request)
         return min(deadlines, default=None)
@@ -176,7 +178,7 @@ class RequestQueue:
     def writing(self) -> bool:
         """Whether one that writes is under way."""
         under_way = chain(self.waiting, *(connection.requests.values() for connection in self._connections))
-        return any(request.kind is Kind.WRITE for request in under_way)
+        return any(request.kind is RequestKind.WRITE for request in under_way)
 
     def take_all(self) -> list[Request]:
         """Return all requests under way, and forget them."""

@@ -6,11 +6,11 @@ from typing import Any
 
 from msgspec import Struct
 
-from rewind.core.requests import Kind, Place, Request
+from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.core.rows import Filter, Rows, accept_chunk, accept_rows
 from rewind.events import Context, Event
 from rewind.tokens import Origin
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import (
     ContextDeleted,
     ContextIs,
@@ -39,7 +39,7 @@ from rewind_cluster.wire import Frame, check_shape
 Frames = Sequence[Frame]
 
 
-class View(Struct, frozen=True):
+class ReadConsistency(Struct, frozen=True):
     """How new a read must be: linearizable or not, and the position its partition must have reached.
 
     `begun`: a first answer has come, and nothing needs to be newer than that one was.
@@ -50,24 +50,24 @@ class View(Struct, frozen=True):
     begun: bool = False
 
     @property
-    def place(self) -> Place:
+    def place(self) -> RequestTarget:
         """Who may answer."""
-        return Place.LEADER if self.fresh else Place.REPLICA
+        return RequestTarget.LEADER if self.fresh else RequestTarget.REPLICA
 
     @property
     def confirmed(self) -> bool:
         """Whether the leader has to make sure that it still leads before it answers."""
         return self.fresh and not self.begun
 
-    def from_here(self, position: int) -> "View":
+    def from_here(self, position: int) -> "ReadConsistency":
         """Return the view for the rest of a read whose first answer came from a replica at `position`.
 
         Whoever has got there has all that there was, for what is committed never changes.
         """
-        return View(self.fresh, max(self.at_least, position), begun=True)
+        return ReadConsistency(self.fresh, max(self.at_least, position), begun=True)
 
 
-class Chunk(Struct, frozen=True):
+class StreamChunk(Struct, frozen=True):
     """The events of some whole appends in the order asked for, the context's newest position, and if there is more."""
 
     events: list[Event]
@@ -76,7 +76,7 @@ class Chunk(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class ContextRange:
     """The context's events beyond the lower of `after` and `through` up to the higher, and its newest position."""
 
     after: int
@@ -101,7 +101,7 @@ def get_map(timeout_us: int) -> Request:
         lambda number, _: GetMap(number),
         MapIs,
         lambda _, __: None,
-        kind=Kind.CONNECT,
+        kind=RequestKind.CONNECT,
     )
 
 
@@ -122,7 +122,7 @@ def find_context(name: str, timeout_us: int) -> Request:
         lambda number, deadline_us: FindContext(number, name, deadline_us),
         ContextIs,
         _accept_context,
-        kind=Kind.CONNECT,
+        kind=RequestKind.CONNECT,
     )
 
 
@@ -134,7 +134,7 @@ def create_context(name: str, timeout_us: int, *, ordered: bool) -> Request:
         lambda number, deadline_us: CreateContext(number, name, ordered, deadline_us),
         ContextIs,
         _accept_context,
-        kind=Kind.WRITE,
+        kind=RequestKind.WRITE,
     )
 
 
@@ -146,8 +146,8 @@ def delete_context(context: Context, timeout_us: int) -> Request:
         lambda number, deadline_us: DeleteContext(number, context.name, context.number, deadline_us),
         ContextDeleted,
         lambda _, __: None,
-        kind=Kind.WRITE,
-        level=levels.MARKS,
+        kind=RequestKind.WRITE,
+        level=feature_levels.MARKS,
     )
 
 
@@ -185,12 +185,12 @@ def open_session(partition: int, context: int, timeout_us: int) -> Request:
         lambda number, deadline_us: OpenSession(number, partition, deadline_us, context),
         SessionIs,
         accept,
-        place=Place.LEADER,
+        place=RequestTarget.LEADER,
         partition=partition,
     )
 
 
-def get_version(origin: Origin, partition: int, stream: str, view: View, timeout_us: int) -> Request:
+def get_version(origin: Origin, partition: int, stream: str, view: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for a stream's version, 0 where it does not exist."""
 
     def accept(message: VersionIs, _: Frames) -> int:
@@ -213,7 +213,7 @@ def read_chunk(
     origin: Origin,
     partition: int,
     stream: str,
-    view: View,
+    view: ReadConsistency,
     timeout_us: int,
     *,
     after: int | None,
@@ -238,8 +238,8 @@ def read_chunk(
             deadline_us,
         )
 
-    def accept(message: StreamIs, frames: Frames) -> Chunk:
-        return Chunk(accept_chunk(partition, stream, frames, reverse=reverse), message.position, message.more)
+    def accept(message: StreamIs, frames: Frames) -> StreamChunk:
+        return StreamChunk(accept_chunk(partition, stream, frames, reverse=reverse), message.position, message.more)
 
     return Request(
         f"reading stream {stream!r} (partition {partition})",
@@ -253,7 +253,14 @@ def read_chunk(
 
 
 def list_streams(
-    origin: Origin, partition: int, prefix: str, view: View, timeout_us: int, *, after: str | None, count_max: int
+    origin: Origin,
+    partition: int,
+    prefix: str,
+    view: ReadConsistency,
+    timeout_us: int,
+    *,
+    after: str | None,
+    count_max: int,
 ) -> Request:
     """Return a request for names of streams in one partition, in bytewise order."""
 
@@ -281,7 +288,7 @@ def list_streams(
 def read_range(
     origin: Origin,
     partition: int,
-    view: View,
+    view: ReadConsistency,
     timeout_us: int,
     wanted: Filter,
     *,
@@ -308,11 +315,11 @@ def read_range(
             deadline_us,
         )
 
-    def accept(message: AllIs, frames: Frames) -> Range:
+    def accept(message: AllIs, frames: Frames) -> ContextRange:
         if message.after != message.through and (message.through < message.after) != reverse:
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
         rows = accept_rows(partition, frames, message.after, message.through, wanted, reverse=reverse)
-        return Range(message.after, message.through, message.position, rows)
+        return ContextRange(message.after, message.through, message.position, rows)
 
     return Request(
         f"reading the context's events (partition {partition})",
@@ -326,7 +333,7 @@ def read_range(
     )
 
 
-def get_position(origin: Origin, partition: int, view: View, timeout_us: int) -> Request:
+def get_position(origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for the context's newest position in one partition, 0 where it has no event there."""
 
     def accept(message: PositionIs, _: Frames) -> int:
@@ -359,7 +366,7 @@ def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int)
         lambda number, deadline_us: GetMarks(number, partition, origin.context, name, True, 0, deadline_us),
         MarksAre,
         accept,
-        level=levels.MARKS,
-        place=Place.LEADER,
+        level=feature_levels.MARKS,
+        place=RequestTarget.LEADER,
         partition=partition,
     )

@@ -20,7 +20,7 @@ from rewind.errors import (
     TooLarge,
     Unavailable,
 )
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.errors import ProtocolError as FrameError
@@ -49,7 +49,7 @@ FINAL_ERRORS: dict[int, type[RewindError]] = {
 }
 
 
-class Place(Enum):
+class RequestTarget(Enum):
     """Who may answer a request."""
 
     LEADER = "the partition's leader"
@@ -57,7 +57,7 @@ class Place(Enum):
     ANYONE = "the partition's leader, or any node while none is known"
 
 
-class Kind(Enum):
+class RequestKind(Enum):
     """What it means that a request got no answer."""
 
     READ = "nothing was learnt"
@@ -128,11 +128,11 @@ class Request(Call):
         answer: type[Any],
         accept: Callable[[Any, Sequence[Frame]], Any],
         *,
-        place: Place = Place.ANYONE,
+        place: RequestTarget = RequestTarget.ANYONE,
         partition: int = CONTROL,
-        kind: Kind = Kind.READ,
+        kind: RequestKind = RequestKind.READ,
         patient_with: frozenset[int] = frozenset(),
-        level: int = levels.FIRST,
+        level: int = feature_levels.FIRST,
     ) -> None:
         super().__init__(timeout_us)
         self._text = text
@@ -189,10 +189,10 @@ class Request(Call):
         final = FINAL_ERRORS.get(failed.code)
         if final is None or failed.code in self.patient_with:
             return False
-        if failed.code == Code.HELD and self.kind is Kind.WRITE and self.unanswered:
+        if failed.code == Code.HELD and self.kind is RequestKind.WRITE and self.unanswered:
             return False  # the obstacle may be its own earlier attempt, which is not committed yet
         refusal = f"{self._text}: {failed.text or Code(failed.code).name.lower()}"
-        if self.kind is Kind.WRITE and self.unanswered:
+        if self.kind is RequestKind.WRITE and self.unanswered:
             text = f"{refusal}; but an earlier copy got no answer and may have taken effect: look, then try again"
             self.error = OutcomeUnknown(text)
         else:
@@ -201,21 +201,21 @@ class Request(Call):
 
     def deny(self, error: type[RewindError], why: str) -> None:
         """End the request: no node lets its client in."""
-        if self.kind is Kind.WRITE and self.unanswered:
+        if self.kind is RequestKind.WRITE and self.unanswered:
             self.error = OutcomeUnknown(f"{self._text}: {why}; it was sent before, and may have taken effect")
         else:
             self.error = error(f"{self._text}: {why}")
 
     def abandon(self) -> None:
         """End the request: its store closes."""
-        if self.kind is Kind.WRITE and self.unanswered:
+        if self.kind is RequestKind.WRITE and self.unanswered:
             self.error = OutcomeUnknown(f"{self._text}: the store was closed meanwhile; it may have taken effect")
         else:
             self.error = Closed(f"{self._text}: the store was closed meanwhile")
 
     def expire_unserved(self, why: str) -> None:
         """End the request: its deadline has passed, and the nodes say that they are not ready for clients."""
-        error = DeadlineExceeded if self.kind is Kind.READ else Unavailable
+        error = DeadlineExceeded if self.kind is RequestKind.READ else Unavailable
         self.error = error(f"{self._text}: no node is ready after {self.timeout_us / 1e6:g} s: {why}")
 
     def expire(self, why: str) -> None:
@@ -223,9 +223,9 @@ class Request(Call):
         if self.last_refusal is not None:
             why = f"{why}; last refusal: {self.last_refusal.text or self.last_refusal.code}"
         tried = f"{self._text}: no answer within {self.timeout_us / 1e6:g} s ({why})"
-        if self.kind is Kind.READ:
+        if self.kind is RequestKind.READ:
             self.error = DeadlineExceeded(f"{tried}; try again, or allow more time")
-        elif self.kind is Kind.CONNECT:
+        elif self.kind is RequestKind.CONNECT:
             self.error = Unavailable(f"{tried}; check the addresses, and that a majority of the nodes runs")
         elif self.unanswered:
             self.error = OutcomeUnknown(f"{tried}; it may have taken effect: look, then try again")

@@ -39,23 +39,23 @@ logger = logging.getLogger("rewind.client")
 
 
 @dataclass(slots=True)
-class _Trouble:
+class _Failure:
     since_us: int
     warn_us: int
     why: str
 
 
-class Patience:
+class FailureLog:
     """The troubles of one consumer, by what does not work, and with which partition. `log`: as `Logger.log`."""
 
     def __init__(self, who: str, log: Callable[..., None] = logger.log) -> None:
         self._log = log
         self._who = who
-        self._troubles: dict[tuple[str, int], _Trouble] = {}
+        self._troubles: dict[tuple[str, int], _Failure] = {}
 
     def fails(self, what: str, partition: int, why: str, now_us: int) -> None:
         """Note that something did not work."""
-        trouble = self._troubles.setdefault((what, partition), _Trouble(now_us, now_us + PATIENCE_US, why))
+        trouble = self._troubles.setdefault((what, partition), _Failure(now_us, now_us + PATIENCE_US, why))
         trouble.why = why
 
     def works(self, what: str, partition: int, now_us: int) -> None:

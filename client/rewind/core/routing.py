@@ -9,9 +9,9 @@ word ends its leading.
 
 from dataclasses import dataclass
 
+from rewind_cluster.bootstrap import ADDRESS
 from rewind_cluster.client_messages import MapIs
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.founding import ADDRESS
 from rewind_cluster.names import SLOTS
 from rewind_cluster.wire import check_shape
 

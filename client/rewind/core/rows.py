@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import unpack_chunk
 from rewind_cluster.columns import ID_BYTES, Events, unpack_events
 from rewind_cluster.errors import ProtocolError
@@ -46,7 +46,7 @@ class Filter:
     def level(self) -> int:
         """The feature level that a node must know to accept a request with this filter."""
         is_large = self.types is not None and len(msgpack.packb((self.types, self.prefix))) > OLD_FILTER_BYTES_MAX
-        return levels.V0_3 if is_large else levels.FIRST
+        return feature_levels.V0_3 if is_large else feature_levels.FIRST
 
     def wire_types(self) -> list[str] | None:
         """Return the types as messages have them."""

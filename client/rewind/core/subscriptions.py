@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from rewind.core.connection import SILENCE_US, Connection
 from rewind.core.connections import Connections, Work
 from rewind.core.fanout import Fanout, SharedFeed
-from rewind.core.feed import STEADY_US, Batch, Feed, Tail
-from rewind.core.request_types import View, get_position
+from rewind.core.feed import STEADY_US, Batch, PartitionFeed, SubscriptionState
+from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
@@ -61,13 +61,13 @@ class Feeds:
         self._routing = routing
         self._random = random
         self._ask = ask
-        self.tails: dict[Tail, list[Feed]] = {}
-        self._idle: list[Feed] = []  # those that no replica serves
-        self._served: dict[tuple[str, int], Feed] = {}  # by address and number
-        self._inquiries: dict[Request, Feed] = {}
+        self.tails: dict[SubscriptionState, list[PartitionFeed]] = {}
+        self._idle: list[PartitionFeed] = []  # those that no replica serves
+        self._served: dict[tuple[str, int], PartitionFeed] = {}  # by address and number
+        self._inquiries: dict[Request, PartitionFeed] = {}
         self._look_us = 0
         self._batches: list[Batch] = []
-        self._ended: list[Tail] = []
+        self._ended: list[SubscriptionState] = []
         self.dedicated_max = DEDICATED_FEEDS_MAX
         self._fanout = Fanout(self, ask)
         self._dedicated = 0  # feeds that are not shared
@@ -81,7 +81,7 @@ class Feeds:
         """Return whether so many subscriptions could cover more partitions than `add` allows. Any thread may ask."""
         return subscriptions * len(self._routing.partitions) > PARTITIONS_MAX
 
-    def add(self, tail: Tail, now_us: int) -> None:
+    def add(self, tail: SubscriptionState, now_us: int) -> None:
         """Begin a subscription."""
         if not tail.may_share:
             self._add_feeds(tail, now_us)
@@ -105,7 +105,7 @@ class Feeds:
             self.tails[tail] = []
             self._fanout.add(tail, tail.stream if is_dedicated else "")
 
-    def _add_feeds(self, tail: Tail, now_us: int) -> None:
+    def _add_feeds(self, tail: SubscriptionState, now_us: int) -> None:
         feeds = self.tails[tail] = tail.feeds(self._random)
         if not isinstance(tail.consumer, SharedFeed):
             self._dedicated += len(feeds)
@@ -113,7 +113,7 @@ class Feeds:
             self._fails(feed, "no replica of the partition is connected", now_us)
         self._idle.extend(feeds)
 
-    def remove(self, tail: Tail, _: int) -> None:
+    def remove(self, tail: SubscriptionState, _: int) -> None:
         """End a subscription; its consumer wants no more."""
         feeds = self.tails.pop(tail, None)
         if feeds is None:
@@ -140,7 +140,7 @@ class Feeds:
             if not isinstance(tail.consumer, SharedFeed):
                 self.fail(tail, error("subscription"))
 
-    def fail(self, tail: Tail, error: RewindError) -> None:
+    def fail(self, tail: SubscriptionState, error: RewindError) -> None:
         """End a subscription with an error, or all that a shared feed serves."""
         if isinstance(tail.consumer, SharedFeed):
             for follower in list(tail.consumer.followers):
@@ -170,7 +170,7 @@ class Feeds:
         if not self._idle:
             return
         waiting, self._idle = self._idle, []
-        too_large: dict[Tail, str] = {}
+        too_large: dict[SubscriptionState, str] = {}
         for feed in waiting:
             if feed.not_before_us > now_us or not feed.has_room:
                 self._idle.append(feed)
@@ -191,7 +191,7 @@ class Feeds:
             )
             self.fail(tail, TooLarge(f"subscription: {text}"))
 
-    def _choose(self, feed: Feed, now_us: int) -> Connection | None:
+    def _choose(self, feed: PartitionFeed, now_us: int) -> Connection | None:
         replicas = self._routing.replicas.get(feed.partition, ())
         if feed.refused_us and (untried := self._untried(feed)):
             return untried
@@ -199,12 +199,12 @@ class Feeds:
             replicas, avoid=feed.avoid, unheard_us=now_us - SILENCE_US
         )
 
-    def _untried(self, feed: Feed) -> Connection | None:
+    def _untried(self, feed: PartitionFeed) -> Connection | None:
         """Return a connection to a replica that has not refused a feed for its limits."""
         replicas = self._routing.replicas.get(feed.partition, ())
         return self._connections.any_ready([node_id for node_id in replicas if node_id not in feed.refused_us])
 
-    def _wanted_leader(self, feed: Feed) -> Connection | None:
+    def _wanted_leader(self, feed: PartitionFeed) -> Connection | None:
         """Return the leader's connection if it is to serve a feed, and was not the one that failed it."""
         if not feed.tail.from_leaders:
             return None
@@ -222,12 +222,12 @@ class Feeds:
             self._leave(feed)
             self._idle.append(feed)
 
-    def _leave(self, feed: Feed) -> None:
+    def _leave(self, feed: PartitionFeed) -> None:
         if feed.connection is not None:
             del self._served[feed.connection.address, feed.number]
             feed.leave()
 
-    def _begin_anew(self, feed: Feed, why: str, now_us: int, level: int = logging.INFO) -> None:
+    def _begin_anew(self, feed: PartitionFeed, why: str, now_us: int, level: int = logging.INFO) -> None:
         assert feed.connection is not None
         failure = f"node {feed.connection.name}: {why}"
         if feed.failing_us and level == logging.INFO:
@@ -252,7 +252,7 @@ class Feeds:
             logger.warning("%s", text)
 
     @staticmethod
-    def _fails(feed: Feed, failure: str, now_us: int) -> None:
+    def _fails(feed: PartitionFeed, failure: str, now_us: int) -> None:
         feed.failure = failure
         if not feed.failing_us:
             feed.failing_us = now_us
@@ -282,7 +282,7 @@ class Feeds:
         else:
             self._begin_anew(feed, why, now_us)
 
-    def _is_refused_by_all(self, feed: Feed, connection: Connection, now_us: int) -> bool:
+    def _is_refused_by_all(self, feed: PartitionFeed, connection: Connection, now_us: int) -> bool:
         """Record a refusal for a node's limits, and return whether to give up.
 
         A feed that was served before waits longer: a failed node may come back, or forget this store's old connection.
@@ -291,7 +291,7 @@ class Feeds:
         waited_us = now_us - min(feed.refused_us.values())
         return waited_us >= (PATIENCE_US if feed.was_served else REFUSED_US) and self._untried(feed) is None
 
-    def _accept(self, feed: Feed, message: EventsAre, frames: Sequence[Frame], now_us: int) -> None:
+    def _accept(self, feed: PartitionFeed, message: EventsAre, frames: Sequence[Frame], now_us: int) -> None:
         try:
             batch = feed.accept(message, frames, now_us)
         except ClusterError as error:
@@ -320,7 +320,7 @@ class Feeds:
         self._complain([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
         self._fanout.look(now_us)
 
-    def _look_at(self, feed: Feed, now_us: int) -> None:
+    def _look_at(self, feed: PartitionFeed, now_us: int) -> None:
         feed.report()
         assert feed.connection is not None
         flowed_us = feed.connection.flowed_us  # a large range may have been on its way then
@@ -337,7 +337,7 @@ class Feeds:
             self._leave(feed)
             self._idle.append(feed)
 
-    def _complain(self, failing: list[Feed], now_us: int) -> None:
+    def _complain(self, failing: list[PartitionFeed], now_us: int) -> None:
         """Log one line for all feeds that have failed for too long, and one when they are served again."""
         overdue = []
         for feed in failing:
@@ -359,8 +359,8 @@ class Feeds:
                 self._connections.troubles(),
             )  # fmt: skip
 
-    def _inquire(self, feed: Feed, now_us: int) -> None:
-        newest = View(fresh=True, at_least=0)
+    def _inquire(self, feed: PartitionFeed, now_us: int) -> None:
+        newest = ReadConsistency(fresh=True, at_least=0)
         inquiry = get_position(feed.tail.origin, feed.partition, newest, INQUIRY_TIMEOUT_US)
         feed.doubt(inquiry, now_us)
         self._inquiries[inquiry] = feed

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any
 
 from rewind.core.append import ANSWER_US, Append, results_of, runs_of
 from rewind.core.connection import Connection
-from rewind.core.doubts import Doubts, Question, outcome_unknown
+from rewind.core.in_doubt import InDoubtAppends, OutcomeProbe, outcome_unknown
 from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, conflict, not_taken
 from rewind.core.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
 from rewind.tokens import Origin
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import BATCH_APPENDS_MAX, pack_runs
 from rewind_cluster.client_messages import CLIENT_CODEC, SESSION_WINDOW, AppendBatch, Code, elsewhere
 from rewind_cluster.columns import starts
@@ -69,7 +69,7 @@ class Writer:
         self.refusal: tuple[int, str] | None = None  # code and text of the last, till one is taken or none waits
         self.session_lost = False  # the node has forgotten it; its last answers are awaited
         self._orphans: list[Append] = []  # refused by a lost session, in order
-        self.doubts = Doubts()  # its questions are among the unsettled
+        self.doubts = InDoubtAppends()  # its questions are among the unsettled
 
     @property
     def busy(self) -> bool:
@@ -167,7 +167,7 @@ class Writer:
             taken = self._take_due(now_us, end)
             if not taken:
                 break
-            if self.target.level < levels.MARKS and not (taken := self._without_marked(taken, completed)):
+            if self.target.level < feature_levels.MARKS and not (taken := self._without_marked(taken, completed)):
                 continue
             self._in_flight.append(taken[-1].sequence)
             self._last_count = len(taken)
@@ -428,4 +428,4 @@ class Writer:
 
 
 def _is_question(append: Append) -> bool:
-    return type(append) is Question
+    return type(append) is OutcomeProbe

@@ -63,7 +63,7 @@ class Writers:
         self._opening: dict[Request, Writer] = {}
         self.stalled: dict[Writer, None] = {}  # with work, and no leader, session or patience yet
         self._gathering: dict[Writer, int] = {}  # what waits to become larger batches, and until when
-        self._rounds = Rounds()
+        self._rounds = BatchCoalescer()
         self._epochs = count(1)  # of all writers together: a node compares those of one partition
 
     def __iter__(self) -> Iterator[Writer]:
@@ -235,7 +235,7 @@ class Writers:
         return deadlines
 
 
-class Rounds:
+class BatchCoalescer:
     """Lets small batches to many partitions leave together, once those before them have been answered.
 
     A batch costs an entry on every replica, whatever it holds. A program with a few hundred appends under way begins

@@ -13,15 +13,15 @@ from socket import gethostname
 from rewind import arguments
 from rewind.core import request_types
 from rewind.core.append import Append, Given, Part, first_few
-from rewind.core.feed import NOW, Beginning, Now, StreamBeginning
-from rewind.core.group_requests import Joining, Membership
+from rewind.core.feed import NOW, Now, StartPosition, StreamStartPosition
+from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.reads import ContextRead, StreamList, StreamRead
-from rewind.core.request_types import View
+from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Request
 from rewind.core.routing import Routing
 from rewind.core.rows import Filter
-from rewind.core.starts import Seek, seek_position, seek_time
-from rewind.engine.repeats import Repeats, this_caller
+from rewind.core.seek import Seek, seek_position, seek_time
+from rewind.engine.deduplication import RetryDeduplicator, this_caller
 from rewind.errors import (
     Closed,
     ContextNotFound,
@@ -67,7 +67,7 @@ class Calls:
         self._context: Context | None = None
         self._own_partition: int | None = None  # an ordered context's
         self._ids = RandomIds()
-        self.repeats = Repeats()
+        self.repeats = RetryDeduplicator()
         self.is_closed = False  # this store alone: its engine may serve others
 
     def open_context(self, context: Context, cluster_id: str) -> None:
@@ -200,9 +200,9 @@ class Calls:
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _view(self, partition: int, consistency: str, at_least: str | None) -> View:
+    def _view(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
         positions = {} if at_least is None else read_token(at_least, self.origin)
-        return View(arguments.check_fresh(consistency), positions.get(partition, 0))
+        return ReadConsistency(arguments.check_fresh(consistency), positions.get(partition, 0))
 
     def read(
         self,
@@ -250,7 +250,7 @@ class Calls:
             self.origin,
             positions,
             {
-                partition: View(view.fresh, max(view.at_least, positions[partition]))
+                partition: ReadConsistency(view.fresh, max(view.at_least, positions[partition]))
                 for partition, view in views.items()
             },
             self.timeout(timeout),
@@ -268,7 +268,7 @@ class Calls:
         timeout: float | None,
         *,
         from_leaders: bool = False,
-    ) -> Beginning:
+    ) -> StartPosition:
         """Return the beginning of a subscription."""
         wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
@@ -277,17 +277,19 @@ class Calls:
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCKS_APART_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
-        return Beginning(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
+        return StartPosition(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
 
     def subscribe_stream(
         self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
-    ) -> Beginning:
+    ) -> StartPosition:
         """Return the beginning of a subscription to one stream."""
         name = arguments.check_stream(stream)
         version = None if after is NOW else arguments.check_after(after)
         leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
-        return StreamBeginning(self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=leaders)
+        return StreamStartPosition(
+            self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=leaders
+        )
 
     def group(
         self,
@@ -297,7 +299,7 @@ class Calls:
         types: Iterable[str] | None,
         prefix: str,
         timeout: float | None,
-    ) -> Joining:
+    ) -> PendingMember:
         """Return what it takes to become a member of a group."""
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
@@ -307,8 +309,8 @@ class Calls:
         beginning = self.subscribe(after, types, prefix, timeout)
         coordinator = self.partition_of(group)
         member, label = urandom(MEMBER_BYTES), f"{gethostname()}:{getpid()}"[:LABEL_CHARACTERS_MAX]
-        who = Membership(self.origin, group, member, label, coordinator, {}, wanted, attempts)
-        return Joining(who, beginning)
+        who = MemberSpec(self.origin, group, member, label, coordinator, {}, wanted, attempts)
+        return PendingMember(who, beginning)
 
     def _seek(self, after: object) -> Seek | None:
         """Return how to find where to start, None where `after` says it."""
@@ -360,7 +362,7 @@ class Calls:
     def streams(self, prefix: str, timeout: float | None) -> StreamList:
         """Return a listing of the context's streams."""
         partitions = self.partitions
-        views = dict.fromkeys(partitions, View(fresh=True, at_least=0))
+        views = dict.fromkeys(partitions, ReadConsistency(fresh=True, at_least=0))
         return StreamList(self.origin, partitions, arguments.check_prefix(prefix), views, self.timeout(timeout))
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────

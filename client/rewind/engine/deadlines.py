@@ -12,7 +12,7 @@ from os import getpid
 from typing import Any
 
 from rewind.core.append import Append
-from rewind.core.requests import Call, Kind, Request
+from rewind.core.requests import Call, Request, RequestKind
 from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
@@ -55,12 +55,12 @@ def _overdue(call: Call) -> RewindError:
     if isinstance(call, Append):
         return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
     assert isinstance(call, Request)
-    if call.kind is Kind.WRITE:
+    if call.kind is RequestKind.WRITE:
         return OutcomeUnknown(f"{text}; it may have taken effect: look, then try again")
-    return DeadlineExceeded(text) if call.kind is Kind.READ else Unavailable(text)
+    return DeadlineExceeded(text) if call.kind is RequestKind.READ else Unavailable(text)
 
 
-class Outcome(Future[Any]):
+class CallFuture(Future[Any]):
     """The future of a call. It cannot be cancelled: what may have been sent cannot be called back.
 
     `result` and `exception` return by the call's deadline, whatever the I/O thread does.

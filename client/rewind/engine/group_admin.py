@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from rewind import arguments
 from rewind.core.feed import Now
-from rewind.core.group_requests import read_event
-from rewind.core.request_types import View, get_position
-from rewind.core.requests import Kind, Place, Request
+from rewind.core.groups.requests import read_event
+from rewind.core.request_types import ReadConsistency, get_position
+from rewind.core.requests import Request, RequestKind, RequestTarget
 from rewind.engine.calls import After, Calls
 from rewind.engine.thread import now_us
 from rewind.errors import InvalidArgument, TooLarge
@@ -78,7 +78,7 @@ def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: i
         lambda number, deadline_us: ListGroups(number, partition, origin.context, group, deadline_us),
         GroupsAre,
         accept,
-        place=Place.LEADER,
+        place=RequestTarget.LEADER,
         partition=partition,
     )
 
@@ -95,7 +95,7 @@ def list_parked(origin: Origin, partition: int, group: str, timeout_us: int, *, 
         lambda number, deadline_us: ListParked(number, partition, origin.context, group, after, count_max, deadline_us),
         ParkedAre,
         accept,
-        place=Place.LEADER,
+        place=RequestTarget.LEADER,
         partition=partition,
     )
 
@@ -147,9 +147,9 @@ def _change(
         make,
         GroupDone,
         accept,
-        place=Place.LEADER,
+        place=RequestTarget.LEADER,
         partition=partition,
-        kind=Kind.WRITE,
+        kind=RequestKind.WRITE,
         patient_with=patient_with,
     )
 
@@ -180,7 +180,7 @@ class GroupAdmin:
         rows, members = yield from self._find(name)
         # Without this, a group whose first members have not claimed their partitions yet would show no lag.
         unclaimed = [each for each in self._calls.partitions if each not in rows] if members else []
-        newest = View(fresh=True, at_least=0)
+        newest = ReadConsistency(fresh=True, at_least=0)
         heads = yield {each: get_position(self._origin, each, newest, self._left_us) for each in unclaimed}
         return _status(name, rows, members, sum(heads.values()))
 

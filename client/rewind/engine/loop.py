@@ -29,10 +29,10 @@ from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AGAIN_US
 from rewind.engine.clock import ThreadTimer, Timer, call_later, is_patched, now_us, time_limit
 from rewind.engine.ownership import fork_error
+from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.replies import AsyncReply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread import Engine, hand_on
-from rewind.engine.waiting import Callers, Consumer, Room
 from rewind.errors import Closed, InvalidArgument, RewindError
 
 HELD_UP_US = 2_000_000  # the loop is late by two signs of life: nodes forget a client after the third
@@ -50,8 +50,8 @@ class LoopEngine:
         self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
         self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
-        self._callers = Callers()
-        self.room = Room()
+        self._callers = PendingCalls()
+        self.room = InFlightLimit()
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._drained: asyncio.Future[None] | None = None  # told when no append is under way any more
         self._is_forgotten = False

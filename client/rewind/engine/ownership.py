@@ -19,7 +19,7 @@ T = TypeVar("T")
 NOT_PICKLED = "a store cannot be pickled or sent to another process: call rewind.connect in the worker"
 
 
-class Connections(Protocol):
+class OwnedEngine(Protocol):
     """The engine of a store."""
 
     @property
@@ -31,7 +31,7 @@ class Connections(Protocol):
         """Close once what is being written has ended, without waiting for that."""
 
 
-E = TypeVar("E", bound=Connections)
+E = TypeVar("E", bound=OwnedEngine)
 
 
 class Ownership(Generic[E]):
@@ -67,7 +67,7 @@ def fork_error(owner: int) -> Closed:
     return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
 
 
-def _close_unclosed(engine: Connections, name: str) -> None:
+def _close_unclosed(engine: OwnedEngine, name: str) -> None:
     if engine.is_open:
         engine.forget()
         warnings.warn(f"unclosed {name}: use `with`, or call close()", ResourceWarning, stacklevel=3)

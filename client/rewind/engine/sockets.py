@@ -18,6 +18,7 @@ any connection on which one message takes longer than the heartbeats' timeout.
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
@@ -27,9 +28,9 @@ from rewind.core.connections import Work
 from rewind.core.core import Core
 from rewind.core.keychain import Keychain
 from rewind.engine import traffic
-from rewind.engine.lookups import Lookups, is_numeric
 from rewind_cluster.access.dialling import Approach
 from rewind_cluster.names import MESSAGE_BYTES_MAX
+from rewind_cluster.resolver import Resolution, Resolver
 
 HEARTBEAT_INTERVAL_MS = 500
 HEARTBEAT_TIMEOUT_MS = 1500  # three heartbeats: then the kernel's idea of the connection is not believed
@@ -37,6 +38,8 @@ CONNECT_TIMEOUT_MS = 2000  # the system's own is two minutes, with ever longer p
 HANDSHAKE_TIMEOUT_MS = 5000  # a few times there and back on the slowest line
 RECONNECT_FIRST_MS = 50
 RECONNECT_MAX_MS = 500
+RESOLVE_INTERVAL_S = 2.5  # for a name that is not reached: longer than an attempt to connect may take
+ENDPOINTS_MAX = 8  # of one name, dialled at once; the others have their turn after the next lookup
 DRAIN_MESSAGES_MAX = 256  # from one socket in one turn: then others have theirs
 
 # As plain numbers: each operation on those of pyzmq, which are enums, takes longer than a system call.
@@ -98,7 +101,8 @@ class Sockets:
         self._links: dict[str, Link] = {}  # those that have their connection, by address
         self._all: set[Link] = set()
         self._over: list[Link] = []  # links that have lost their connection, or were not the first: to be closed
-        self._lookups = Lookups(wake)
+        self._resolver = Resolver(RESOLVE_INTERVAL_S, self._wake)
+        self._resolving: dict[str, Resolution] = {}  # names that are not reached, each with the result last acted on
         self._heartbeat_timeout_ms = HEARTBEAT_TIMEOUT_MS
         if traffic.is_told():
             self._heartbeat_timeout_ms = 0
@@ -117,10 +121,8 @@ class Sockets:
             self._replace_over()
         if self._waiting:
             self._approach_again()
-        if self._lookups.put_off:
-            self._lookups.begin_put_off()
-        if self._lookups.found:
-            self._dial_found()
+        if self._resolving:
+            self._dial_resolved()
         for address, messages in work.send:
             found = self._links.get(address)
             if found is not None:
@@ -133,7 +135,7 @@ class Sockets:
             if wanted.get(address) != generation:
                 del self._wanted[address]
                 self._links.pop(address, None)
-                self._lookups.end(address)
+                self._stop_resolving(address)
                 self._wait_no_more(address)
                 for link in self._to(address):
                     self._close(link)
@@ -146,24 +148,32 @@ class Sockets:
         return [link for link in self._all if link.address == address]
 
     def _dial(self, address: str) -> None:
-        if is_numeric(address):
+        if _is_numeric(address):
             self._open(address, address)
         else:
-            self._lookups.begin(address)
+            self._resolving[address] = Resolution()
 
-    def _dial_found(self) -> None:
+    def _dial_resolved(self) -> None:
         """Dial the endpoints that names lead to, and hang up those that they lead to no longer."""
-        for address, found in self._lookups.take():
-            if found.why:
-                self._core.unreachable(address, found.why)
+        for address, last in self._resolving.items():
+            found = self._resolving[address] = self._resolver.resolve(address)
+            if found == last:
+                continue
+            if found.error:
+                self._core.unreachable(address, found.error)
                 continue  # with what it led to before, if it did
+            endpoints = _endpoints_to_dial(found)
             links = {link.endpoint: link for link in self._to(address)}
-            for endpoint in links.keys() - found.endpoints:
+            for endpoint in links.keys() - endpoints:
                 self._close(links[endpoint])
-            self._wait_no_more(address, but=found.endpoints)
+            self._wait_no_more(address, but=endpoints)
             waiting = {link.endpoint for link in self._waiting if link.address == address}
-            for endpoint in sorted(found.endpoints - links.keys() - waiting):
+            for endpoint in sorted(endpoints - links.keys() - waiting):
                 self._open(address, endpoint)
+
+    def _stop_resolving(self, address: str) -> None:
+        self._resolving.pop(address, None)
+        self._resolver.forget(address)
 
     def _replace_over(self) -> None:
         over, self._over = self._over, []
@@ -223,7 +233,8 @@ class Sockets:
         """Close everything."""
         self.closed = True
         self._forgotten.detach()
-        self._lookups.end_all()
+        for address in list(self._resolving):
+            self._stop_resolving(address)
         for link in list(self._all):
             self._close(link)
         self._links.clear()
@@ -276,7 +287,7 @@ class Sockets:
             link.approach.succeeded()
             self._keychain.ways_in[link.address] = link.approach.way
             self._wait_no_more(link.address)
-            self._lookups.end(link.address)
+            self._stop_resolving(link.address)
             self._over.extend(other for other in self._to(link.address) if other is not link)
             self._core.connected(link.address, now_us)
         elif self._links.get(link.address) is link:
@@ -297,6 +308,20 @@ class Sockets:
     def _traffic(self, address: str) -> Traffic | None:
         link = self._links.get(address)
         return None if link is None or link.descriptor is None else traffic.traffic_on(link.descriptor)
+
+
+def _is_numeric(address: str) -> bool:
+    try:
+        ip_address(address.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return False
+    return True
+
+
+def _endpoints_to_dial(found: Resolution) -> frozenset[str]:
+    """Return `ENDPOINTS_MAX` of a name's endpoints at most, and the next ones after each lookup."""
+    first = (found.lookups - 1) * ENDPOINTS_MAX % max(1, len(found.endpoints))
+    return frozenset((found.endpoints[first:] + found.endpoints[:first])[:ENDPOINTS_MAX])
 
 
 def _weakly(wake: Callable[[], None]) -> Callable[[], None]:

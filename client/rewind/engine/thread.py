@@ -28,16 +28,16 @@ from rewind.arguments import TIMEOUT_MAX_S
 from rewind.core.append import Append
 from rewind.core.connections import Work
 from rewind.core.core import Core
-from rewind.core.feed import Tail
+from rewind.core.feed import SubscriptionState
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, Request
 from rewind.engine.clock import now_us
-from rewind.engine.deadlines import Outcome, Watchdog
+from rewind.engine.deadlines import CallFuture, Watchdog
 from rewind.engine.ownership import fork_error
+from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.relay import RELAY_US
 from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
-from rewind.engine.waiting import Callers, Consumer, Room
 from rewind.errors import Closed, InvalidArgument
 
 __all__ = ["PROGRAM", "Engine", "hand_on", "now_us"]
@@ -73,8 +73,8 @@ class Engine:
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_out.setblocking(False)
         self._wake_in.setblocking(False)
-        self._room = Room()
-        self._callers = Callers()
+        self._room = InFlightLimit()
+        self._callers = PendingCalls()
         self._relay = self._callers.relay
         self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
@@ -135,7 +135,7 @@ class Engine:
 
     def start(self, call: Call) -> Future[Any]:
         """Hand a call to the thread and return its future. `check_open` must have passed."""
-        call.future = future = Outcome()
+        call.future = future = CallFuture()
         future.call, future.watchdog = call, self._watchdog
         future.deadline_us = now_us() + call.timeout_us
         self._hand_over(call)
@@ -186,7 +186,7 @@ class Engine:
             self._callers.watch_over(consumer)
         self.tell(begin)
 
-    def check_admitted(self, tail: Tail, timeout_us: int) -> None:
+    def check_admitted(self, tail: SubscriptionState, timeout_us: int) -> None:
         """Raise `Overloaded` if the core refuses a new subscription. Waits for the thread only near the limit."""
         if self.core.feeds.may_exceed_limit(self._callers.consumer_count) and not self.is_current:
             handled = threading.Event()

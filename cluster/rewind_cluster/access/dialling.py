@@ -3,7 +3,7 @@
 ZeroMQ tells little of a handshake that fails, and its socket then dials for ever or never again (zeromq/libzmq#2227).
 So that socket is closed, and the port is *looked* at: given the beginning of a greeting it answers with the whole of
 its own, which names its mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). Each way that fits the mechanism is tried.
-If none leads in, that is the `Rebuff`, and after a pause it all begins again.
+If none leads in, that is the `HandshakeFailure`, and after a pause it all begins again.
 
 A look proves nothing, for anybody on the line can forge it. It only chooses among the ways that are allowed anyway.
 """
@@ -50,7 +50,7 @@ class Port(Enum):
     ENCRYPTED = auto()
 
 
-class Rebuff(Enum):
+class HandshakeFailure(Enum):
     """Why no way leads in."""
 
     WANTS_KEY = auto()
@@ -68,7 +68,7 @@ class Approach:
         self._ways = ways
         self._wake = wake
         self.way = ways()[0]  # of the attempt that is under way or next; the last good one is tried first
-        self.rebuff: Rebuff | None = None
+        self.rebuff: HandshakeFailure | None = None
         self._port: Port | None = None  # what the last look found, None without one since the last success
         self._seen: list[Port] | None = None  # not None while a look is under way, which puts its result here
         self._give_up_s = 0.0
@@ -108,13 +108,13 @@ class Approach:
         was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
         self._connected_s = None
         if denied:
-            self._pause(Rebuff.UNKNOWN_KEY)
+            self._pause(HandshakeFailure.UNKNOWN_KEY)
         elif self._port is None or was_slow:
             self._look(0)
         elif self._untried:
             self.way = self._untried.pop(0)
         else:
-            self._pause(Rebuff.OTHER_KEY if self._port is Port.ENCRYPTED else None)
+            self._pause(HandshakeFailure.OTHER_KEY if self._port is Port.ENCRYPTED else None)
 
     def is_due(self) -> bool:
         """Go on as far as a look allows, and return whether it is time for the next attempt."""
@@ -135,7 +135,7 @@ class Approach:
         self.way, *self._untried = ways
         return True
 
-    def _pause(self, rebuff: Rebuff | None) -> None:
+    def _pause(self, rebuff: HandshakeFailure | None) -> None:
         self.rebuff = rebuff
         self._look(RETRY_S if rebuff is None else PAUSE_S)
 
@@ -158,7 +158,11 @@ class Approach:
         return seen
 
 
-_WITHOUT_A_WAY = {Port.FOREIGN: Rebuff.FOREIGN, Port.PLAIN: Rebuff.PLAIN, Port.ENCRYPTED: Rebuff.WANTS_KEY}
+_WITHOUT_A_WAY = {
+    Port.FOREIGN: HandshakeFailure.FOREIGN,
+    Port.PLAIN: HandshakeFailure.PLAIN,
+    Port.ENCRYPTED: HandshakeFailure.WANTS_KEY,
+}
 
 
 def look(place: str) -> Port:

@@ -15,7 +15,7 @@ PATTERN = re.compile(r"([A-Za-z0-9._-]{1,64}\*?|\*)\Z")
 SHOWN_MAX = 140  # characters of a wrong grant that an error repeats: no right one is longer
 
 
-class Right(StrEnum):
+class Permission(StrEnum):
     """What a grant allows."""
 
     READ = "read"
@@ -27,7 +27,7 @@ class Right(StrEnum):
 class Grant(NamedTuple):
     """One right in the contexts that fit a pattern; that to consume only in the groups that fit another."""
 
-    right: Right
+    right: Permission
     context: str
     group: str = ""
 
@@ -38,27 +38,30 @@ class Grant(NamedTuple):
     def parse(cls, text: str) -> "Grant":
         """Return the grant that is written so, or raise `InvalidArgumentError`."""
         right, _, names = text[:SHOWN_MAX].partition(" ")
-        if right not in set(Right):
-            raise InvalidArgumentError(f"there is no right {right!r}; there are {', '.join(Right)}")
-        if right != Right.CONSUME:
-            return cls(Right(right), check_pattern(names))
+        if right not in set(Permission):
+            raise InvalidArgumentError(f"there is no right {right!r}; there are {', '.join(Permission)}")
+        if right != Permission.CONSUME:
+            return cls(Permission(right), check_pattern(names))
         context, slash, group = names.partition("/")
         if not slash:
             raise InvalidArgumentError(f"consume {names!r} names no group: write CONTEXT/GROUP, or CONTEXT/* for all")
-        return cls(Right.CONSUME, check_pattern(context), check_pattern(group))
+        return cls(Permission.CONSUME, check_pattern(context), check_pattern(group))
 
-    def includes(self, right: Right) -> bool:
+    def includes(self, right: Permission) -> bool:
         """Return whether it gives a right, somewhere."""
-        return self.right in (right, Right.ADMINISTER) or (self.right, right) == (Right.CONSUME, Right.READ)
+        return self.right in (right, Permission.ADMINISTER) or (self.right, right) == (
+            Permission.CONSUME,
+            Permission.READ,
+        )
 
-    def allows(self, right: Right, context: str, group: str = "") -> bool:
+    def allows(self, right: Permission, context: str, group: str = "") -> bool:
         """Return whether it gives a right in a context; `group` counts for consuming."""
         if not self.includes(right) or not fits(self.context, context):
             return False
-        return right is not Right.CONSUME or self.right is Right.ADMINISTER or fits(self.group, group)
+        return right is not Permission.CONSUME or self.right is Permission.ADMINISTER or fits(self.group, group)
 
 
-EVERYTHING = Grant(Right.ADMINISTER, "*")  # also users, tokens, nodes and settings
+EVERYTHING = Grant(Permission.ADMINISTER, "*")  # also users, tokens, nodes and settings
 
 
 def check_pattern(text: str) -> str:

@@ -24,8 +24,8 @@ from rewind_cluster.access.keys import is_key
 from rewind_cluster.access.users import (
     Access,
     AccessChange,
+    AuditEntry,
     ClientFile,
-    Deed,
     Token,
     TokenChange,
     User,
@@ -54,9 +54,9 @@ class Occasion:
     cluster_keys: tuple[str, ...]
     insecure: bool
 
-    def deed(self, what: str) -> Deed:
+    def deed(self, what: str) -> AuditEntry:
         """Return what the log says of it."""
-        return Deed(what[:WHAT_MAX], self.by, self.host)
+        return AuditEntry(what[:WHAT_MAX], self.by, self.host)
 
 
 def access_changes(verb: str, arguments: Mapping[str, Any], occasion: Occasion) -> list[AccessChange]:

@@ -21,7 +21,7 @@ ADDRESS_MAX = 260  # characters of one of them: the longest host name, and a por
 DEEDS_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
 
 
-class Deed(NamedTuple):
+class AuditEntry(NamedTuple):
     """What was asked for, by which user, from which host."""
 
     what: str
@@ -80,21 +80,21 @@ class UserChange(NamedTuple):
     """A user was added, changed or removed."""
 
     user: User
-    deed: Deed
+    deed: AuditEntry
 
 
 class TokenChange(NamedTuple):
     """A token was added or removed."""
 
     token: Token
-    deed: Deed
+    deed: AuditEntry
 
 
 class SecureChange(NamedTuple):
     """From here on no node dials another without encryption; or, where that is taken back, they may again."""
 
     secure: bool
-    deed: Deed
+    deed: AuditEntry
 
 
 AccessChange = UserChange | TokenChange | SecureChange
@@ -125,7 +125,7 @@ class Access:
         self.by_key: dict[str, User] = {}
         self.servers: dict[str, tuple[str, ...]] = {}  # by key: the addresses that were written into its file
         self.tokens: dict[str, Token] = {}
-        self.deeds: deque[tuple[int, Deed]] = deque(maxlen=DEEDS_MAX)  # each with its timestamp
+        self.deeds: deque[tuple[int, AuditEntry]] = deque(maxlen=DEEDS_MAX)  # each with its timestamp
 
     def apply(self, index: int, timestamp: int, change: AccessChange, servers: tuple[str, ...] = ()) -> None:
         """Apply one change. `servers`: the addresses that a user's file gets at this point of the log."""

@@ -9,8 +9,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
-from rewind_cluster.domains import Domains
+from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
+from rewind_cluster.planning.failure_domains import FailureDomains
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
@@ -116,13 +116,13 @@ class Layout:
         stuck = partition in self.without_majority or not self.answers(node) or node in situation.full
         return not over and not stuck
 
-    def _domains(self) -> Domains:
-        return Domains(self.settings.spread, {node.id: node.labels for node in self.nodes.values()})
+    def _domains(self) -> FailureDomains:
+        return FailureDomains(self.settings.spread, {node.id: node.labels for node in self.nodes.values()})
 
     def take(self, change: Change) -> None:
         """Take in a change as if all that it asks for were done."""
         match change:
-            case Place():
+            case PlacementChange():
                 self.leads[self.places[change.partition][0]] -= 1
                 for node in self.places[change.partition]:
                     self.held[node].discard(change.partition)

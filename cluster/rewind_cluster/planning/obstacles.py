@@ -1,15 +1,12 @@
 """Why a partition that should move cannot, and why the cluster lacks a level, in words for operators."""
 
-from collections.abc import Iterable
-
+from rewind_cluster.bootstrap import odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.founding import odd
+from rewind_cluster.formatting import listed, shown_bytes
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.raft.quorum import majority
 
-GIGABYTE = 1_000_000_000
-MEGABYTE = 1_000_000
 LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to go on: rewind settings hold-level no"
 
 
@@ -127,37 +124,3 @@ def _obstacle(layout: Layout, partition: int, node: str) -> str:
         f"{names[node]} is silent, and no other node stands where it did; start one there, or say: "
         f"rewind node remove {names[node]}"
     )
-
-
-def shown_age(seconds: int) -> str:
-    """Return a time in its largest unit."""
-    for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
-        if seconds >= size:
-            return f"{seconds // size} {unit}"
-    return f"{seconds} s"
-
-
-def shown_bytes(count: int) -> str:
-    """Return a number of bytes for people."""
-    return f"{count / GIGABYTE:.1f} GB" if count >= GIGABYTE else f"{-(-count // MEGABYTE)} MB"
-
-
-def listed(items: list[str]) -> str:
-    """Return items as a sentence has them."""
-    return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
-
-
-def ranges(partitions: Iterable[int]) -> str:
-    """Return numbers in order, those that follow each other as a range."""
-    runs: list[list[int]] = []
-    for partition in sorted(partitions):
-        if runs and runs[-1][-1] == partition - 1:
-            runs[-1][1:] = [partition]
-        else:
-            runs.append([partition])
-    return ", ".join("-".join(map(str, run)) for run in runs)
-
-
-def partition_list(partitions: list[int]) -> str:
-    """Return "partition 3" or "partitions 1-3, 7"."""
-    return f"partition{'' if len(partitions) == 1 else 's'} {ranges(partitions)}"

@@ -18,13 +18,22 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import Any
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import Change, LevelRise, NodeState, Place, SettingChange, StateChange, holds_level
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import NodeInfo, odd
+from rewind_cluster.control_records import (
+    Change,
+    FeatureLevelChange,
+    NodeState,
+    PlacementChange,
+    SettingChange,
+    StateChange,
+    holds_level,
+)
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.founding import NodeInfo, odd
+from rewind_cluster.formatting import listed, shown_bytes
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, listed, lost_majority, shown_bytes
+from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
 
@@ -47,12 +56,12 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
 def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
     """Return the rise of the level that changes need, where they send away the dead nodes that stand in its way."""
     cluster_map = situation.map
-    if cluster_map.level >= levels.PLACES or holds_level(changes):
+    if cluster_map.level >= feature_levels.PLACES or holds_level(changes):
         return []
     gone = {change.node for change in changes if isinstance(change, StateChange) and change.state not in _STAYING}
     gone.intersection_update(situation.silent_us)
     others = [node for node in cluster_map.nodes.values() if node.id not in gone]
-    old = [node for node in others if node.level < levels.PLACES]
+    old = [node for node in others if node.level < feature_levels.PLACES]
     away = [node for node in others if node.id in situation.silent_us or node.id in situation.unconfirmed]
     in_the_way = {node.id for node in (*old, *away)}
     or_remove = ""
@@ -63,7 +72,7 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
         names = listed([node.name for node in old])
         raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first{or_remove}")
     if not gone:  # a dead node would hold the rise up for ever
-        raise InvalidArgumentError(level_obstacle(cluster_map, levels.PLACES))
+        raise InvalidArgumentError(level_obstacle(cluster_map, feature_levels.PLACES))
     if cluster_map.settings.hold_level:
         raise InvalidArgumentError(LEVEL_HELD)
     if away:  # the map knows what a node ran last, not what it will be started with
@@ -71,7 +80,7 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
             f"{listed([node.name for node in away])} may be going back to an older version, which this would lock "
             f"out: start with this version first{or_remove}"
         )
-    return [LevelRise(levels.PLACES)]
+    return [FeatureLevelChange(feature_levels.PLACES)]
 
 
 # Nodes.
@@ -177,7 +186,7 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
     return [*changes, *_given_back(layout, kept.id)]
 
 
-def _given_back(layout: Layout, node: str) -> Iterator[Place]:
+def _given_back(layout: Layout, node: str) -> Iterator[PlacementChange]:
     """Yield where partitions were that have begun to move away from a node, unless another one there is gone."""
     cluster_map = layout.situation.map
     for partition in cluster_map.moving:
@@ -185,7 +194,7 @@ def _given_back(layout: Layout, node: str) -> Iterator[Place]:
         others = [other for other in before if other != node]
         is_leaving = node in before and node not in cluster_map.placement(partition).nodes
         if is_leaving and all(layout.states.get(other) in _STAYING and layout.answers(other) for other in others):
-            yield Place(partition, before)
+            yield PlacementChange(partition, before)
 
 
 # Partitions.
@@ -208,7 +217,7 @@ def _move(layout: Layout, partition: str, source: str, target: str) -> list[Chan
         raise InvalidArgumentError(
             f"{new.name} has {shown_bytes(max(room, 0))} of room, and partition {number} needs {shown_bytes(needed)}"
         )
-    return [Place(number, tuple(new.id if node == old.id else node for node in nodes), by_hand=True)]
+    return [PlacementChange(number, tuple(new.id if node == old.id else node for node in nodes), by_hand=True)]
 
 
 def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
@@ -221,7 +230,7 @@ def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
     _check_target(layout, first)
     _check_majority(layout, number)
     _check_space(layout, first)
-    return [Place(number, (first.id, *(other for other in nodes if other != first.id)), by_hand=True)]
+    return [PlacementChange(number, (first.id, *(other for other in nodes if other != first.id)), by_hand=True)]
 
 
 # The cluster.
@@ -233,7 +242,7 @@ def _balance(_layout: Layout) -> list[Change]:
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
     layout.settings.change(name, value)  # raises what is wrong with it
-    if name == "clock-lead" and (obstacle := level_obstacle(layout.situation.map, levels.V0_3)):
+    if name == "clock-lead" and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
         raise InvalidArgumentError(obstacle)  # older nodes would stop at a setting that they do not know
     return [SettingChange(name, value)]
 

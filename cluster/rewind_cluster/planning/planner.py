@@ -9,11 +9,10 @@ Balancing is an event that ends. When no move is left (see `balancing`), leads a
 
 from collections.abc import Iterator
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import Change, NodeState, Place, SettingChange, StateChange
-from rewind_cluster.planning.balancing import better_moves, lacking_room
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
+from rewind_cluster.planning.balancing import better_moves, lacking_room, next_hand_overs
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.leads import next_hand_overs
 
 
 def next_changes(situation: Situation) -> list[Change]:
@@ -21,12 +20,12 @@ def next_changes(situation: Situation) -> list[Change]:
 
     To be asked when the map or the situation has changed, once a second at most.
     """
-    if situation.map.level < levels.PLACES:
+    if situation.map.level < feature_levels.PLACES:
         return []
     return _Planner(Layout(situation)).next()
 
 
-def plan(layout: Layout) -> Iterator[Place]:
+def plan(layout: Layout) -> Iterator[PlacementChange]:
     """Yield all places that would follow if nothing else happened, each taken in before the next is looked for.
 
     Each step may take some milliseconds where there are a thousand partitions: a node takes one a turn.
@@ -36,7 +35,7 @@ def plan(layout: Layout) -> Iterator[Place]:
     while changes := planner.next():
         for change in changes:
             layout.take(change)
-            if isinstance(change, Place):
+            if isinstance(change, PlacementChange):
                 yield change
 
 
@@ -102,7 +101,7 @@ class _Planner:
         for partition, node in sorted(layout.lost):
             if node in layout.places[partition] and layout.answers(node):
                 if not layout.is_busy(node, partition):
-                    return [Place(partition, layout.places[partition], (node,), partition in layout.fixed)]
+                    return [PlacementChange(partition, layout.places[partition], (node,), partition in layout.fixed)]
                 self._waits = True
         due = {(partition, node) for node in gone for partition in layout.held[node]}
         due |= {(partition, node) for partition, comers in layout.comers.items() for node in comers if node in full}
@@ -139,7 +138,7 @@ class _Planner:
         order = [target if other == node else other for other in nodes]
         if node == nodes[0] and target != layout.successors[node]:
             order = self._led_evenly(order)
-        return [Place(partition, tuple(order), by_hand=partition in layout.fixed)]
+        return [PlacementChange(partition, tuple(order), by_hand=partition in layout.fixed)]
 
     def _best(self, partition: int, others: list[str], targets: list[str], copies: int = 1) -> str | None:
         """Return the best of the nodes that can take a replica, None where there is none or all must wait."""
@@ -174,7 +173,7 @@ class _Planner:
                 while len(left) > layout.settings.replicas:
                     left.remove(max(left, key=lambda node: self._dispensable(node, left)))
                 order = left if left[0] == nodes[0] else self._led_evenly(left)
-                return [Place(partition, tuple(order), by_hand=partition in layout.fixed)]
+                return [PlacementChange(partition, tuple(order), by_hand=partition in layout.fixed)]
         return []
 
     def _dispensable(self, node: str, nodes: list[str]) -> tuple[object, ...]:
@@ -202,7 +201,9 @@ class _Planner:
                 targets.remove(target)
             else:
                 by_hand = partition in layout.fixed
-                return [Place(partition, tuple(grown if by_hand else self._led_evenly(grown)), by_hand=by_hand)]
+                return [
+                    PlacementChange(partition, tuple(grown if by_hand else self._led_evenly(grown)), by_hand=by_hand)
+                ]
         return []
 
     # Balance.
@@ -213,14 +214,18 @@ class _Planner:
             return []
         for partition, node, target in better_moves(layout, layout.free_nodes()):
             if layout.takes(target, partition):
-                return [Place(partition, tuple(target if each == node else each for each in layout.places[partition]))]
+                return [
+                    PlacementChange(
+                        partition, tuple(target if each == node else each for each in layout.places[partition])
+                    )
+                ]
         if layout.moving:
             return []  # more may be possible when that is done
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
         led = {partition: nodes for partition, nodes in layout.places.items() if partition not in layout.fixed}
         if hand_overs := next_hand_overs(led, active):
             return [
-                Place(partition, (first, *(node for node in layout.places[partition] if node != first)))
+                PlacementChange(partition, (first, *(node for node in layout.places[partition] if node != first)))
                 for partition, first in hand_overs.items()
             ]
         if all(layout.is_connected(node) and node in situation.room for node in active) and not lacking_room(layout):

@@ -12,7 +12,6 @@ chapters 3, 4 and 10.
 from operator import attrgetter
 
 from rewind_cluster.entry import EntryKind
-from rewind_cluster.raft.electorate import Electorate
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import (
@@ -28,8 +27,9 @@ from rewind_cluster.raft.messages import (
 from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 from rewind_cluster.raft.outbox import Outbox
 from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress, ProgressState
-from rewind_cluster.raft.read_rounds import ReadRounds
+from rewind_cluster.raft.read_index import ReadRounds
 from rewind_cluster.raft.reserve import Reserve
+from rewind_cluster.raft.voter_set import VoterSet
 
 COPY_GAIN = 2  # bytes that a copy is sent at least for each that its log grows by: so it ends, whatever its pace
 _FULL = attrgetter("full")
@@ -79,7 +79,7 @@ class Leadership:
             progress.voter = member.voter
             self.followers[replica] = progress
         self._voters = [progress for progress in self.followers.values() if progress.voter]
-        self._electorates = [Electorate(voters, self._replica, self.followers) for voters in membership.electorates]
+        self._electorates = [VoterSet(voters, self._replica, self.followers) for voters in membership.electorates]
         self._reserve.dissolve()
 
     @property

@@ -8,7 +8,7 @@ A membership counts from the moment its entry is appended, committed or not, and
 truncated; `MembershipHistory` keeps the one before it for that case. One is enough: a leader proposes a change only
 after the change before it is committed, and what is committed is never truncated.
 
-A membership names the `Place` of partition 0 that it obeys, so that no later leader goes back to an older one.
+A membership names the `PlacementChange` that it obeys, so that no later leader goes back to an older one.
 """
 
 from collections.abc import Collection, Mapping

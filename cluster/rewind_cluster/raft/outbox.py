@@ -20,7 +20,7 @@ class HardState(Struct, frozen=True):
     vote: ReplicaId
 
 
-class Mark(Struct, frozen=True):
+class PersistenceToken(Struct, frozen=True):
     """What an `Output` makes durable: the term, the vote in it, and the log up to (`index`, `index_term`)."""
 
     term: int
@@ -29,13 +29,13 @@ class Mark(Struct, frozen=True):
     index_term: int
 
 
-NO_MARK = Mark(0, NOBODY, 0, 0)
+NO_MARK = PersistenceToken(0, NOBODY, 0, 0)
 
 
 class Output(Struct):
     """One turn's output. `reads`: rounds up to this one are confirmed; serve them once this index is applied."""
 
-    mark: Mark = NO_MARK
+    mark: PersistenceToken = NO_MARK
     early: list[Envelope] = field(default_factory=list)
     late: list[Envelope] = field(default_factory=list)
     reads: list[tuple[int, int]] = field(default_factory=list)

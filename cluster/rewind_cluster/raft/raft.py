@@ -36,7 +36,7 @@ from rewind_cluster.raft.messages import (
     VoteReply,
 )
 from rewind_cluster.raft.options import FOREVER_US, RaftOptions
-from rewind_cluster.raft.outbox import HardState, Mark, Output
+from rewind_cluster.raft.outbox import HardState, Output, PersistenceToken
 from rewind_cluster.raft.progress import Progress
 
 Handler: TypeAlias = Callable[[ReplicaId, Any], None]
@@ -234,7 +234,7 @@ class Raft(Elector):
         reads = [] if self._leadership is None else self._send(self._leadership)
         truncate_from, entries = log.take_unwritten()
         early, late = self._outbox.drain()
-        mark = Mark(self.term, self.vote, log.last_index, log.last_term)
+        mark = PersistenceToken(self.term, self.vote, log.last_index, log.last_term)
         output = Output(mark, early, late, reads, truncate_from, entries, bool(entries) or truncate_from is not None)
         if self.term != written.term or self.vote != written.vote:
             output.hard_state = self._written_state = HardState(self.term, self.vote)
@@ -246,7 +246,7 @@ class Raft(Elector):
             output.damage, self._damage = self._damage, None
         return output
 
-    def persisted(self, mark: Mark) -> None:
+    def persisted(self, mark: PersistenceToken) -> None:
         """Learn that the output of `mark` is durable.
 
         A mark of an earlier term counts for nothing: the output that carried this term has a mark of its own. Within

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_cluster.raft.progress import Progress
-from rewind_cluster.raft.read_rounds import ReadRounds
+from rewind_cluster.raft.read_index import ReadRounds
 
 if TYPE_CHECKING:
     from rewind_cluster.raft.messages import ReplicaId

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from maintenance.steady_load import IN_FLIGHT, PROCESSES, SLICE_S, Slice, SteadyLoad
 from rewind.bench.plan import ENDLESS
-from rewind.bench.sightings import decoded
-from rewind.bench.tasks import AppendTask, Events, Pace
+from rewind.bench.position_times import decoded
+from rewind.bench.tasks import AppendTask, EventSpec, Pace
 
 NEAR_S = 0.05  # a group's steps are a tenth of a second apart: so each has a time of its own
 
@@ -19,7 +19,7 @@ class SightedLoad(SteadyLoad):
     """A steady load that also tells when each append was acknowledged."""
 
     def _give(self, number: int) -> None:
-        events = Events(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
+        events = EventSpec(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
         pace = Pace(self._begins_s(number), SLICE_S, ENDLESS, IN_FLIGHT, self._rate)
         self._fleet.processes[number % PROCESSES].give(AppendTask(pace, events, sightings=True))
 

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Self
 
-from rewind.bench.figures import Run, figures_of
+from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.fleet import Fleet, soon
 from rewind.bench.nodes import Usage
 from rewind.bench.plan import ENDLESS, Where, new_tag
-from rewind.bench.tasks import AppendTask, Events, Outcome, Pace
+from rewind.bench.tasks import AppendTask, EventSpec, Pace, TaskResult
 
 SLICE_S = 1.0
 PROCESSES = 2
@@ -30,7 +30,7 @@ class Slice:
     """What became of the appends that were meant to begin within a slice's time. `middle_s`: of that, monotonic."""
 
     middle_s: float
-    outcome: Outcome
+    outcome: TaskResult
 
 
 class SteadyLoad:
@@ -87,7 +87,7 @@ class SteadyLoad:
             self._error = error
 
     def _give(self, number: int) -> None:
-        events = Events(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
+        events = EventSpec(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)
         pace = Pace(self._begins_s(number), SLICE_S, ENDLESS, IN_FLIGHT, self._rate)
         self._fleet.processes[number % PROCESSES].give(AppendTask(pace, events))
 
@@ -103,7 +103,7 @@ def figures_between(slices: Sequence[Slice], from_s: float, until_s: float) -> d
     outcomes = [each.outcome for each in slices if from_s <= each.middle_s < until_s]
     if not outcomes:
         return {}
-    run = Run(outcomes, Usage(), Usage())
+    run = MeasuredRun(outcomes, Usage(), Usage())
     seconds = len(outcomes) * SLICE_S
     found = {
         "seconds": seconds,

@@ -8,7 +8,7 @@ answer names those that have not. Beside the verbs of `rewind_cluster.access.ope
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.access.grants import Grant
 from rewind_cluster.access.operations import VERBS, Occasion, access_changes
 from rewind_cluster.access.users import Access, SecureChange, User, UserChange
@@ -79,7 +79,7 @@ class Administration:
             raise InvalidArgumentError("the connection that asked for it has ended")  # perhaps with its user
         if not state.keyring.keys:
             raise InvalidArgumentError(f"{state.me.name} has no cluster key: first give each node --key FILE")
-        if obstacle := level_obstacle(state.map, levels.KEYS):
+        if obstacle := level_obstacle(state.map, feature_levels.KEYS):
             raise InvalidArgumentError(obstacle)
         by = client.user.name if client.user else "(at an open port)"
         now_s = state.wall_us // 1_000_000

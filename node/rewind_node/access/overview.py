@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from rewind_cluster import levels
-from rewind_cluster.access.dialling import Rebuff
-from rewind_cluster.access.grants import EVERYTHING, Right
+from rewind_cluster import feature_levels
+from rewind_cluster.access.dialling import HandshakeFailure
+from rewind_cluster.access.grants import EVERYTHING, Permission
 from rewind_cluster.access.keys import fingerprint
 from rewind_cluster.access.users import User, UserKey
 from rewind_cluster.status import KeyStatus, NodeKeys, Status
@@ -16,19 +16,19 @@ from rewind_node.state import State
 
 _IF_OURS = "if that is the cluster to join; otherwise take the address out of `seeds`"
 _SEED_REBUFFS = {
-    Rebuff.WANTS_KEY: "{address} wants the cluster key, and {me} has none: copy cluster.key from there and give --key, "
-    + _IF_OURS,
-    Rebuff.OTHER_KEY: "{me} has another cluster key than {address}: copy cluster.key from there, " + _IF_OURS,
-    Rebuff.PLAIN: "{address} does not encrypt, and {me} wants it: give that node --key, without --insecure",
-    Rebuff.FOREIGN: "{address} is no node: something answers there that speaks no ZeroMQ; check the address",
+    HandshakeFailure.WANTS_KEY: "{address} wants the cluster key, and {me} has none: "
+    "copy cluster.key from there and give --key, " + _IF_OURS,
+    HandshakeFailure.OTHER_KEY: "{me} has another cluster key than {address}: copy cluster.key from there, " + _IF_OURS,
+    HandshakeFailure.PLAIN: "{address} does not encrypt, and {me} wants it: give that node --key, without --insecure",
+    HandshakeFailure.FOREIGN: "{address} is no node: something answers there that speaks no ZeroMQ; check the address",
 }
 # A member's address may have passed to another cluster, so a node with data is never told to take the key from there.
 _IF_MEMBER = "if {other} still runs there, give both nodes this cluster's current key file"
 _MEMBER_REBUFFS = _SEED_REBUFFS | {
-    Rebuff.WANTS_KEY: "{address} wants the cluster key, and {me} has none: " + _IF_MEMBER,
-    Rebuff.OTHER_KEY: "{me} has another cluster key than {address}: " + _IF_MEMBER,
-    Rebuff.PLAIN: "{address} does not encrypt, and {me} wants it: if {other} still runs there, give it --key, "
-    "without --insecure",
+    HandshakeFailure.WANTS_KEY: "{address} wants the cluster key, and {me} has none: " + _IF_MEMBER,
+    HandshakeFailure.OTHER_KEY: "{me} has another cluster key than {address}: " + _IF_MEMBER,
+    HandshakeFailure.PLAIN: "{address} does not encrypt, and {me} wants it: if {other} still runs there, "
+    "give it --key, without --insecure",
 }
 
 
@@ -111,7 +111,7 @@ def key_attention(state: State) -> list[str]:
         f"node {state.name_of(node)} would not start again: {report.file_trouble}"
         for node, report in current_reports(state).items()
         # Newer nodes report this among their own warnings.
-        if report.file_trouble and node in state.map.nodes and state.map.nodes[node].level < levels.V0_3
+        if report.file_trouble and node in state.map.nodes and state.map.nodes[node].level < feature_levels.V0_3
     ]
     if (age_us := state.map.settings.key_age_us) is not None:
         keys = (key for user in state.map.access.users.values() for key in user.keys)
@@ -124,7 +124,9 @@ def status_for(user: User | None, status: Status) -> Status:
     """Return a status without what a user has no right to see."""
     if user is None or EVERYTHING in user.grants:
         return status
-    groups = [row for row in status["groups"] if any(each.allows(Right.READ, row["context"]) for each in user.grants)]
+    groups = [
+        row for row in status["groups"] if any(each.allows(Permission.READ, row["context"]) for each in user.grants)
+    ]
     return {**status, "groups": groups, "security": []}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from rewind_cluster import client_messages as plain
 from rewind_cluster import group_messages as groups
 from rewind_cluster import ranges
-from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Right, concern
+from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Permission, concern
 from rewind_cluster.access.users import User
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
@@ -19,7 +19,12 @@ from rewind_node.partition.contexts import absence
 Denial = tuple[Code, str]
 Check = Callable[[User, ClusterMap, Any], Denial | None]
 
-_VERBS = {Right.READ: "read", Right.APPEND: "append to", Right.CONSUME: "consume", Right.ADMINISTER: "administer"}
+_VERBS = {
+    Permission.READ: "read",
+    Permission.APPEND: "append to",
+    Permission.CONSUME: "consume",
+    Permission.ADMINISTER: "administer",
+}
 
 
 def _anybody(_user: User, _map: ClusterMap, _message: Any) -> None:
@@ -32,7 +37,7 @@ def _administrator(user: User, _map: ClusterMap, _message: Any) -> Denial | None
 
 def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
     """Deny a session, which belongs to no context, to who may append to none."""
-    if any(grant.includes(Right.APPEND) for grant in user.grants):
+    if any(grant.includes(Permission.APPEND) for grant in user.grants):
         return None
     return _denied(user, "may not append", "--append CONTEXT")
 
@@ -48,26 +53,30 @@ def _concerned(user: User, _map: ClusterMap, message: Any) -> Denial | None:
 
 
 def _by_name(user: User, _map: ClusterMap, message: Any) -> Denial | None:
-    return _lacking(user, (Right.ADMINISTER,), message.name[:SHOWN_MAX], "")
+    return _lacking(user, (Permission.ADMINISTER,), message.name[:SHOWN_MAX], "")
 
 
-def _by_number(rights: tuple[Right, ...], user: User, cluster_map: ClusterMap, message: Any) -> Denial | None:
+def _by_number(rights: tuple[Permission, ...], user: User, cluster_map: ClusterMap, message: Any) -> Denial | None:
     context = cluster_map.contexts.get(message.context)
     if context is not None and concern(user.grants, context.name):
-        return _lacking(user, rights, context.name, message.group[:SHOWN_MAX] if Right.CONSUME in rights else "")
+        return _lacking(user, rights, context.name, message.group[:SHOWN_MAX] if Permission.CONSUME in rights else "")
     if context is None and any(grant.includes(right) for grant in user.grants for right in rights):
         return absence(cluster_map, message.context)
     return _denied(user, "has no right in this context", f"--{rights[0]} CONTEXT")
 
 
-def _lacking(user: User, rights: tuple[Right, ...], context: str, group: str) -> Denial | None:
+def _lacking(user: User, rights: tuple[Permission, ...], context: str, group: str) -> Denial | None:
     """Return the denial for a user who has none of these rights in a context."""
     for grant in user.grants:
         for right in rights:
             if grant.allows(right, context, group):
                 return None
-    verb, name = _VERBS[rights[0]], f"{context}/{group}" if rights[0] is Right.CONSUME else context
-    held = [each for each in (Right.READ, Right.APPEND) if any(grant.allows(each, context) for grant in user.grants)]
+    verb, name = _VERBS[rights[0]], f"{context}/{group}" if rights[0] is Permission.CONSUME else context
+    held = [
+        each
+        for each in (Permission.READ, Permission.APPEND)
+        if any(grant.allows(each, context) for grant in user.grants)
+    ]
     may = f"may {' and '.join(_VERBS[each] for each in held)} {context}, not {verb} {name if group else 'it'}"
     return _denied(user, may if held else f"may not {verb} {name}", f"--{rights[0]} {name}")
 
@@ -76,11 +85,11 @@ def _denied(user: User, what: str, flag: str) -> Denial:
     return Code.ACCESS_DENIED, f"{user.name} {what}: rewind user grant {user.name} {flag}"
 
 
-_READ = partial(_by_number, (Right.READ,))
-_APPEND = partial(_by_number, (Right.APPEND,))
-_READ_OR_APPEND = partial(_by_number, (Right.READ, Right.APPEND))
-_CONSUME = partial(_by_number, (Right.CONSUME,))
-_ADMINISTER = partial(_by_number, (Right.ADMINISTER,))
+_READ = partial(_by_number, (Permission.READ,))
+_APPEND = partial(_by_number, (Permission.APPEND,))
+_READ_OR_APPEND = partial(_by_number, (Permission.READ, Permission.APPEND))
+_CONSUME = partial(_by_number, (Permission.CONSUME,))
+_ADMINISTER = partial(_by_number, (Permission.ADMINISTER,))
 
 CHECKS: dict[type[Any], Check] = {
     plain.Ping: _anybody,

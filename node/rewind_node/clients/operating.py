@@ -10,9 +10,8 @@ from dataclasses import replace
 from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.planning.forecast import Forecast
+from rewind_cluster.planning.forecast import Forecast, remarks_on
 from rewind_cluster.planning.operations import changes_for
-from rewind_cluster.planning.remarks import remarks_on
 from rewind_node.access.user_files import UserFiles
 from rewind_node.connections.clients import Client
 from rewind_node.partition.control_partition import ControlPartition

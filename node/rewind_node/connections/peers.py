@@ -29,8 +29,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from rewind_cluster.bootstrap import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.founding import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, get_args
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun, unpack_runs
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
@@ -312,7 +312,7 @@ class ClientProtocol:
         """
         state = self._state
         assert state.map is not None
-        if message.name == DEFAULT_CONTEXT or state.map.level < levels.MARKS:
+        if message.name == DEFAULT_CONTEXT or state.map.level < feature_levels.MARKS:
             return True
         leads = state.control is not None and state.control.leading
         return not leads and state.now_us - client.since_us >= LEADER_SEARCH_US

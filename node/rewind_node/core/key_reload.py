@@ -2,8 +2,8 @@
 
 import msgspec
 
-from rewind_cluster import levels
-from rewind_cluster.access.users import Deed, SecureChange
+from rewind_cluster import feature_levels
+from rewind_cluster.access.users import AuditEntry, SecureChange
 from rewind_cluster.control_records import Change
 from rewind_cluster.peer_messages import PeerAccess
 from rewind_node.access.overview import current_reports, rebuff_lines
@@ -31,10 +31,12 @@ class KeyReloader:
         state = self._state
         if state.map is None or not state.keyring.locks_clients or state.keyring.stage is not Stage.OPEN:
             return
-        if state.map.level >= levels.KEYS:
+        if state.map.level >= feature_levels.KEYS:
             return
         if old := [
-            node.name for node in state.map.nodes.values() if node.level < levels.KEYS and node.id != state.me.id
+            node.name
+            for node in state.map.nodes.values()
+            if node.level < feature_levels.KEYS and node.id != state.me.id
         ]:
             raise UsageError(f"{', '.join(old)} cannot encrypt yet: say --insecure beside --key until all are upgraded")
 
@@ -76,15 +78,15 @@ class KeyReloader:
         report = state.sightings.count(self._clients, state.keyring, state.wall_us)
         message = PeerAccess(state.cluster_id, msgspec.msgpack.encode(report))
         for link in state.peers.carriers:
-            if link.node is not None and link.node.level >= levels.KEYS:
+            if link.node is not None and link.node.level >= feature_levels.KEYS:
                 state.peers.send(link, message)
 
     def _secured(self) -> list[Change]:
         """Return that the cluster is secure, once all its nodes listen with the key."""
         state = self._state
         assert state.map is not None
-        if state.map.access.secure or state.map.level < levels.KEYS:
+        if state.map.access.secure or state.map.level < feature_levels.KEYS:
             return []
         locked = {node for node, report in current_reports(state).items() if report.locked}
-        deed = Deed("the cluster is secure", f"(node {state.me.name})", "")
+        deed = AuditEntry("the cluster is secure", f"(node {state.me.name})", "")
         return [SecureChange(True, deed)] if locked >= state.map.nodes.keys() else []

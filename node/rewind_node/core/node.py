@@ -11,13 +11,13 @@ order of a turn:
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import LeaderIs
 from rewind_cluster.clock import COUNTER_BITS, HybridClock
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.metrics import Activity, Metrics
@@ -145,7 +145,7 @@ class Node:
         state.log.info("joined a cluster", cluster=founding.cluster_id, replicas=len(state.replicas))
         self.peer_protocol.hello_again()  # it carries the record, and who has it answers as a member to a member
 
-    def _enter_cluster(self, founding: Founding) -> None:
+    def _enter_cluster(self, founding: BootstrapRecord) -> None:
         state = self.state
         state.founding, state.cluster_id = founding, founding.cluster_id
         state.map = ClusterMap(founding)
@@ -271,9 +271,11 @@ class Node:
             self.replicas.hand_over()
         if self._report_us <= state.now_us:
             self._report_us = state.now_us + REPORT_INTERVAL_US
-            if state.map is not None and state.map.level >= levels.PLACES:
+            if state.map is not None and state.map.level >= feature_levels.PLACES:
                 # Programs that lack the cluster's level must refuse the data.
-                state.store.begin_pieces(LEVEL_5_RECORDS if state.map.level >= levels.V0_3 else ENTRIES_IN_PIECES)
+                state.store.begin_pieces(
+                    LEVEL_5_RECORDS if state.map.level >= feature_levels.V0_3 else ENTRIES_IN_PIECES
+                )
             self._end_deleted_groups()
             state.clocks.look()
             check_timestamps(state)
@@ -396,7 +398,7 @@ class Node:
         self._warden.follow()
         if cluster_map.removed:
             self.peer_protocol.turn_out()
-        if cluster_map.level >= levels.PLACES:
+        if cluster_map.level >= feature_levels.PLACES:
             self.state.joining = ""  # who has come this far is one of the cluster's, and gets what the others give
         self._want_links()
         self.client_protocol.broadcast(self.client_protocol.map_message(0))

@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.errors import ClusterError, ProtocolError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
@@ -462,7 +462,7 @@ class PeerProtocol:
             )
 
 
-def _check_founding(packed: bytes, cluster_id: str) -> Founding:
+def _check_founding(packed: bytes, cluster_id: str) -> BootstrapRecord:
     """Return the founding record of a hello, or raise `ProtocolError`."""
     founding = check_record(packed)
     if founding.cluster_id != cluster_id:

@@ -10,9 +10,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import Founding
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.membership import Membership
@@ -74,7 +74,7 @@ class Replicas:
 
     # In service and out of it.
 
-    def found(self, founding: Founding) -> None:
+    def found(self, founding: BootstrapRecord) -> None:
         """Make the replicas that a founding record places here, uncommitted in the store."""
         for partition in range(founding.partitions + 1):
             placement = founding.placement(partition)

@@ -14,12 +14,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.founding import CONTROL_VOTERS_MAX, odd
+from rewind_cluster.formatting import listed, partition_list, shown_age
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.obstacles import listed, partition_list, shown_age
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
 from rewind_node.peers.bootstrap import claimed_twice
@@ -214,7 +214,9 @@ def _obstacle(cluster_map: ClusterMap, partition: int) -> str:
 
     Older leaders do not spread partition 0. An attention line would stop the very upgrade that ends this.
     """
-    if cluster_map.level < levels.PLACES or (partition == CONTROL and cluster_map.possible_level() < levels.V0_3):
+    if cluster_map.level < feature_levels.PLACES or (
+        partition == CONTROL and cluster_map.possible_level() < feature_levels.V0_3
+    ):
         return "they can be spread once the upgrade is complete"
     if partition != CONTROL and cluster_map.is_placed_by_hand(partition):
         return "they were placed by hand; `rewind balance` takes that back"

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from rewind_cluster.group_messages import NO_MEMBER
 from rewind_cluster.peer_messages import GroupReport, MembersReport
-from rewind_cluster.status import GroupStatus
+from rewind_cluster.status import GroupSummary
 from rewind_node.connections.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
@@ -38,7 +38,7 @@ def group_members(state: State) -> list[MembersReport]:
     return [MembersReport(*key, count) for each in counts for key, count in each.items()][:REPORTED_MAX]
 
 
-def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupStatus]:
+def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary]:
     """Return the groups of the cluster: by their leaders' reports, and by the replicas here where there is none."""
     followed = [each for each in state.replicas.values() if isinstance(each, DataPartition) and not each.leading]
     known = [row for replica in followed for row in _groups_of(state, replica)]
@@ -46,7 +46,7 @@ def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupStatus]
     for report in reports:
         known += report.groups
         members |= {(each.context, each.group): each.members for each in report.members}
-    rows: dict[tuple[int, str], GroupStatus] = {}
+    rows: dict[tuple[int, str], GroupSummary] = {}
     for each in {(each.partition, each.context, each.group): each for each in known}.values():
         key = each.context, each.group
         row = rows.setdefault(

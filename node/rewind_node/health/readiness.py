@@ -6,8 +6,8 @@ bad news, and it does not fail because another node is down.
 """
 
 from rewind_cluster.control_records import NodeState
+from rewind_cluster.formatting import partition_list
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.obstacles import partition_list
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_node.access.overview import rebuff_lines

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.clock import microseconds
+from rewind_cluster.formatting import shown_age
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
-from rewind_cluster.planning.obstacles import shown_age
 from rewind_cluster.settings import Settings
 from rewind_node.connections.peers import REASONS_TOLD_MAX, PeerReport
 from rewind_node.health.group_report import group_members, groups_led

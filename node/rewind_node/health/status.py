@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rewind_cluster import fast, levels
+from rewind_cluster import fast, feature_levels
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.clock import COUNTER_BITS
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.planning.layout import Layout
@@ -62,7 +62,7 @@ def status(state: State) -> Status:
             nodes,
             partitions,
             replicas,
-            places_replicas=cluster_map is not None and cluster_map.level >= levels.PLACES,
+            places_replicas=cluster_map is not None and cluster_map.level >= feature_levels.PLACES,
         ),
         *risks.attention,
     ]

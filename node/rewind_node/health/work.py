@@ -7,18 +7,18 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.founding import NodeInfo
+from rewind_cluster.formatting import listed, partition_list, shown_bytes, shown_transfer_time
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
-from rewind_cluster.planning.obstacles import LEVEL_HELD, listed, obstacles_of, partition_list, shown_bytes
+from rewind_cluster.planning.obstacles import LEVEL_HELD, obstacles_of
 
 # Versions by feature level, for nodes that do not report theirs.
-RELEASES = {levels.FIRST: "0.1"} | dict.fromkeys(range(levels.PLACES, levels.MARKS + 1), "0.2")
+RELEASES = {feature_levels.FIRST: "0.1"} | dict.fromkeys(range(feature_levels.PLACES, feature_levels.MARKS + 1), "0.2")
 UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
-MINUTE = 60
 
 Copied = Callable[[int, str], int]  # percent of a partition's log that a node has
 
@@ -35,7 +35,7 @@ class Work:
 def work_of(situation: Situation, copied: Copied) -> Work:
     """Return what is under way."""
     cluster_map = situation.map
-    if cluster_map.level < levels.PLACES:
+    if cluster_map.level < feature_levels.PLACES:
         return Work(_upgrade(cluster_map))
     leave = any(cluster_map.state(node) is NodeState.LEAVING for node in cluster_map.nodes)
     grows = any(len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions)
@@ -49,12 +49,12 @@ def _upgrade(cluster_map: ClusterMap) -> list[str]:
     if cluster_map.first_changes() or not cluster_map.index:
         return [UNREAD]
     known = {node.level for node in cluster_map.nodes.values()}
-    if max(known) < levels.PLACES:
+    if max(known) < feature_levels.PLACES:
         return []
-    old = [node.name for node in cluster_map.nodes.values() if node.level < levels.PLACES]
+    old = [node.name for node in cluster_map.nodes.values() if node.level < feature_levels.PLACES]
     if old:
         verb = "runs" if len(old) == 1 else "run"
-        return [f"{listed(old)} {verb} {RELEASES[levels.FIRST]}: upgrade all nodes, and replicas can be moved"]
+        return [f"{listed(old)} {verb} {RELEASES[feature_levels.FIRST]}: upgrade all nodes, and replicas can be moved"]
     if cluster_map.settings.hold_level:
         return [LEVEL_HELD]
     return [
@@ -68,7 +68,7 @@ def _upgrade(cluster_map: ClusterMap) -> list[str]:
 def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
     """Return why a cluster that can move replicas lacks the feature level of its newest node."""
     newest = max(node.level for node in cluster_map.nodes.values())
-    if not levels.PLACES <= cluster_map.level < newest:
+    if not feature_levels.PLACES <= cluster_map.level < newest:
         return []
     if old := [node.name for node in cluster_map.nodes.values() if node.level < newest]:
         return [f"the new version's features begin when all nodes run it: upgrade {listed(old)}"]
@@ -172,7 +172,7 @@ class _Teller:
         for partition in partitions:
             percent = min((self._copied(partition, node) for node in self._copies.get(partition, ())), default=0)
             missing += self._layout.situation.sizes.get(partition, 0) * (100 - percent) // 100
-        return f"{-(-missing // (pace * MINUTE)) or 1} min"
+        return shown_transfer_time(missing, pace)
 
     def _filling(self, told: set[int]) -> None:
         """Tell of the nodes that get replicas: in a line of its own where that is for no node that leaves."""

@@ -13,7 +13,7 @@ can talk a node into dialling plain by keeping the map from it.
 from collections.abc import Sequence
 from enum import Enum
 
-from rewind_cluster.access.dialling import Curve, Rebuff, Way
+from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
 from rewind_cluster.access.grants import EVERYTHING
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.users import ADMINISTRATOR, Access, User
@@ -43,7 +43,7 @@ class Keyring:
         self.locks_peers = self.locks_clients or (bool(keys) and stage is Stage.SECURE)
         self.access: Access | None = None
         self.access_is_current = False  # else a key that it lacks may be one that this node has not read of yet
-        self.rebuffs: dict[str, Rebuff] = {}  # why other nodes' addresses do not let this one in
+        self.rebuffs: dict[str, HandshakeFailure] = {}  # why other nodes' addresses do not let this one in
         self.file_trouble = ""
         self.new = ""  # these two as in `KeyFileContents`
         self.revision = 0

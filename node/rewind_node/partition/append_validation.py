@@ -5,7 +5,7 @@ Judging changes nothing. What is taken, and how a refusal is told, is for `rewin
 
 import msgspec
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
@@ -49,8 +49,8 @@ class AppendValidator:
 
     def marked(self, context: ContextInfo, single: AppendRun) -> Judged:
         """Judge an append that sets marks. A stale one is told before a wrong version: the work has been done."""
-        if obstacle := level_obstacle(self._map, levels.MARKS):
-            raise InvalidArgumentError(f"marks need level {levels.MARKS}: {obstacle}")
+        if obstacle := level_obstacle(self._map, feature_levels.MARKS):
+            raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {obstacle}")
         marks = check_marks(single.marks)
         for name in marks:
             self._check_owner(context, name)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import SESSION_WINDOW, AppendBatch, Code, Failed, SessionIs
 from rewind_cluster.clock import HybridClock
@@ -23,8 +23,8 @@ from rewind_cluster.records import (
     NO_SESSION,
     RUN,
     Marking,
+    RecordBatch,
     RecordKind,
-    Run,
     iterate_body,
     pack_refusal,
     pack_run,
@@ -122,7 +122,7 @@ class Appender:
             for number, run in enumerate(runs, 1):
                 if self._take_whole(burst, run, context, tail):
                     continue
-                if run.marks and self._map.level < levels.MARKS and self._map.first_changes():
+                if run.marks and self._map.level < feature_levels.MARKS and self._map.first_changes():
                     self.refuse(burst, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is being founded")
                     return
                 left = self._take_singles(burst, self._split(burst, run), context, tail)
@@ -271,7 +271,7 @@ class Appender:
         waiters = [(burst, first, last)]
         if run.streams:
             place = draft.event_count
-            stored = Run(
+            stored = RecordBatch(
                 burst.session, first, tail.low, place, run.streams, judged.first_versions, run.counts, run.parts
             )
             pending = Pending(burst.session, first, last, waiters)

@@ -21,8 +21,8 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import (
     RUN,
     Record,
+    RecordBatch,
     RecordKind,
-    Run,
     iterate_body,
     unpack_marking,
     unpack_refusal,
@@ -82,7 +82,7 @@ class Applied(msgspec.Struct, frozen=True):
     `groups`: how each operation on a consumer group ended.
     """
 
-    runs: list[Run]
+    runs: list[RecordBatch]
     settled: list[SessionRun | None]
     groups: list[Outcome]
 

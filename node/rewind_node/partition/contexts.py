@@ -4,7 +4,7 @@ Partition 0 alone says that a context is gone. What a data partition derives fro
 replicas hear of it at different times: so its leader logs the end of the context's groups, as an operator would.
 """
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, ContextDeletion
@@ -25,7 +25,7 @@ def deletion(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
         raise InvalidArgumentError(f"no context of this name has the number {number}")
     if name == DEFAULT_CONTEXT:
         raise InvalidArgumentError("it is where clients go that name no context, and cannot be deleted")
-    if obstacle := level_obstacle(cluster_map, levels.MARKS):
+    if obstacle := level_obstacle(cluster_map, feature_levels.MARKS):
         raise InvalidArgumentError(obstacle)
     return [ContextDeletion(number)]
 

@@ -6,6 +6,7 @@ Its log leads to the cluster's map, which every node holds. The map is small and
 from collections.abc import Callable, Sequence
 
 from rewind_cluster.access.grants import concern
+from rewind_cluster.bootstrap import NODES_MAX, NodeInfo
 from rewind_cluster.client_messages import (
     Code,
     ContextIs,
@@ -20,7 +21,6 @@ from rewind_cluster.cluster_map import ClusterMap, context_record, node_record
 from rewind_cluster.control_records import Change
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, InvalidArgumentError
-from rewind_cluster.founding import NODES_MAX, NodeInfo
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.connections.clients import Client, Outbox

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
@@ -93,7 +93,7 @@ class GroupDesk:
         self._ending: set[GroupKey] = set()  # groups of which a claim is being granted or ended
         self._waiting = 0
         self.coordinator = Coordinator(self._since_us)
-        self._level = levels.FIRST
+        self._level = feature_levels.FIRST
         self._wall_offset_us = 0
 
     def observe(self, level: int, time_us: int) -> None:
@@ -124,7 +124,7 @@ class GroupDesk:
                 self._fail(client, message, Code.HELD, text)
                 return
         claim = Claim(
-            *key, message.member, message.start, message.max_attempts, from_epoch, message.level >= levels.V0_3
+            *key, message.member, message.start, message.max_attempts, from_epoch, message.level >= feature_levels.V0_3
         )
         self._log(client, message, claim)
 
@@ -142,8 +142,9 @@ class GroupDesk:
         )
         if message.waits is not None:
             settle = settle._replace(waits=unpack_waits(message.waits), time_us=self._time_us)
-            if self._level < levels.V0_3:  # older replicas would compute another state
-                text = f"delays and backlogs need level {levels.V0_3}, and this node knows of {self._level}; ask again"
+            if self._level < feature_levels.V0_3:  # older replicas would compute another state
+                needed = feature_levels.V0_3
+                text = f"delays and backlogs need level {needed}, and this node knows of {self._level}; ask again"
                 self._fail(client, message, Code.NOT_READY, text)
                 return
         state = self._index.groups.find(*key)

@@ -12,7 +12,7 @@ from rewind_cluster.columns import ID_BYTES, Events, pack_events, size_of, unpac
 from rewind_cluster.errors import DamagedError, TooLargeError
 from rewind_cluster.names import TYPES_MAX, check_stream_name, check_type_name
 from rewind_cluster.ranges import EventRow, pack_row
-from rewind_cluster.records import Run
+from rewind_cluster.records import RecordBatch
 
 
 @dataclass(slots=True)
@@ -21,7 +21,7 @@ class LoggedRun:
 
     position: int
     timestamp: int
-    run: Run
+    run: RecordBatch
     events: bytes
     _whole: bytes | None = None
 
@@ -84,7 +84,7 @@ class Selection:
         return offsets
 
 
-def _spread(values: list[Any], run: Run) -> list[Any]:
+def _spread(values: list[Any], run: RecordBatch) -> list[Any]:
     """Return a value of each part as one of each event."""
     if run.counts is None:
         return values

@@ -13,7 +13,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.entry import Entry
-from rewind_cluster.records import Marking, Run
+from rewind_cluster.records import Marking, RecordBatch
 from rewind_node.connections.clients import Answer
 from rewind_node.storage.store import SessionRun
 
@@ -173,7 +173,7 @@ class SessionTable:
         return put, deleted
 
 
-def done(run: Run, entry: Entry, offset: int) -> SessionRun:
+def done(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
     """Return how a run of appends ends by the entry that holds it, in the record at `offset`, being committed."""
     session, first_sequence, low, place, streams, versions, counts, parts = run
     last_versions = versions if counts is None else run.last_versions

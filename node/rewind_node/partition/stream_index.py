@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import twinned
-from rewind_cluster.records import Run
+from rewind_cluster.records import RecordBatch
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
@@ -104,7 +104,7 @@ def _slices_of_several(names: Sequence[bytes], held: Sequence[Held]) -> Iterator
         yield of_streams, rows
 
 
-def _pack_rows(run: Run, index: int, offset: int, length: int) -> list[bytes]:
+def _pack_rows(run: RecordBatch, index: int, offset: int, length: int) -> list[bytes]:
     """Return a row for each part of a run, whose record has `length` bytes at `offset` of entry `index`."""
     versions, counts = run.first_versions, run.counts
     if counts is None and versions.count(versions[0]) == len(versions):
@@ -162,7 +162,7 @@ class StreamIndex:
         self._writing: list[_Writing] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # by context and table: its streams, sorted for a listing
 
-    def add(self, context: int, run: Run, index: int, offset: int, length: int) -> None:
+    def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
 
         Raises `DamagedError` where one does not continue its stream's rows in memory. Whether the first of them

@@ -15,9 +15,9 @@ away for longer, `other_clusters` limits the harm, and `--bootstrap never` rules
 
 from collections.abc import Callable, Mapping, Sequence
 
-from rewind_cluster.domains import Domains
+from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, BootstrapRecord, NodeInfo
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.founding import CONTROL_VOTERS_MAX, Founding, NodeInfo
+from rewind_cluster.planning.failure_domains import FailureDomains
 from rewind_cluster.settings import Settings
 from rewind_node.config.options import DEFAULTS, Bootstrap, Plan
 from rewind_node.connections.peers import Seed
@@ -74,7 +74,7 @@ class Bootstrapper:
         """Return whether this node is the first seed and nothing stands in the way."""
         return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
 
-    def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> Founding:
+    def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
         """Return the founding record of a new cluster. It must be durable before anyone hears of it.
 
         Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over
@@ -82,10 +82,10 @@ class Bootstrapper:
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
-        domains = Domains(Settings().spread, {node.id: node.labels for node in nodes.values()})
+        domains = FailureDomains(Settings().spread, {node.id: node.labels for node in nodes.values()})
         order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
         ordered = tuple(nodes[node] for node in order)
-        return Founding.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
+        return BootstrapRecord.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
 
 
 def _canonical(plan: Plan) -> tuple[list[str], int, int]:
@@ -108,7 +108,7 @@ def claimed_twice(address: str, names: Sequence[str]) -> str:
     )
 
 
-def contradiction(plan: Plan, founding: Founding) -> str:
+def contradiction(plan: Plan, founding: BootstrapRecord) -> str:
     """Return why a node that is new was not meant for a cluster, or "".
 
     Only a number of partitions that is not the default was surely asked for: whoever joins need not know the cluster's.
@@ -121,9 +121,9 @@ def contradiction(plan: Plan, founding: Founding) -> str:
     )
 
 
-def check_record(packed: bytes) -> Founding:
+def check_record(packed: bytes) -> BootstrapRecord:
     """Return a founding record from the network, or raise `ProtocolError`."""
-    founding = Founding.unpack(packed)
+    founding = BootstrapRecord.unpack(packed)
     if not founding.cluster_id:
         raise ProtocolError("a founding record names no cluster")
     ids = [node.id for node in founding.nodes]

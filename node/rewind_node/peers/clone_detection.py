@@ -36,7 +36,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NoReturn, Protocol
 
-from rewind_cluster.founding import NodeInfo
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.peer_messages import PeerHello, PeerHelloRequired, PeerRefused, PeerWelcome
 from rewind_node.connections.peers import Link, Question, Speaker
 from rewind_node.state import State

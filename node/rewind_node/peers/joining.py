@@ -5,8 +5,8 @@ Otherwise it goes by its seeds. One of them may be a removed node whose machine 
 node hears all of them, and joins neither cluster if they disagree.
 """
 
-from rewind_cluster import levels
-from rewind_cluster.founding import Founding, NodeInfo
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
 from rewind_cluster.peer_messages import PeerHello, PeerRefused
 from rewind_node.config.options import Plan
@@ -29,11 +29,11 @@ class Joining:
         self._clusters: dict[str, str] = {}  # cluster ID, by seed
         self._first_us: int | None = None
 
-    def is_named_in(self, founding: Founding) -> bool:
+    def is_named_in(self, founding: BootstrapRecord) -> bool:
         """Return whether this node is one of those that bootstrapped a cluster."""
         return any(node.id == self._state.me.id for node in founding.nodes)
 
-    def is_invited(self, founding: Founding, hello: PeerHello) -> bool:
+    def is_invited(self, founding: BootstrapRecord, hello: PeerHello) -> bool:
         """Return whether a cluster that dials this node means it. Nodes before 0.3.0 do not say."""
         return hello.expected != [] or self.is_named_in(founding)
 
@@ -84,10 +84,10 @@ def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
 
 
 def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRefused | None:
-    if state.map is not None and state.map.level >= levels.PLACES and stranger.id in state.map.nodes:
+    if state.map is not None and state.map.level >= feature_levels.PLACES and stranger.id in state.map.nodes:
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
     is_ours = state.founding is not None and message.cluster_id == state.cluster_id
-    if is_ours and stranger.level >= levels.PLACES and not state.leaders.of(CONTROL)[1]:
+    if is_ours and stranger.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
         return None  # it may have got the name while this node was away, and be the leader that would tell of that
     up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
     namesakes = (other for other in (state.me, *up) if other.name == stranger.name)

@@ -19,8 +19,8 @@ node was started with a seed that is new to its data directory, because then one
 from contextlib import suppress
 from typing import NamedTuple
 
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
 from rewind_cluster.peer_messages import PeerHello
 from rewind_node.base.exits import ForeignClusterError

@@ -12,9 +12,9 @@ the leader goes by its hello.
 
 from collections.abc import Iterator
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import ADDRESS, NodeInfo
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.founding import ADDRESS, NodeInfo
 from rewind_node.state import State
 
 ALIVE_US = 2_500_000  # since its last report, of which one comes each second
@@ -114,7 +114,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     holders = [other for other in holders if state.map.keeps_name(known[other])]
     speaker = state.peers.speakers.get(info.id)
     return (
-        state.map.level >= levels.PLACES
+        state.map.level >= feature_levels.PLACES
         and info.id not in known
         and state.me.id not in holders  # which has never heard itself
         and speaker is not None

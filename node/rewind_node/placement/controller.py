@@ -6,12 +6,12 @@ this one stopped; only silences, and the time for which all has been well, are c
 
 from collections.abc import Iterator, Sequence
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
-from rewind_cluster.control_group import next_control_step
-from rewind_cluster.control_records import Change, LevelRise, Settled
+from rewind_cluster.control_records import Change, FeatureLevelChange, PlacementConverged
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import ReplicaReport
+from rewind_cluster.planning.control_group import next_control_step
 from rewind_cluster.planning.layout import Situation
 from rewind_cluster.planning.planner import next_changes
 from rewind_cluster.raft.messages import ReplicaId
@@ -72,9 +72,9 @@ class Controller:
         assert cluster_map is not None
         if first := cluster_map.first_changes():
             return first
-        if cluster_map.level < levels.PROGRAM and (rise := self._rise()):
+        if cluster_map.level < feature_levels.PROGRAM and (rise := self._rise()):
             return rise
-        if cluster_map.level < levels.PLACES:
+        if cluster_map.level < feature_levels.PLACES:
             return []
         return self._settled() or self._planned()
 
@@ -88,7 +88,7 @@ class Controller:
         reached = set(state.reached.items())
         for report in state.peers.reports.values():
             reached.update((row.partition, row.place) for row in report.replicas if row.partition in moving)
-        return [Settled(*each) for each in sorted(reached.intersection(moving.items()))]
+        return [PlacementConverged(*each) for each in sorted(reached.intersection(moving.items()))]
 
     def _planned(self) -> list[Change]:
         state = self._state
@@ -107,7 +107,7 @@ class Controller:
             self._well_since_us = state.now_us
         if state.now_us - self._well_since_us < RISE_AFTER_US:
             return []
-        return [LevelRise(possible)]
+        return [FeatureLevelChange(possible)]
 
     def _is_well(self) -> bool:
         """Return whether all nodes answer, and none has a damaged replica.

@@ -17,10 +17,10 @@ Partition 0 goes to a voter of its own that leads fewer of the others, so that l
 from collections import Counter
 from collections.abc import Collection
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.leads import next_hand_overs
+from rewind_cluster.planning.balancing import next_hand_overs
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.progress import ProgressState
 from rewind_cluster.raft.raft import Raft
@@ -160,7 +160,7 @@ class LeaderBalancer:
         state, cluster_map = self._state, self._state.map
         assert cluster_map is not None
         is_quiet = not cluster_map.moving and not cluster_map.settings.balance and not unheard_nodes(state)
-        if cluster_map.level < levels.PLACES or not is_quiet:
+        if cluster_map.level < feature_levels.PLACES or not is_quiet:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
         able = [node for partition, node in self._able_us if partition == CONTROL]

@@ -6,9 +6,9 @@ stopped. A leader whose map is older than the place that its log obeys does noth
 
 from collections.abc import Collection, Sequence
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.errors import ChangeRefusedError
-from rewind_cluster.next_step import has_arrived, next_step
+from rewind_cluster.planning.reconfiguration import has_arrived, next_step
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.replica import Replica
@@ -20,7 +20,7 @@ from rewind_node.state import State
 def follow_places(state: State) -> None:
     """Take the next step in each group that is led from here and not yet where it should be."""
     state.reached.clear()
-    if state.map is None or state.map.level < levels.PLACES:
+    if state.map is None or state.map.level < feature_levels.PLACES:
         return
     for partition in state.map.moving:
         replica = state.replicas.get(partition)

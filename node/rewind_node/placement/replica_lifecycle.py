@@ -8,9 +8,9 @@ promised. The map can be older than the disk, for it is read anew after a repair
 
 from collections.abc import Callable
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import NODES_MAX
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import NODES_MAX
 from rewind_cluster.names import CONTROL
 from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
@@ -104,7 +104,7 @@ class ReplicaDeletion:
 
     def _is_needless(self, partition: int) -> bool:
         state = self._state
-        if partition == CONTROL or state.map is None or state.map.level < levels.PLACES:
+        if partition == CONTROL or state.map is None or state.map.level < feature_levels.PLACES:
             return False
         replica = own_id(state, partition)
         return replica != NOBODY and state.map.may_delete(partition, state.me.id, replica)
@@ -165,7 +165,7 @@ class ReplicaCreation:
         if partition == CONTROL:  # which leads to the map: this node may know nothing yet
             return replica > NODES_MAX and CONTROL not in state.replicas and CONTROL not in state.repairs
         return (
-            state.map.level >= levels.PLACES
+            state.map.level >= feature_levels.PLACES
             and partition in state.map.partitions
             and replica >= IDS_PER_RECORD
             and state.map.placement(partition).replicas.get(state.me.id) == replica

@@ -4,7 +4,7 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rewind_cluster.planning.obstacles import partition_list
+from rewind_cluster.formatting import partition_list
 from rewind_cluster.status import HistoryStatus
 
 ENTRIES_MAX = 20  # a rolling restart of three nodes

@@ -19,7 +19,7 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_node.connections.frames import BULK_SUFFIX, Frames
 from rewind_node.keys.keyring import Keyring
 from rewind_node.transport.poller import Poller
-from rewind_node.transport.resolver import Resolver
+from rewind_node.transport.resolver import EndpointPicker
 
 PEER_QUEUE_MESSAGES = 10_000
 HANDSHAKE_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
@@ -47,7 +47,7 @@ class Links:
         self._context = context
         self._poller = poller
         self._keyring = keyring
-        self._resolver = Resolver()
+        self._resolver = EndpointPicker()
         self._approaches: dict[str, Approach] = {}
         self._ways_by = keyring.keys, keyring.stage
         self._dialled: dict[str, Dialled] = {}

@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from rewind.bench.figures import Run, figures_of, findings_of, spreads_of
+from rewind.bench.figures import MeasuredRun, figures_of, findings_of, spreads_of
 from rewind.bench.latencies import Latencies
 from rewind.bench.nodes import Usage
-from rewind.bench.tasks import Outcome
+from rewind.bench.tasks import TaskResult
 
 
-def outcome(began_s: float, ended_s: float, appends: int, **more: Any) -> Outcome:
+def outcome(began_s: float, ended_s: float, appends: int, **more: Any) -> TaskResult:
     latencies = Latencies()
     for _ in range(appends):
         latencies.add(0.010)
@@ -22,15 +22,15 @@ def outcome(began_s: float, ended_s: float, appends: int, **more: Any) -> Outcom
         "events": {"append": appends * 10},
         "latencies": {"append": latencies.histogram().encoded()},
     }
-    return Outcome(began_s=began_s, ended_s=ended_s, **fields | more)
+    return TaskResult(began_s=began_s, ended_s=ended_s, **fields | more)
 
 
-def run(*outcomes: Outcome, **more: Any) -> Run:
+def run(*outcomes: TaskResult, **more: Any) -> MeasuredRun:
     before = Usage(cpu_s={"n1": 1.0, "n2": 2.0}, disk_bytes={"n1": 1000})
     after = Usage(
         cpu_s={"n1": 2.0, "n2": 2.5}, anonymous_bytes={"n1": 3 << 20}, disk_bytes={"n1": 1000 + 3 * 20_000 * 256}
     )
-    return Run(outcomes, before, after, event_bytes=256, **more)
+    return MeasuredRun(outcomes, before, after, event_bytes=256, **more)
 
 
 def test_a_rate_is_over_the_time_of_all_clients_together() -> None:
@@ -55,7 +55,7 @@ def test_costs_are_those_of_nodes_and_clients_for_each_event() -> None:
 
 
 def test_what_is_not_known_of_nodes_elsewhere_is_left_out() -> None:
-    figures = figures_of(Run([outcome(0.0, 10.0, 1000)], Usage(), Usage(), event_bytes=256))
+    figures = figures_of(MeasuredRun([outcome(0.0, 10.0, 1000)], Usage(), Usage(), event_bytes=256))
 
     assert not [name for name in figures if " of n1" in name or " of all" in name]
 
@@ -63,7 +63,7 @@ def test_what_is_not_known_of_nodes_elsewhere_is_left_out() -> None:
 def test_a_node_that_was_started_again_meanwhile_has_no_cost() -> None:
     before, after = Usage(cpu_s={"n1": 100.0}), Usage(cpu_s={"n1": 0.5})
 
-    figures = figures_of(Run([outcome(0.0, 10.0, 1000)], before, after))
+    figures = figures_of(MeasuredRun([outcome(0.0, 10.0, 1000)], before, after))
 
     assert "processor time of n1, µs/event" not in figures
 

@@ -6,7 +6,7 @@ import pytest
 
 from rewind.bench.fleet import BenchError
 from rewind.bench.plan import LoadPlan
-from rewind.bench.tasks import AppendTask, Events, Pace, ReadTask, SubscribeTask, Task, parse_task, task_line
+from rewind.bench.tasks import AppendTask, EventSpec, Pace, ReadTask, SubscribeTask, Task, parse_task, task_line
 
 
 def plan(**more: Any) -> LoadPlan:
@@ -66,7 +66,7 @@ def test_what_contradicts_itself_is_refused_with_advice(wrong: dict[str, Any], a
 @pytest.mark.parametrize(
     "task",
     [
-        AppendTask(Pace(1.0, 2.0, 3, 4, 5.0), Events("tag", 1, 2, "exact", 3), sightings=True),
+        AppendTask(Pace(1.0, 2.0, 3, 4, 5.0), EventSpec("tag", 1, 2, "exact", 3), sightings=True),
         ReadTask(1.0, 1000, decode=True),
         SubscribeTask("blocking", from_leaders=True),
     ],

@@ -8,7 +8,7 @@ from appends_by_hand import unpack_batch
 
 from rewind import ANY, NewEvent
 from rewind.core.writer import Writer
-from rewind.engine.repeats import this_caller
+from rewind.engine.deduplication import this_caller
 from rewind.errors import (
     OutcomeUnknown,
     Unavailable,

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from rewind.core.feed import Batch
-from rewind.core.inbox import HOLD_US
+from rewind.core.receive_buffer import HOLD_US
 from rewind.core.rows import Rows
 from rewind.events import ANY, NewEvent
 

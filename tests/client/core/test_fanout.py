@@ -16,7 +16,7 @@ from rewind.core.subscriptions import DOUBT_US
 from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
 from rewind.events import ANY, Event, NewEvent
 from rewind.tokens import read_token
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, ReadStream
 from rewind_cluster.ranges import ReadAll, Subscribe, SubscriptionEnded
 
@@ -272,7 +272,7 @@ def test_a_running_subscription_waits_longer_for_room(one: Any, seconds: int, er
 def test_a_filter_that_an_old_node_would_hang_up_on_is_refused(one: Any, count: int, errors: list[type]) -> None:
     types = [str(number).zfill(255) for number in range(count)]
     for connection in one.core._connections:
-        connection.level = levels.MARKS
+        connection.level = feature_levels.MARKS
 
     watcher = one.subscribe(types=types)
     _, request = one.calls.read_all(None, None, types, "", False, "any", None, None).next_request()

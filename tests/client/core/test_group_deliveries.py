@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from group_lab import add, positions
 
-from rewind.core.group_claim import CAREFUL_US, UNPARKED_RETRY_US
-from rewind.core.group_member import REPLAYS_MAX
+from rewind.core.groups.claim import CAREFUL_US, UNPARKED_RETRY_US
+from rewind.core.groups.member import REPLAYS_MAX
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
 )

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from group_lab import add, positions, said
 
-from rewind.core.group_claim import LEASE_TRUST_US
-from rewind.core.group_member import FULL_US
+from rewind.core.groups.claim import LEASE_TRUST_US
+from rewind.core.groups.member import FULL_US
 from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, Refused

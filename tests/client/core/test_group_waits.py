@@ -8,10 +8,10 @@ import pytest
 from group_lab import add, positions
 
 from rewind.blocking.group import Delivery
-from rewind.core.group_member import FULL_US
-from rewind.core.group_window import OPEN_BYTES_MAX
+from rewind.core.groups.member import FULL_US
+from rewind.core.groups.window import OPEN_BYTES_MAX
 from rewind.events import ANY, NewEvent
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.group_messages import GROUP_LEASE_US, GROUP_WINDOW, ClaimGroup, SettleGroup
 from rewind_cluster.group_records import Replay, pack_operation
@@ -28,7 +28,7 @@ class Leader:
     """Answers a partition's claims and settlements with a real desk, in place of the fake cluster."""
 
     def __init__(self, lab: Any, partition: int) -> None:
-        self.level = levels.V0_3
+        self.level = feature_levels.V0_3
         self.clock_offset_us = 1_750_000_000 * SECOND_US
         self.groups = GroupTable()
         self.applied = 0
@@ -137,13 +137,13 @@ def test_a_delay_holds_when_the_clocks_of_the_nodes_jump(
 
 
 def test_delays_are_kept_from_the_end_of_an_upgrade_on(one: Any, make_worker: Any, leader: Leader) -> None:
-    leader.level = levels.MARKS
+    leader.level = feature_levels.MARKS
     add(one, "a")
     first = make_worker(one)
     give_back_first(one, first, 60)
     before = dict(leader.state.timers)
 
-    leader.level = levels.V0_3
+    leader.level = feature_levels.V0_3
     one.advance(2 * SECOND_US)
     first.die()
 
@@ -242,7 +242,7 @@ def test_large_events_that_wait_give_up_their_data_and_come_back_whole(
 def test_below_the_level_a_full_window_waits_and_the_log_names_the_stream(
     one: Any, make_worker: Any, leader: Leader, caplog: pytest.LogCaptureFixture
 ) -> None:
-    leader.level = levels.MARKS
+    leader.level = feature_levels.MARKS
     add(one, *["meter-1"] * 20, "b")
     worker = make_worker(one, window=WINDOW)
     give_back_first(one, worker, 3600)

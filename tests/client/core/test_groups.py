@@ -6,7 +6,7 @@ from typing import Any
 from group_lab import add, places, positions, said
 
 from rewind.core.feed import NOW
-from rewind.core.group_member import STOP_PATIENCE_US
+from rewind.core.groups.member import STOP_PATIENCE_US
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
     AttendGroup,

@@ -7,7 +7,7 @@ import pytest
 
 from rewind.core import reads
 from rewind.core.reads import ContextRead
-from rewind.core.request_types import Range
+from rewind.core.request_types import ContextRange
 from rewind.core.rows import Rows
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import ANY, Event, NewEvent
@@ -229,7 +229,7 @@ def test_a_range_that_does_not_join_is_never_passed_over(ordered: Any, after: in
     ordered.ask(request)
 
     with pytest.raises(ProtocolError, match="try again"):
-        read.accept(partition, Range(after, through, 10, Rows(1, (), 0)))
+        read.accept(partition, ContextRange(after, through, 10, Rows(1, (), 0)))
 
 
 def test_a_node_that_makes_no_progress_is_not_waited_for(ordered: Any) -> None:
@@ -237,7 +237,7 @@ def test_a_node_that_makes_no_progress_is_not_waited_for(ordered: Any) -> None:
     partition, _ = read.next_request()
 
     with pytest.raises(ProtocolError, match="where there is more"):
-        read.accept(partition, Range(0, 0, 10, Rows(1, (), 0)))
+        read.accept(partition, ContextRange(0, 0, 10, Rows(1, (), 0)))
 
 
 @pytest.mark.parametrize(

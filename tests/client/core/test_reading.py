@@ -7,7 +7,7 @@ import pytest
 
 from rewind.core import reads
 from rewind.core.reads import StreamList
-from rewind.core.request_types import Chunk, Names, View
+from rewind.core.request_types import Names, ReadConsistency, StreamChunk
 from rewind.errors import ProtocolError
 from rewind.events import ANY, NewEvent
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, ReadStream, StreamIs, pack_chunk
@@ -67,7 +67,7 @@ def test_a_hole_between_chunks_is_never_passed_over(lab: Any) -> None:
     fill(lab, 1, 1, 1)
     read = lab.calls.read("s", 0, None, False, "linearizable", None, None)
     chunk = lab.ask(read.next_request()).result
-    with_hole = Chunk([chunk.events[0], chunk.events[2]], chunk.position, more=False)
+    with_hole = StreamChunk([chunk.events[0], chunk.events[2]], chunk.position, more=False)
 
     with pytest.raises(ProtocolError):
         read.accept(with_hole)
@@ -77,7 +77,7 @@ def test_a_node_that_promises_more_and_sends_nothing_is_not_the_end(lab: Any) ->
     read = lab.calls.read("s", 0, None, False, "linearizable", None, None)
 
     with pytest.raises(ProtocolError):
-        read.accept(Chunk([], 0, more=True))
+        read.accept(StreamChunk([], 0, more=True))
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -160,7 +160,9 @@ def test_names_of_all_partitions_come_in_bytewise_order(lab: Any, monkeypatch: p
 
 def test_a_name_waits_for_partitions_that_may_have_an_earlier_one(make_lab: Callable[..., Any]) -> None:
     lab = make_lab().connect()
-    streams = StreamList(lab.calls.origin, (1, 2), "", dict.fromkeys((1, 2), View(fresh=True, at_least=0)), 1)
+    streams = StreamList(
+        lab.calls.origin, (1, 2), "", dict.fromkeys((1, 2), ReadConsistency(fresh=True, at_least=0)), 1
+    )
 
     streams.accept(1, Names(["a", "d"], more=False))
     streams.accept(2, Names(["b"], more=True))

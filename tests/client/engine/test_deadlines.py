@@ -16,7 +16,7 @@ from threads_by_hand import in_a_thread
 import rewind
 from rewind import NewEvent
 from rewind.core.core import Core
-from rewind.engine.waiting import Callers
+from rewind.engine.pending_calls import PendingCalls
 from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.timeout(60)  # a failure here is a hang
@@ -104,8 +104,8 @@ def test_an_append_that_was_written_while_its_caller_gave_up_is_repeated_once(
 def test_an_answer_that_the_thread_has_not_passed_on_is_taken(
     store: rewind.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    may_go_on, tell = threading.Event(), Callers.tell
-    monkeypatch.setattr(Callers, "tell", lambda *calls: may_go_on.wait() and tell(*calls))
+    may_go_on, tell = threading.Event(), PendingCalls.tell
+    monkeypatch.setattr(PendingCalls, "tell", lambda *calls: may_go_on.wait() and tell(*calls))
 
     result = store.append("s", EVENT, timeout=1)
     may_go_on.set()

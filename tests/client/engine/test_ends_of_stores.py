@@ -13,7 +13,7 @@ from threads_by_hand import CallInThread, in_a_thread
 import rewind
 from rewind import NewEvent
 from rewind.core.core import Core
-from rewind.core.group_member import Groups
+from rewind.core.groups.member import Groups
 from rewind.engine.sockets import Sockets
 from rewind.engine.thread import Engine
 
@@ -36,7 +36,7 @@ def pause(server: Any) -> None:
 def test_threads_that_wait_for_room_are_told_when_their_store_closes(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 1)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     store = rewind.connect(server.addresses)
     pause(server)
     store.submit("s", EVENT)

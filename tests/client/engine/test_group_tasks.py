@@ -100,7 +100,7 @@ def test_an_awaited_verdict_ends_by_the_timeout_while_the_cluster_is_silent(
             delivery = await anext(group)
             for node in server.cluster.nodes:
                 node.paused = True
-            monkeypatch.setattr("rewind.core.group_claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
+            monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
             async with asyncio.timeout(PATIENCE_S):
                 return await delivery.ack()
 
@@ -170,7 +170,7 @@ def test_what_is_written_because_of_an_event_is_stamped_after_it(server: Any) ->
 def test_a_member_gives_signs_of_life_and_settles_while_its_loop_is_held_up(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.core.group_report.GROUP_HEARTBEAT_US", 5_000)
+    monkeypatch.setattr("rewind.core.groups.report.GROUP_HEARTBEAT_US", 5_000)
 
     async def run() -> None:
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:

@@ -53,7 +53,7 @@ def test_a_verdict_does_not_wait_for_ever_for_a_silent_cluster(
     delivery = next(group)
     for node in server.cluster.nodes:
         node.paused = True
-    monkeypatch.setattr("rewind.core.group_claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
+    monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
 
     thread, ends = in_a_thread(delivery.ack)
     thread.join(PATIENCE_S)

@@ -6,8 +6,8 @@ from threading import Lock
 import pytest
 
 from rewind.core.requests import Call
+from rewind.engine.pending_calls import PendingCalls
 from rewind.engine.relay import RELAY_US, Relay
-from rewind.engine.waiting import Callers
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_all_are_woken_where_one_has_given_up_waiting_though_more_keep_coming(re
 
 
 def test_no_thread_waits_for_the_callback_of_a_later_call():
-    callers, asked, submitted, seen = Callers(), Call(1), Call(1), []
+    callers, asked, submitted, seen = PendingCalls(), Call(1), Call(1), []
     asked.told, submitted.future = Lock(), Future()
     asked.told.acquire()
     submitted.future.add_done_callback(lambda _: seen.extend(woken([asked.told])))

@@ -14,7 +14,7 @@ from coming_and_going import ComingAndGoing
 
 from rewind.core.connection import Traffic
 from rewind.core.connections import Work
-from rewind.engine import lookups, sockets, traffic
+from rewind.engine import sockets, traffic
 from rewind.engine.sockets import Link, Sockets
 
 PATIENCE_S = 20.0
@@ -164,7 +164,7 @@ def test_a_name_that_leads_elsewhere_by_now_is_followed(
 ) -> None:
     hosts = ["127.0.0.2"]
     resolve(monkeypatch, lambda _: hosts)
-    monkeypatch.setattr(lookups, "AGAIN_S", 0.05)
+    monkeypatch.setattr(sockets, "RESOLVE_INTERVAL_S", 0.05)
     client = Client(f"db.test:{server.port}")
     client.until(lambda: bool(client.notes.obstacles))
     obstacle = client.notes.obstacles[client.address]
@@ -174,6 +174,18 @@ def test_a_name_that_leads_elsewhere_by_now_is_followed(
     client.sockets.close()
 
     assert obstacle == f"the connection is refused: is a node running there? (127.0.0.2:{server.port})"
+
+
+def test_of_a_name_with_many_addresses_each_has_its_turn(
+    server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve(monkeypatch, lambda _: ["127.0.0.1", "127.0.0.10", "127.0.0.11"])  # the first sorts last with its port
+    monkeypatch.setattr(sockets, "ENDPOINTS_MAX", 1)
+    monkeypatch.setattr(sockets, "RESOLVE_INTERVAL_S", 0.05)
+    client = Client(f"db.test:{server.port}")
+
+    client.until(lambda: client.notes.told == [f"connected {client.address}"])
+    client.sockets.close()
 
 
 def test_a_slow_resolver_holds_up_nobody(server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +217,7 @@ def test_a_name_for_which_there_is_no_thread_is_looked_up_later(
         raise RuntimeError("can't start new thread")
 
     resolve(monkeypatch, lambda _: ["127.0.0.1"])
-    monkeypatch.setattr(lookups, "AGAIN_S", 0.05)
+    monkeypatch.setattr(sockets, "RESOLVE_INTERVAL_S", 0.05)
     with monkeypatch.context() as exhausted:
         exhausted.setattr(threading.Thread, "start", fail)
         client = Client(f"db.test:{server.port}")

@@ -312,7 +312,7 @@ def test_a_verdict_after_a_long_silence_is_told_as_the_group_took_it(
     (delivery,) = store.take(group, 1)
     taken_over = state(server, delivery.event.partition)
 
-    monkeypatch.setattr("rewind.core.group_claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
+    monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
     taken_over.epoch += is_lost
     told = delivery.ack()
 
@@ -513,7 +513,7 @@ def test_a_verdict_that_waits_for_the_cluster_is_told_when_the_store_ends(
     delivery = next(group)
     for node in server.cluster.nodes:
         node.paused = True
-    monkeypatch.setattr("rewind.core.group_claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
+    monkeypatch.setattr("rewind.core.groups.claim.LEASE_TRUST_US", 0)  # whatever was heard is too long ago
     thread, ends = in_a_thread(delivery.ack)
     thread.join(0.1)
     assert not ends

@@ -223,7 +223,7 @@ def deadlines(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         taken.append(append.deadline_us)
 
     monkeypatch.setattr(Core, "append", watch)
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 1)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     return taken
 
 

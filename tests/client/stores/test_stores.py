@@ -13,7 +13,7 @@ from threads_by_hand import submit_with_callback
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
 from rewind.core.append import Append
-from rewind.engine.waiting import Room
+from rewind.engine.pending_calls import InFlightLimit
 from rewind.tokens import Origin
 from rewind_cluster.columns import Events
 
@@ -322,7 +322,7 @@ def test_a_callback_may_submit_and_must_not_wait(server: Any) -> None:
 
 
 def test_a_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 3)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 3)
     with rewind.connect(server.addresses) as store:
         store.append("s", NewEvent("T", b""))
         leader = server.cluster.leading(store.partition_of("s"))
@@ -338,7 +338,7 @@ def test_a_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_an_awaited_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 3)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 3)
 
     async def run() -> None:
         async with rewind.connect_async(server.addresses) as store:
@@ -358,7 +358,7 @@ NO_EVENTS = Events(b"", (), (), None)
 
 
 def test_room_is_counted_in_bytes_too() -> None:
-    room = Room()
+    room = InFlightLimit()
     append = Append((("s", 0, NO_EVENTS),), 40 << 20, 1, Origin("c", 1), 1, many=False)
 
     assert room.enter(append)

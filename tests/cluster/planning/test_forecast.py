@@ -6,12 +6,11 @@ from random import Random
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster.control_records import Place
+from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.planning.forecast import Forecast
+from rewind_cluster.planning.forecast import Forecast, remarks_on
 from rewind_cluster.planning.obstacles import obstacles
 from rewind_cluster.planning.operations import changes_for
-from rewind_cluster.planning.remarks import remarks_on
 from rewind_node.health.work import work_of
 
 PACE = 50_000_000
@@ -84,7 +83,7 @@ def test_a_partition_without_a_majority_holds_up_no_other_copy(cluster):
 
 
 def test_a_moving_partition_whose_leader_reports_has_a_majority(cluster):
-    cluster.write(Place(3, ("n1", "n3", "n4")))
+    cluster.write(PlacementChange(3, ("n1", "n3", "n4")))
     silence(cluster, "n4", "n5")
     cluster.complete = {(3, cluster.map.placement(3).replicas["n3"])}
 
@@ -165,12 +164,12 @@ def test_a_drain_warns_where_stopping_the_node_would_cost_a_majority(cluster):
 @pytest.mark.parametrize("verb", ["balance", "node undrain"])
 def test_balancing_forecasts_the_moves_of_pinned_replicas(verb):
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 5)), partitions=4)
-    cluster.write(*(Place(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
+    cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
     cluster.run(Random(1))
     operate(cluster, "node drain", node="n4")
     if verb == "balance":
         operate(cluster, "node undrain", node="n4")
-        cluster.write(*(Place(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
+        cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
 
     _, result = operate(cluster, verb, **({} if verb == "balance" else {"node": "n4"}))
     cluster.run(Random(1))

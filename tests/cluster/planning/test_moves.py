@@ -6,10 +6,10 @@ from random import Random
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster.control_records import NodeState, Place, SettingChange, StateChange
-from rewind_cluster.next_step import has_arrived, next_step
+from rewind_cluster.control_records import NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.planning.planner import plan
+from rewind_cluster.planning.reconfiguration import has_arrived, next_step
 from rewind_cluster.raft.quorum import majority
 
 HOUR_US = 3_600_000_000
@@ -85,7 +85,7 @@ def disturb(cluster, groups, random):
         case "answer":
             cluster.silent = {}
         case "place":
-            cluster.write(Place(partition, random.sample(nodes, 3), by_hand=True))
+            cluster.write(PlacementChange(partition, random.sample(nodes, 3), by_hand=True))
         case "leave" if len(nodes) > 4:
             cluster.write(StateChange(random.choice(nodes), NodeState.LEAVING))
         case "lose":

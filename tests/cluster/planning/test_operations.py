@@ -6,14 +6,13 @@ from random import Random
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingChange, StateChange
+from rewind_cluster.control_records import FeatureLevelChange, NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.planning.forecast import Forecast
+from rewind_cluster.planning.forecast import Forecast, remarks_on
 from rewind_cluster.planning.obstacles import obstacles
 from rewind_cluster.planning.operations import changes_for
-from rewind_cluster.planning.remarks import remarks_on
 
 GIGABYTE = 10**9
 HOUR_US = 3_600_000_000
@@ -146,14 +145,14 @@ def test_undrain_takes_back_a_removal_and_a_replacement(cluster):
 
 def test_undrain_gives_back_what_has_begun_to_move_unless_another_node_there_is_gone(cluster):
     cluster.write(StateChange("n2", NodeState.LEAVING))
-    cluster.write(Place(1, ("n5", "n3", "n1")), Place(2, ("n4", "n5", "n3")))
+    cluster.write(PlacementChange(1, ("n5", "n3", "n1")), PlacementChange(2, ("n4", "n5", "n3")))
 
     changes = changes_for("node undrain", {"node": "n2"}, cluster.situation)
     cluster.silent = {"n4": 1}
     without = changes_for("node undrain", {"node": "n2"}, cluster.situation)
 
-    assert changes[1:] == [Place(1, ("n2", "n3", "n1")), Place(2, ("n4", "n2", "n3"))]
-    assert without[1:] == [Place(1, ("n2", "n3", "n1"))]
+    assert changes[1:] == [PlacementChange(1, ("n2", "n3", "n1")), PlacementChange(2, ("n4", "n2", "n3"))]
+    assert without[1:] == [PlacementChange(1, ("n2", "n3", "n1"))]
 
 
 def test_a_node_that_is_gone_may_be_removed_again(cluster):
@@ -248,8 +247,8 @@ def test_a_partition_is_moved_and_led_as_the_operator_says(cluster):
     moved = changes_for("partition move", {"partition": "1", "source": "n3", "target": "n5"}, cluster.situation)
     led = changes_for("partition transfer", {"partition": "1", "node": "n1"}, cluster.situation)
 
-    assert moved == [Place(1, ("n2", "n5", "n1"), by_hand=True)]
-    assert led == [Place(1, ("n1", "n2", "n3"), by_hand=True)]
+    assert moved == [PlacementChange(1, ("n2", "n5", "n1"), by_hand=True)]
+    assert led == [PlacementChange(1, ("n1", "n2", "n3"), by_hand=True)]
     assert forecast(cluster, moved).lines() == ["partition 1 goes to n5: 0 MB", "each keeps 3 replicas"]
     assert forecast(cluster, led).lines() == ["n1 is to lead partition 1"]
 
@@ -307,14 +306,14 @@ def test_nothing_is_moved_to_a_node_that_cannot_take_it(cluster, state, told):
 
 
 def test_a_cluster_with_an_old_node_is_to_be_upgraded_first_unless_that_node_is_dead_and_goes():
-    cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 5)), node("n5", levels.FIRST))
+    cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 5)), node("n5", feature_levels.FIRST))
 
     alive = refused(cluster, "node remove", node="n5")
     cluster.silent = {"n5": HOUR_US}
     changes = changes_for("node remove", {"node": "n5"}, cluster.situation)
 
     assert alive == refused(cluster, "node drain", node="n1") == "n5 cannot do this yet: upgrade first"
-    assert changes == [LevelRise(levels.PLACES), StateChange("n5", NodeState.LEAVING)]
+    assert changes == [FeatureLevelChange(feature_levels.PLACES), StateChange("n5", NodeState.LEAVING)]
     cluster.write(*changes)
 
 
@@ -326,7 +325,10 @@ def test_old_nodes_that_are_dead_go_together():
     changes = changes_for("node remove", {"node": "n5,n6"}, cluster.situation)
 
     assert told == "n6 cannot do this yet: upgrade first, or remove all at once: n5,n6"
-    assert changes == [LevelRise(levels.PLACES), *(StateChange(name, NodeState.LEAVING) for name in ("n5", "n6"))]
+    assert changes == [
+        FeatureLevelChange(feature_levels.PLACES),
+        *(StateChange(name, NodeState.LEAVING) for name in ("n5", "n6")),
+    ]
     cluster.write(*changes)
 
 
@@ -342,7 +344,7 @@ def test_an_upgraded_node_that_is_dead_holds_up_the_level_no_longer_once_it_is_r
 
     changes = changes_for("node remove", {"node": "n1"}, cluster.situation)
 
-    assert changes == [LevelRise(levels.PLACES), StateChange("n1", NodeState.LEAVING)]
+    assert changes == [FeatureLevelChange(feature_levels.PLACES), StateChange("n1", NodeState.LEAVING)]
     cluster.write(*changes)
 
 
@@ -357,7 +359,7 @@ def test_the_level_is_not_raised_over_a_silent_node_unless_that_goes_too(cluster
         "n2 may be going back to an older version, which this would lock out: start with this version first, "
         "or remove all at once: n1,n2"
     )
-    assert LevelRise(levels.PLACES) in changes_for("node remove", {"node": "n1,n2"}, cluster.situation)
+    assert FeatureLevelChange(feature_levels.PLACES) in changes_for("node remove", {"node": "n1,n2"}, cluster.situation)
 
 
 def test_a_level_that_is_held_is_not_raised_by_a_removal(cluster):

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import NodeState, Place, SettingChange, StateChange
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.planner import next_changes, plan
 from rewind_cluster.settings import Settings
@@ -148,7 +148,7 @@ def test_of_two_silent_nodes_none_is_replaced_unless_one_is_only_being_serviced(
     changes = cluster.step()
 
     assert bool(changes) == (state is NodeState.DRAINED)
-    assert all("n2" not in change.nodes for change in changes if isinstance(change, Place))
+    assert all("n2" not in change.nodes for change in changes if isinstance(change, PlacementChange))
 
 
 def test_never_means_never():
@@ -204,7 +204,7 @@ def test_a_node_with_a_replica_of_partition_0_is_not_removed():
 
 
 def test_before_level_2_nothing_is_due():
-    cluster = PlacedCluster(*(node(f"n{number}", levels.FIRST) for number in range(1, 4)))
+    cluster = PlacedCluster(*(node(f"n{number}", feature_levels.FIRST) for number in range(1, 4)))
     cluster.join(node("n4"))
 
     assert cluster.step() == []
@@ -218,14 +218,14 @@ def test_a_replica_without_its_vote_begins_anew_on_its_node_once():
     first = next_changes(situation)
     cluster.write(*first)
 
-    assert first == [Place(4, cluster.map.placement(4).nodes, ("n2",))]
+    assert first == [PlacementChange(4, cluster.map.placement(4).nodes, ("n2",))]
     assert cluster.map.placement(4).replicas["n2"] != lost
     assert next_changes(situation) == []
 
 
 def test_a_copy_whose_target_is_full_goes_elsewhere():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5), partitions=1)
-    cluster.write(Place(1, ("n1", "n2", "n4")))
+    cluster.write(PlacementChange(1, ("n1", "n2", "n4")))
     room = dict.fromkeys(cluster.map.nodes, 1)
 
     changes = next_changes(Situation(cluster.map, (), room=room, full=["n4"]))
@@ -276,7 +276,7 @@ def test_replicas_of_one_zone_are_parted_once_there_is_room():
 
 def test_what_an_operator_has_placed_stays_until_the_next_event():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4), partitions=8)
-    by_hand = Place(1, tuple(reversed(cluster.map.placement(1).nodes)), by_hand=True)
+    by_hand = PlacementChange(1, tuple(reversed(cluster.map.placement(1).nodes)), by_hand=True)
     cluster.run(Random(1))
 
     cluster.write(by_hand)
@@ -292,7 +292,7 @@ def test_what_an_operator_has_placed_stays_until_the_next_event():
 def test_what_an_operator_has_placed_stays_so_with_another_number_of_replicas(replicas):
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5), partitions=2)
     cluster.write(SettingChange("replicas", str(replicas)))
-    cluster.write(Place(1, cluster.map.placement(1).nodes[::-1], by_hand=True))
+    cluster.write(PlacementChange(1, cluster.map.placement(1).nodes[::-1], by_hand=True))
 
     cluster.run(Random(1))
 

@@ -6,8 +6,8 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster.control_records import NodeState, StateChange
+from rewind_cluster.planning.forecast import remarks_on
 from rewind_cluster.planning.operations import changes_for
-from rewind_cluster.planning.remarks import remarks_on
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from typing import Any
 
 from rewind_cluster.raft.messages import Append, AppendReply, Heartbeat
-from rewind_cluster.raft.outbox import Mark
+from rewind_cluster.raft.outbox import PersistenceToken
 
 
 def test_appends_leave_before_the_leaders_disk_but_its_own_copy_counts_only_after(make_group: Any) -> None:
@@ -142,7 +142,7 @@ def test_within_a_term_a_mark_counts_only_if_index_and_term_still_name_an_entry(
     entry = group.propose(1)
     group.raft(1).take()
 
-    group.raft(1).persisted(Mark(1, 1, entry.index, 9))
+    group.raft(1).persisted(PersistenceToken(1, 1, entry.index, 9))
 
     assert group.raft(1).log.persisted < entry.index
 

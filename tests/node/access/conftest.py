@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.access.keys import ClusterKey, new_secret
 from rewind_cluster.access.users import ClientFile
 from rewind_cluster.client_messages import Operate, OperateDone
@@ -46,9 +46,9 @@ class Keyed:
 
 @pytest.fixture
 def keyed(make_cluster):
-    return Keyed(make_cluster(1, partitions=1, level=levels.PROGRAM))
+    return Keyed(make_cluster(1, partitions=1, level=feature_levels.PROGRAM))
 
 
 @pytest.fixture
 def three(make_cluster):
-    return Keyed(make_cluster(3, partitions=1, level=levels.PROGRAM))
+    return Keyed(make_cluster(3, partitions=1, level=feature_levels.PROGRAM))

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rewind_cluster.access.dialling import Rebuff
+from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.keys import ClusterKey, fingerprint, new_secret
 from rewind_cluster.access.users import LoadedFile
 from rewind_node.access.overview import key_attention, key_status, rebuff_lines, security_lines
@@ -178,12 +178,12 @@ def test_an_edited_file_is_judged_by_what_its_client_reports(three, servers, exp
 
 def test_only_members_that_refuse_need_attention_and_their_key_is_not_recommended(three):
     state, away = three.host.state, three.cluster.hosts[2]
-    state.keyring.rebuffs = {"former:7071": Rebuff.OTHER_KEY}
+    state.keyring.rebuffs = {"former:7071": HandshakeFailure.OTHER_KEY}
     assert key_attention(state) == []
 
     away.crash()
     three.cluster.turns(10)
-    state.keyring.rebuffs[away.peer_address] = Rebuff.OTHER_KEY
+    state.keyring.rebuffs[away.peer_address] = HandshakeFailure.OTHER_KEY
 
     (line,) = rebuff_lines(state)
     assert line.endswith("if n3 still runs there, give both nodes this cluster's current key file")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from rewind_cluster import levels
-from rewind_cluster.access.dialling import Rebuff
+from rewind_cluster import feature_levels
+from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.operations import RETRY_WINDOW_S
 from rewind_cluster.client_messages import Code
@@ -54,7 +54,7 @@ def test_a_node_of_a_secure_cluster_does_not_start_without_its_key(keyed):
 def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(cluster):
     host = cluster.hosts[0]
     host.crash()
-    host.keys, host.level = (ClusterKey.of(ONE),), levels.PROGRAM
+    host.keys, host.level = (ClusterKey.of(ONE),), feature_levels.PROGRAM
 
     with pytest.raises(UsageError, match="n2, n3 cannot encrypt yet: say --insecure"):
         host.start()
@@ -170,7 +170,7 @@ def test_a_node_that_hears_its_leader_but_does_not_get_in_there_is_not_ready(thr
     leader = three.cluster.await_leader(0).state.me
     state = next(host.state for host in three.cluster.hosts if host.state.me != leader)
     three.cluster.until(lambda: status(state)["ready"])
-    state.keyring.rebuffs = {leader.peer_address: Rebuff.OTHER_KEY}
+    state.keyring.rebuffs = {leader.peer_address: HandshakeFailure.OTHER_KEY}
     assert status(state)["ready"]
 
     state.peers.is_up = lambda node: node != leader.id

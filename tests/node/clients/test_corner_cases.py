@@ -5,6 +5,7 @@ import pytest
 from appends_by_hand import AppendPart, AppendRequest
 from strangers import peer_hello, peer_says, stranger
 
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import (
     CLIENT_CODEC,
     Code,
@@ -20,7 +21,6 @@ from rewind_cluster.client_messages import (
     StatusIs,
     Welcome,
 )
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.names import APPEND_EVENTS_MAX
 from rewind_cluster.peer_messages import PeerStatus, RaftBatch
 from rewind_cluster.raft.elections import Role
@@ -143,7 +143,7 @@ def test_a_hello_that_contradicts_its_founding_record_founds_nothing(make_cluste
     cluster = make_cluster(3)
     host = cluster.hosts[0]
     host.start()
-    founding = Founding("other", 1, 1, (NodeInfo.unpack(stranger()),)).pack()
+    founding = BootstrapRecord("other", 1, 1, (NodeInfo.unpack(stranger()),)).pack()
 
     peer_says(host, peer_hello(cluster, stranger(), cluster_id="another", founding=founding))
     cluster.turns(10)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster import cluster_map, levels
+from rewind_cluster import cluster_map, feature_levels
 from rewind_cluster.client_messages import Code, ContextDeleted, CreateContext, DeleteContext, FindContext, Hello
 from rewind_cluster.group_messages import ClaimGroup, ClaimIs
 from rewind_cluster.names import CONTEXTS_MAX, CONTROL
@@ -10,7 +10,7 @@ from rewind_cluster.names import CONTEXTS_MAX, CONTROL
 
 @pytest.fixture
 def client(make_cluster, request):
-    cluster = make_cluster(3, partitions=1, level=getattr(request, "param", levels.MARKS)).start()
+    cluster = make_cluster(3, partitions=1, level=getattr(request, "param", feature_levels.MARKS)).start()
     cluster.until(lambda: all(host.state.map.level == cluster.level for host in cluster.hosts))
     return cluster.client()
 
@@ -64,9 +64,9 @@ def test_its_groups_end_on_each_replica_and_others_stay(client):
 @pytest.mark.parametrize(
     ("client", "name", "number", "why"),
     [
-        (levels.MARKS, "default", 1, "cannot be deleted"),
-        (levels.MARKS, "other", 2, "no context of this name"),
-        (levels.PLACES, "c", 2, "upgrade first"),
+        (feature_levels.MARKS, "default", 1, "cannot be deleted"),
+        (feature_levels.MARKS, "other", 2, "no context of this name"),
+        (feature_levels.PLACES, "c", 2, "upgrade first"),
     ],
     indirect=["client"],
 )

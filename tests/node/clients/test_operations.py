@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code, Failed, Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_node.health.readiness import reasons_not_ready
@@ -17,8 +17,8 @@ LOOKS_MAX = 1200  # two minutes
 @pytest.fixture
 def four(make_cluster: Any) -> Any:
     """Return a cluster of four hosts of level 2 with four partitions, at rest."""
-    cluster = make_cluster(4, partitions=4, level=levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(4, partitions=4, level=feature_levels.PLACES).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
     cluster.until(lambda: all(told(host)["attention"] == told(host)["work"] == [] for host in cluster.hosts))
     return cluster
 
@@ -79,8 +79,8 @@ def test_a_dry_run_tells_what_would_follow_and_changes_nothing(four: Any) -> Non
 
 
 def test_what_cannot_be_done_is_refused_with_what_is_missing(make_cluster: Any) -> None:
-    cluster = make_cluster(3, level=levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(3, level=feature_levels.PLACES).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
 
     answer = operate(cluster, "node remove", node="n3")
 
@@ -108,8 +108,8 @@ def test_only_partition_0s_leader_takes_operations_and_others_name_it(four: Any)
 
 
 def test_a_node_that_must_be_upgraded_first_is_named(make_cluster: Any) -> None:
-    cluster = make_cluster(3, level=levels.PLACES)
-    cluster.hosts[1].level = levels.FIRST
+    cluster = make_cluster(3, level=feature_levels.PLACES)
+    cluster.hosts[1].level = feature_levels.FIRST
     cluster.start()
 
     answer = operate(cluster, "node drain", node="n1")

@@ -4,8 +4,8 @@ import pytest
 from appends_by_hand import AppendPart, AppendRequest
 from strangers import peer_hello, peer_says, stranger
 
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import Code
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import PEER_CODEC, PeerRefused, RaftBatch
 from rewind_cluster.raft.messages import Envelope, ReplicaId, Vote, pack_envelope
 from rewind_node.health.reports import report

@@ -1,18 +1,18 @@
 """Partitions that would not survive the loss of a zone."""
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_node.health.attention import domain_risks
 
 
-def risks(zones, voters, level=levels.PROGRAM):
+def risks(zones, voters, level=feature_levels.PROGRAM):
     """Return the risks of one partition whose voters are on the first nodes; each letter is a node's zone."""
     nodes = [
         NodeInfo(f"id{place}", f"n{place}", "h:1", "h:2", "h:3", {"zone": zone} if zone != "-" else {}, level)
         for place, zone in enumerate(zones)
     ]
-    cluster_map = ClusterMap(Founding("cluster", 1, 3, tuple(nodes)))
+    cluster_map = ClusterMap(BootstrapRecord("cluster", 1, 3, tuple(nodes)))
     cluster_map.level = level
     replicas = [{"node_id": node.id, "voter": place < voters} for place, node in enumerate(nodes)]
     return domain_risks(cluster_map, [{"partition": 0, "replicas": replicas}])
@@ -35,7 +35,7 @@ def test_nothing_is_said_of_voters_that_are_spread_unlabelled_or_alone():
 
 
 def test_partition_0_does_not_hold_up_the_upgrade_from_a_version_that_does_not_spread_it():
-    attention, (note,) = risks("aabc", 3, levels.MARKS)
+    attention, (note,) = risks("aabc", 3, feature_levels.MARKS)
 
     assert attention == []
     assert note.endswith("partition 0: they can be spread once the upgrade is complete")

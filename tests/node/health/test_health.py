@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Operate
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import Events, pack_events
@@ -17,7 +17,7 @@ DELAY_MS = 10_000  # the manual's bound on how long a signal may be out of date
 
 
 def start(make_cluster, hosts=3, partitions=3):
-    cluster = make_cluster(hosts, partitions=partitions, level=levels.PROGRAM).start()
+    cluster = make_cluster(hosts, partitions=partitions, level=feature_levels.PROGRAM).start()
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
     return cluster
 
@@ -281,8 +281,8 @@ def test_timestamps_that_are_ahead_for_months_can_be_accepted(make_cluster):
 
 
 def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_read(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=levels.PROGRAM)
-    cluster.hosts[2].level = levels.MARKS
+    cluster = make_cluster(3, partitions=1, level=feature_levels.PROGRAM)
+    cluster.hosts[2].level = feature_levels.MARKS
     cluster.start().until(lambda: all(map(is_well, cluster.hosts)))
     host = cluster.leader(CONTROL)
 
@@ -292,7 +292,7 @@ def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_re
     assert status(host.state)["notes"] == ["the new version's features begin when all nodes run it: upgrade n3"]
 
 
-@pytest.mark.parametrize(("level", "data_format"), [(levels.MARKS, 4), (levels.V0_3, 5)])
+@pytest.mark.parametrize(("level", "data_format"), [(feature_levels.MARKS, 4), (feature_levels.V0_3, 5)])
 def test_the_data_format_keeps_out_exactly_the_programs_that_lack_the_feature_level(make_cluster, level, data_format):
     cluster = make_cluster(3, partitions=1, level=level).start()
 
@@ -305,7 +305,7 @@ def test_the_data_format_keeps_out_exactly_the_programs_that_lack_the_feature_le
 
 @pytest.mark.parametrize("failure", ["crash", "freeze"])
 def test_one_of_two_nodes_stays_ready_without_the_other(make_cluster, failure):
-    cluster = make_cluster(2, partitions=2, factor=1, level=levels.PROGRAM).start()
+    cluster = make_cluster(2, partitions=2, factor=1, level=feature_levels.PROGRAM).start()
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
     failed = cluster.leader(CONTROL)
     (other,) = (host for host in cluster.hosts if host is not failed)
@@ -317,7 +317,7 @@ def test_one_of_two_nodes_stays_ready_without_the_other(make_cluster, failure):
 
 
 def test_several_nodes_with_one_replica_are_well_with_a_note_that_none_can_be_spared(make_cluster):
-    cluster = make_cluster(3, partitions=1, factor=1, level=levels.PROGRAM).start()
+    cluster = make_cluster(3, partitions=1, factor=1, level=feature_levels.PROGRAM).start()
 
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
 

@@ -3,8 +3,8 @@
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster import levels
-from rewind_cluster.planning.obstacles import ranges
+from rewind_cluster import feature_levels
+from rewind_cluster.formatting import ranges
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.health.work import Work, work_of
 
@@ -89,7 +89,7 @@ def test_balancing_that_waits_for_a_silent_node_names_it(four: PlacedCluster) ->
 
 
 def test_nodes_that_must_be_upgraded_first_are_named() -> None:
-    cluster = PlacedCluster(node("n1"), node("n2", level=levels.FIRST), node("n3"))
+    cluster = PlacedCluster(node("n1"), node("n2", level=feature_levels.FIRST), node("n3"))
     cluster.join(node("n4"))
 
     assert told(cluster).lines == ["n2 runs 0.1: upgrade all nodes, and replicas can be moved"]

@@ -6,6 +6,7 @@ from damage_by_hand import chain, flip, flip_last_key, on_disk
 from msgspec.structs import replace
 from strangers import peer_hello, peer_says
 
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import (
     Code,
     CreateContext,
@@ -14,7 +15,6 @@ from rewind_cluster.client_messages import (
 )
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import FetchEntries
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId

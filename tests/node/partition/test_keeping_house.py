@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_cluster.records import Run
+from rewind_cluster.records import RecordBatch
 from rewind_node.partition.applying import CHECKPOINT_ROWS_MIN, SLICE_ROWS, EventIndex
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.segment_catalogue import Catalogue
@@ -31,7 +31,7 @@ class Load:
             streams = [f"s-{number}" for number in range(self.rows, self.rows + count)]
             self.rows += count
             self.index.applied += 1
-            run = Run(1, self.index.applied, 1, 0, streams, [1] * count, None, None)
+            run = RecordBatch(1, self.index.applied, 1, 0, streams, [1] * count, None, None)
             self.index.streams.add(1, run, self.index.applied, 0, 9)
         if self.index.checkpoint_due:
             self.index.begin_checkpoint()

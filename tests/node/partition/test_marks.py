@@ -5,7 +5,7 @@ from damage_by_hand import flip
 from msgspec.structs import replace
 from runs_by_hand import answers, run_of, send
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import pack_runs, unpack_runs
 from rewind_cluster.client_messages import Code
 from rewind_cluster.errors import ProtocolError
@@ -16,7 +16,7 @@ from rewind_node.storage import layout
 
 @pytest.fixture
 def cluster(make_cluster):
-    return at_its_level(make_cluster(3, partitions=1, level=levels.MARKS))
+    return at_its_level(make_cluster(3, partitions=1, level=feature_levels.MARKS))
 
 
 def at_its_level(cluster):
@@ -149,14 +149,14 @@ def test_marks_outside_the_rules_are_refused(cluster, monkeypatch):
 
 
 def test_a_mark_is_set_only_in_the_partition_of_its_name(make_cluster):
-    cluster = at_its_level(make_cluster(1, partitions=2, factor=1, level=levels.MARKS))
+    cluster = at_its_level(make_cluster(1, partitions=2, factor=1, level=feature_levels.MARKS))
     name = next(name for name in "abcdefgh" if cluster.partition_of(name) == 2)
 
     assert append(cluster.client(), marked(1, {name: 1})) == [Code.WRONG_PARTITION]
 
 
 def test_no_mark_is_logged_while_a_node_would_stop_at_it(make_cluster):
-    client = at_its_level(make_cluster(3, partitions=1, level=levels.PLACES)).client()
+    client = at_its_level(make_cluster(3, partitions=1, level=feature_levels.PLACES)).client()
 
     told = append(client, marked(1, {"m": 1}, ("s", 0, ["a"])), run_of(2, [[("s", 0, ["b"])]]))
 

@@ -6,7 +6,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_cluster.records import Run, pack_run
+from rewind_cluster.records import RecordBatch, pack_run
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.range_reader import Limits, RangeReader
 from rewind_node.partition.selection import Selection
@@ -19,7 +19,7 @@ LIMITS = Limits(4096, 1 << 20, 1 << 30)
 
 def entry_of(index, first_position, places=(0, 1), count=2, context=CONTEXT):
     events = pack_events(Events(bytes(16), ["T"], [b"d"], None))
-    body = b"".join(pack_run(Run(1, 1 + place, 1, place, ["s"], [1], None, None), events) for place in places)
+    body = b"".join(pack_run(RecordBatch(1, 1 + place, 1, place, ["s"], [1], None, None), events) for place in places)
     return Entry.build(
         EntryKind.RECORDS,
         term=1,
@@ -88,7 +88,7 @@ def test_the_memory_of_entries_read_lately_is_bounded():
     index = EventIndex(1, store, 0)
     for number in range(1, 31):
         data = pack_events(Events(bytes(16), ["T"], [bytes(1 << 20)], None))
-        body = pack_run(Run(1, number, 1, 0, ["s"], [number], None, None), data)
+        body = pack_run(RecordBatch(1, number, 1, 0, ["s"], [number], None, None), data)
         entry = Entry.build(
             EntryKind.RECORDS,
             term=1,

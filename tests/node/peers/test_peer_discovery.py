@@ -3,8 +3,8 @@
 import pytest
 from strangers import peer_hello, peer_says
 
+from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import Code
-from rewind_cluster.founding import NodeInfo
 from rewind_cluster.peer_messages import PeerStatus
 
 

@@ -4,8 +4,8 @@ from collections import Counter
 
 import pytest
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import NodeState, Place, StateChange
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.elections import Role
 from rewind_node.placement import leader_transfer as placement_leads
@@ -32,7 +32,7 @@ def terms(host):
 
 
 def test_leads_are_even_again_two_minutes_after_a_node_is_back_and_stay_so(make_cluster):
-    cluster = make_cluster(3, partitions=6, level=levels.FIRST).start()
+    cluster = make_cluster(3, partitions=6, level=feature_levels.FIRST).start()
     back = cluster.hosts[0]
     back.crash()
     cluster.turns(3000)
@@ -73,10 +73,10 @@ def test_a_node_that_is_full_is_given_no_lead_back(make_cluster):
 
 @pytest.mark.usefixtures("soon")
 def test_a_drained_node_leads_nothing_until_it_is_wanted_again(make_cluster):
-    cluster = make_cluster(3, partitions=3, level=levels.PLACES).start()
+    cluster = make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
     drained = cluster.hosts[0]
     control = cluster.leader(CONTROL).state.control
-    cluster.until(lambda: control.map.level == levels.PLACES)
+    cluster.until(lambda: control.map.level == feature_levels.PLACES)
 
     control.change(lambda: [StateChange(drained.node_id, NodeState.DRAINED)], lambda *_: None)
     cluster.until(lambda: drained.core.leads == 0)
@@ -91,14 +91,14 @@ def test_a_drained_node_leads_nothing_until_it_is_wanted_again(make_cluster):
 
 @pytest.mark.usefixtures("soon")
 def test_a_node_that_has_been_well_for_long_gets_the_lead_that_it_is_given_at_once(make_cluster):
-    cluster = make_cluster(3, partitions=3, level=levels.PLACES).start()
+    cluster = make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
     cluster.turns(8000)
     control = cluster.leader(CONTROL).state.control
     leader = cluster.leader(1)
     heir = next(host for host in cluster.hosts if host is not leader)
     nodes = [heir.node_id, *(host.node_id for host in cluster.hosts if host is not heir)]
 
-    control.change(lambda: [Place(1, tuple(nodes), (), by_hand=True)], lambda *_: None)
+    control.change(lambda: [PlacementChange(1, tuple(nodes), (), by_hand=True)], lambda *_: None)
 
     cluster.until(lambda: cluster.leader(1) is heir, 2000)
 
@@ -106,7 +106,7 @@ def test_a_node_that_has_been_well_for_long_gets_the_lead_that_it_is_given_at_on
 @pytest.mark.usefixtures("soon")
 @pytest.mark.parametrize("controller", range(3))
 def test_leads_are_even_with_that_of_partition_0_too_and_stay_so(make_cluster, controller):
-    cluster = make_cluster(3, partitions=4, level=levels.PLACES).start()
+    cluster = make_cluster(3, partitions=4, level=feature_levels.PLACES).start()
     cluster.turns(500)
     old, new = cluster.leader(CONTROL).state, cluster.hosts[controller]
     old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
@@ -123,7 +123,7 @@ def test_leads_are_even_with_that_of_partition_0_too_and_stay_so(make_cluster, c
 
 @pytest.mark.usefixtures("soon")
 def test_partition_0_is_not_given_to_a_node_that_is_cut_off_from_another(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=levels.PLACES).start()
+    cluster = make_cluster(3, partitions=1, level=feature_levels.PLACES).start()
     cluster.turns(500)
     old, busy = cluster.leader(CONTROL).state, cluster.leader(1)
     cluster.cut(*(host for host in cluster.hosts if host is not busy))

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 from damage_by_hand import flip
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
@@ -52,47 +52,50 @@ def newer_than_released(host):
 
 
 def test_founders_of_level_2_begin_with_it(make_cluster):
-    cluster = make_cluster(3, level=levels.PLACES).start()
+    cluster = make_cluster(3, level=feature_levels.PLACES).start()
 
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
 
 
 def test_nothing_new_is_written_while_one_node_is_of_the_released_version(make_cluster):
     cluster = make_cluster(3).start()
     for host in cluster.hosts[:2]:
-        restart(cluster, host, levels.PLACES)
-    cluster.level = levels.PLACES
+        restart(cluster, host, feature_levels.PLACES)
+    cluster.level = feature_levels.PLACES
     cluster.add_host("n4").start()
 
     cluster.turns(8000)
 
-    assert {host.state.map.level for host in cluster.hosts} == {levels.FIRST}
-    assert {node.level for node in cluster.hosts[0].state.map.nodes.values()} == {levels.FIRST, levels.PLACES}
+    assert {host.state.map.level for host in cluster.hosts} == {feature_levels.FIRST}
+    assert {node.level for node in cluster.hosts[0].state.map.nodes.values()} == {
+        feature_levels.FIRST,
+        feature_levels.PLACES,
+    }
     assert [newer_than_released(host) for host in cluster.hosts] == [[], [], [], []]
 
 
 def test_the_level_rises_when_all_nodes_are_upgraded_and_all_has_been_well_for_a_while(make_cluster):
     cluster = make_cluster(3).start()
     for host in cluster.hosts:
-        restart(cluster, host, levels.PLACES)
+        restart(cluster, host, feature_levels.PLACES)
     cluster.turns(2000)
     early = {host.state.map.level for host in cluster.hosts}
 
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
 
-    assert early == {levels.FIRST}
+    assert early == {feature_levels.FIRST}
 
 
 def test_the_level_does_not_rise_while_a_node_is_away(make_cluster):
     cluster = make_cluster(3).start()
     for host in cluster.hosts:
-        restart(cluster, host, levels.PLACES)
-    cluster.until(lambda: cluster.hosts[0].state.map.possible_level() == levels.PLACES)
+        restart(cluster, host, feature_levels.PLACES)
+    cluster.until(lambda: cluster.hosts[0].state.map.possible_level() == feature_levels.PLACES)
     cluster.hosts[2].crash()
 
     cluster.turns(8000)
 
-    assert cluster.hosts[0].state.map.level == levels.FIRST
+    assert cluster.hosts[0].state.map.level == feature_levels.FIRST
 
 
 @pytest.mark.parametrize("on_controller", [False, True])
@@ -103,7 +106,7 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
     flip(damaged, RAFT, U16.pack(1))
     damaged.start()
     for host in cluster.hosts:
-        restart(cluster, host, levels.PLACES)
+        restart(cluster, host, feature_levels.PLACES)
     cluster.turns(500)
     old, new = cluster.await_leader(CONTROL).state, damaged if on_controller else cluster.hosts[1]
     old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
@@ -112,7 +115,7 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
 
     cluster.until(lambda: 1 in damaged.state.replicas and not status(damaged.state)["attention"], 10_000)
 
-    assert damaged.state.map.level == levels.PLACES
+    assert damaged.state.map.level == feature_levels.PLACES
 
 
 @pytest.mark.parametrize("partition", [CONTROL, 1])
@@ -120,7 +123,7 @@ def test_a_lost_vote_in_partition_0_or_a_repair_under_way_holds_the_level_down(m
     monkeypatch.setattr(Repair, "work", lambda _: None)  # it takes long
     cluster = make_cluster(3).start()
     for host in cluster.hosts:
-        restart(cluster, host, levels.PLACES)
+        restart(cluster, host, feature_levels.PLACES)
     damaged, other, _ = cluster.hosts
     if partition == CONTROL:
         damaged.crash()
@@ -132,15 +135,15 @@ def test_a_lost_vote_in_partition_0_or_a_repair_under_way_holds_the_level_down(m
     cluster.turns(8000)
 
     assert damaged.state.repairs[partition].hopeless == (partition == CONTROL)
-    assert other.state.map.possible_level() == levels.PLACES
-    assert other.state.map.level == levels.FIRST
+    assert other.state.map.possible_level() == feature_levels.PLACES
+    assert other.state.map.level == feature_levels.FIRST
 
 
 def test_a_node_that_came_before_the_level_rose_gets_replicas_then(make_cluster):
     cluster = make_cluster(3, partitions=3).start()
     for host in cluster.hosts:
-        restart(cluster, host, levels.PLACES)
-    cluster.level = levels.PLACES
+        restart(cluster, host, feature_levels.PLACES)
+    cluster.level = feature_levels.PLACES
     late = cluster.add_host("n4")
     late.start()
     cluster.until(lambda: late.state.joining)
@@ -173,7 +176,7 @@ def test_a_removal_does_not_raise_the_level_over_a_node_that_was_just_stopped(ma
     *upgraded, dead = cluster.hosts
     dead.crash()
     for host in upgraded:
-        restart(cluster, host, levels.PLACES)
+        restart(cluster, host, feature_levels.PLACES)
     cluster.turns(6000)
     leader = cluster.leader(CONTROL)
     stopped = next(host for host in upgraded if host is not leader)
@@ -185,18 +188,18 @@ def test_a_removal_does_not_raise_the_level_over_a_node_that_was_just_stopped(ma
     cluster.turns(1000)
     operate(cluster, "node remove", node=dead.name, replicas="3")
 
-    assert (meanwhile, leader.state.map.level) == (levels.FIRST, levels.PLACES)
+    assert (meanwhile, leader.state.map.level) == (feature_levels.FIRST, feature_levels.PLACES)
     assert refusal.text.startswith(f"{stopped.name} may be going back")
 
 
 @pytest.fixture
 def later(monkeypatch):
     """Return the level of a program that is two levels further than this one."""
-    monkeypatch.setattr(levels, "PROGRAM", levels.PROGRAM + 2)
-    return levels.PROGRAM
+    monkeypatch.setattr(feature_levels, "PROGRAM", feature_levels.PROGRAM + 2)
+    return feature_levels.PROGRAM
 
 
-@pytest.mark.parametrize("first", [levels.FIRST, levels.PLACES])
+@pytest.mark.parametrize("first", [feature_levels.FIRST, feature_levels.PLACES])
 def test_a_level_that_is_held_stays_over_restarts_and_then_rises_by_several_at_once(make_cluster, later, first):
     cluster = make_cluster(3, partitions=1, level=first).start()
     cluster.until(lambda: levels_of(cluster) == {first})
@@ -210,7 +213,7 @@ def test_a_level_that_is_held_stays_over_restarts_and_then_rises_by_several_at_o
     cluster.until(lambda: first not in levels_of(cluster))
 
     assert (held, levels_of(cluster)) == ({first}, {later})
-    assert bool(written) == (first > levels.FIRST)
+    assert bool(written) == (first > feature_levels.FIRST)
 
 
 def test_the_level_rises_only_as_far_as_the_oldest_node_knows(make_cluster, later):
@@ -218,28 +221,28 @@ def test_the_level_rises_only_as_far_as_the_oldest_node_knows(make_cluster, late
     for host, level in zip(cluster.hosts, (later, later - 1, later), strict=True):
         restart(cluster, host, level)
 
-    cluster.until(lambda: levels.FIRST not in levels_of(cluster))
+    cluster.until(lambda: feature_levels.FIRST not in levels_of(cluster))
 
     assert levels_of(cluster) == {later - 1}
 
 
 def test_a_new_node_that_lacks_the_clusters_level_is_let_in_only_once_it_is_upgraded(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=levels.PLACES).start()
-    cluster.until(lambda: levels_of(cluster) == {levels.PLACES})
+    cluster = make_cluster(3, partitions=1, level=feature_levels.PLACES).start()
+    cluster.until(lambda: levels_of(cluster) == {feature_levels.PLACES})
     known, old = cluster.hosts[0].state.map.nodes, cluster.add_host("n4")
-    old.level = levels.FIRST
+    old.level = feature_levels.FIRST
 
     old.start()
     cluster.turns(1500)
     let_in = old.node_id in known
-    restart(cluster, old, levels.PLACES)
+    restart(cluster, old, feature_levels.PLACES)
     cluster.until(lambda: old.node_id in known)
 
     assert not let_in
 
 
 def test_a_node_that_has_just_joined_says_nothing_of_upgrades(make_cluster):
-    cluster = make_cluster(1, level=levels.PLACES).start()
+    cluster = make_cluster(1, level=feature_levels.PLACES).start()
     late = cluster.add_host("n2")
     late.start()
     cluster.until(lambda: late.state.map)

@@ -2,12 +2,13 @@
 
 import pytest
 
-from rewind_cluster import levels, next_step
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Place, Settled
+from rewind_cluster.control_records import PlacementChange, PlacementConverged
 from rewind_cluster.entry import EntryKind
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning import reconfiguration
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.membership import Membership
 from rewind_node.partition.applying import apply_to_map
@@ -19,8 +20,8 @@ from rewind_node.storage.layout import RAFT, U16, log_table
 @pytest.fixture
 def elastic(make_cluster):
     """Return a cluster of four hosts with one partition, which the last of them has no replica of."""
-    cluster = make_cluster(4, partitions=1, level=levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(4, partitions=1, level=feature_levels.PLACES).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
     assert 1 not in cluster.hosts[3].state.replicas
     return cluster
 
@@ -38,7 +39,7 @@ def write(cluster, *changes):
 
 def place(cluster, *hosts):
     """Have the partition placed on these hosts."""
-    return write(cluster, Place(1, [host.node_id for host in hosts], by_hand=True))
+    return write(cluster, PlacementChange(1, [host.node_id for host in hosts], by_hand=True))
 
 
 def await_settled(cluster):
@@ -86,7 +87,7 @@ def test_data_is_kept_until_the_map_says_that_the_group_has_settled_without_it(e
 
     elastic.turns(2 * GRACE_US // 1000)
     kept = 1 in n3.state.replicas
-    write(elastic, Settled(1, index))
+    write(elastic, PlacementConverged(1, index))
     elastic.until(lambda: 1 not in n3.state.replicas)
 
     assert kept
@@ -170,7 +171,7 @@ def test_a_disk_lost_unnoticed_while_a_voter_is_away_does_not_cost_a_moving_grou
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
     away, lost = (host for host in elastic.hosts[:3] if host is not leader)
     with monkeypatch.context() as patch:
-        patch.setattr(next_step, "begin_joint", lambda *_: None)  # as during a long copy
+        patch.setattr(reconfiguration, "begin_joint", lambda *_: None)  # as during a long copy
         place(elastic, leader, n4, away if stays else lost)
         away.paused = True
         elastic.turns(1200)
@@ -192,7 +193,9 @@ def test_any_disk_may_be_lost_in_the_turn_in_which_votes_change(elastic, named, 
     raft, stays = leader.state.replicas[1].raft, next(host for host in elastic.hosts if host is not leader)
     elastic.client("early").append("order", named("a"))
     control = elastic.await_leader(CONTROL).state.control
-    control.change(lambda: [Place(1, [host.node_id for host in (leader, stays, n4)], by_hand=True)], lambda *_: None)
+    control.change(
+        lambda: [PlacementChange(1, [host.node_id for host in (leader, stays, n4)], by_hand=True)], lambda *_: None
+    )
     elastic.until(lambda: raft.membership.joint)
     if step == "out of it":
         elastic.until(lambda: not raft.membership.joint)
@@ -207,7 +210,7 @@ def test_two_that_should_vote_and_have_missed_a_heartbeat_are_not_counted_on(ela
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
     stays = next(host for host in elastic.hosts if host is not leader)
     with monkeypatch.context() as patch:
-        patch.setattr(next_step, "begin_joint", lambda *_: None)
+        patch.setattr(reconfiguration, "begin_joint", lambda *_: None)
         place(elastic, leader, stays, n4)
         elastic.turns(500)
         stays.paused = n4.paused = True

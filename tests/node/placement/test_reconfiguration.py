@@ -4,10 +4,11 @@ from itertools import combinations
 
 import pytest
 
-from rewind_cluster import levels, next_step
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
-from rewind_cluster.control_records import NodeState, Place, StateChange
+from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning import reconfiguration
 from rewind_node.health.status import status
 from rewind_node.placement import reporting
 from rewind_node.placement.controller import Controller
@@ -19,14 +20,14 @@ REPORTED_MS = 7000  # until a silent cut is noticed, and told of
 def elastic(make_cluster, monkeypatch):
     """Return a cluster of six hosts with one partition, which the last three have no replica of."""
     monkeypatch.setattr(Controller, "_planned", lambda _: [])  # a place stays as a test has written it
-    cluster = make_cluster(6, partitions=1, level=levels.PLACES).start()
-    cluster.until(lambda: all(host.state.map.level == levels.PLACES for host in cluster.hosts))
+    cluster = make_cluster(6, partitions=1, level=feature_levels.PLACES).start()
+    cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
     return cluster
 
 
 def place(cluster, *hosts):
     """Ask for the partition to be placed on these hosts."""
-    changes = [Place(1, [host.node_id for host in hosts], by_hand=True)]
+    changes = [PlacementChange(1, [host.node_id for host in hosts], by_hand=True)]
     cluster.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
 
 
@@ -60,7 +61,7 @@ def test_a_group_goes_back_to_its_old_voters_where_the_new_have_just_run_out_of_
 ):
     old, new, term = elastic.hosts[:3], elastic.hosts[3:][:count], raft_of(elastic).term
     with monkeypatch.context() as patch:
-        patch.setattr(next_step, "begin_joint", lambda *_: None)  # as during a long copy
+        patch.setattr(reconfiguration, "begin_joint", lambda *_: None)  # as during a long copy
         place(elastic, *new)
         elastic.turns(1000)
     for host in new:

@@ -5,8 +5,8 @@ from itertools import count
 
 import pytest
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import Place
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.placement import replica_lifecycle
@@ -41,7 +41,7 @@ class Move:
         self.slow = getattr(self, slow)
         self.slow.state.map.settings = replace(self.slow.state.map.settings, copy_share=percent)
         stay = [host.node_id for host in self.cluster.hosts[:3] if host is not self.sender]
-        place = Place(1, [self.receiver.node_id, *stay], by_hand=True)
+        place = PlacementChange(1, [self.receiver.node_id, *stay], by_hand=True)
         self.cluster.await_leader(CONTROL).state.control.change(lambda: [place], lambda *_: None)
 
     @property
@@ -61,7 +61,7 @@ class Move:
 
 @pytest.fixture
 def move(make_cluster, named, monkeypatch):
-    move = Move(make_cluster(4, partitions=2, level=levels.PLACES).start(), named)
+    move = Move(make_cluster(4, partitions=2, level=feature_levels.PLACES).start(), named)
     turn_took = RebalanceThrottle.turn_took
 
     def slowly(chores, _):

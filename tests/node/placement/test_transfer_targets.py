@@ -4,8 +4,8 @@ from itertools import combinations
 
 import pytest
 
-from rewind_cluster import levels
-from rewind_cluster.control_records import NodeState, Place, StateChange
+from rewind_cluster import feature_levels
+from rewind_cluster.control_records import NodeState, PlacementChange, StateChange
 from rewind_cluster.names import CONTROL
 from rewind_node.placement import leader_transfer
 
@@ -15,7 +15,7 @@ REPORTED_MS = 7000  # until a silent cut is noticed, and told of
 @pytest.fixture
 def five(make_cluster):
     """Return a cluster of five hosts that all vote, in partition 0 and in one other."""
-    cluster = make_cluster(5, partitions=1, factor=5, level=levels.PLACES).start()
+    cluster = make_cluster(5, partitions=1, factor=5, level=feature_levels.PLACES).start()
     cluster.turns(1500)
     return cluster
 
@@ -57,7 +57,7 @@ def test_a_drained_leader_stays_while_nobody_else_could_be_elected(five):
 
 @pytest.mark.parametrize("after_ms", [50, 300])
 def test_a_node_that_stops_spreads_its_leads_though_another_is_only_just_back(make_cluster, after_ms):
-    cluster = make_cluster(5, partitions=19, factor=5, level=levels.PLACES).start()
+    cluster = make_cluster(5, partitions=19, factor=5, level=feature_levels.PLACES).start()
     stopping, *others = cluster.hosts
     cluster.turns(REPORTED_MS)
     others[0].crash()
@@ -81,7 +81,7 @@ def test_a_node_that_should_lead_but_cannot_be_elected_gets_the_lead_when_it_can
         five.cut(lonely, other)
     five.turns(REPORTED_MS)
 
-    change(five, Place(1, [host.node_id for host in (lonely, leader, *others)], by_hand=True))
+    change(five, PlacementChange(1, [host.node_id for host in (lonely, leader, *others)], by_hand=True))
     five.turns(4000)
     term_while_cut = leader.state.replicas[1].raft.term
     five.heal()

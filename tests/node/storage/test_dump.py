@@ -14,7 +14,7 @@ from segments_by_hand import put_segment, segments_of
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
-from rewind_cluster.records import Marking, RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
+from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, bring_to_format
 from rewind_node.storage.dump import dump
 from rewind_node.storage.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
@@ -33,7 +33,7 @@ Line = dict[str, Any]
 def append_record(stream: str, first_version: int, ids: list[UUID]) -> bytes:
     count = len(ids)
     columns = Events(b"".join(one.bytes for one in ids), ["T"] * count, [b""] * count, [None] * count)
-    return pack_run(Run(0, 0, 0, 0, [stream], [first_version], [count], None), pack_events(columns))
+    return pack_run(RecordBatch(0, 0, 0, 0, [stream], [first_version], [count], None), pack_events(columns))
 
 
 @pytest.fixture

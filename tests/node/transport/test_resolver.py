@@ -6,7 +6,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from rewind_node.transport.resolver import Resolver
+from rewind_node.transport.resolver import EndpointPicker
 
 PATIENCE_S = 20.0
 NAMED = "b.example:7071"
@@ -16,7 +16,8 @@ class NameServer:
     """Answers when it is told to, in place of the system's."""
 
     def __init__(self) -> None:
-        self.resolver = Resolver()
+        self.resolver = EndpointPicker()
+        self._earlier_threads = threading.enumerate()
         self._answers: SimpleQueue[list[str] | int] = SimpleQueue()
 
     def getaddrinfo(self, _host: str, port: int, **_: int) -> list[tuple]:
@@ -28,14 +29,16 @@ class NameServer:
     def answer(self, answer: list[str] | int) -> None:
         self.resolver.endpoint(NAMED)
         self._answers.put(answer)
-        self.resolver._names[NAMED].thread.join()
+        for thread in threading.enumerate():
+            if thread.name == "rewind-resolver" and thread not in self._earlier_threads:
+                thread.join()
 
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rewind_node.transport.resolver.AGAIN_S", 0)
     server = NameServer()
     monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
-    monkeypatch.setattr("rewind_node.transport.resolver.AGAIN_S", 0)
     yield server
     server.answer([])
 

@@ -13,7 +13,7 @@ from real_cluster import RealCluster
 
 import rewind
 from rewind import NewEvent
-from rewind.engine.waiting import APPENDS_MAX, Room
+from rewind.engine.pending_calls import APPENDS_MAX, InFlightLimit
 
 pytestmark = pytest.mark.processes
 
@@ -37,14 +37,14 @@ def anonymous_bytes() -> int:
 def most_in_flight(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Record the peak number of appends in flight."""
     most: Counter[str] = Counter()
-    enter = Room.enter
+    enter = InFlightLimit.enter
 
-    def noting(room: Room, append: Any) -> bool:
+    def noting(room: InFlightLimit, append: Any) -> bool:
         entered = enter(room, append)
         most["appends"] = max(most["appends"], room._entered - room._left)
         return entered
 
-    monkeypatch.setattr(Room, "enter", noting)
+    monkeypatch.setattr(InFlightLimit, "enter", noting)
     return most
 
 

@@ -21,7 +21,7 @@ from chaos.shells import Shell, origin_of, partitions_of
 from chaos.wishes import FILTERS, LAST, Group
 from chaos.work import now_us
 from rewind import NOW, DeadlineExceeded, Overloaded, RewindError, Unavailable
-from rewind.core.group_requests import Joining
+from rewind.core.groups.requests import PendingMember
 from rewind.tokens import make_token, read_checkpoint
 
 LIFETIME_S = (4.0, 15.0)  # how long a subscription or a membership is open, drawn between these
@@ -213,19 +213,19 @@ class Member(Consumer):
             self._journal.write("in vain", *where, place)
 
 
-_memberships: dict[int, Any] = {}  # by the `id` of their `Joining`
+_memberships: dict[int, Any] = {}  # by the `id` of their `PendingMember`
 
 
 def remember_memberships() -> None:
-    """Patch `Joining` to cache its membership, because the library does not expose a member's ID."""
-    make = Joining.membership
+    """Patch `PendingMember` to cache its membership, because the library does not expose a member's ID."""
+    make = PendingMember.membership
 
-    def membership(joining: Joining) -> Any:
+    def membership(joining: PendingMember) -> Any:
         if id(joining) not in _memberships:
             _memberships[id(joining)] = joining, make(joining)  # the reference keeps its `id` from being reused
         return _memberships[id(joining)][1]
 
-    Joining.membership = membership  # type: ignore[method-assign] # in a test's own process
+    PendingMember.membership = membership  # type: ignore[method-assign] # in a test's own process
 
 
 def membership_of(member: Any) -> Any:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from planted.plant import Change, Plant, planted
 
-from rewind.core.inbox import Inbox
+from rewind.core.receive_buffer import ReceiveBuffer
 from rewind_node.base.log_writer import LogWriter
 from rewind_node.connections.peers import Peers
 from rewind_node.core.node import Node
@@ -234,7 +234,7 @@ BUGS = (
             7,
             (
                 Change(
-                    Inbox.put,
+                    ReceiveBuffer.put,
                     """
                     - if self.ended:
                     + if self.ended or len(self._queue) >= 8:

@@ -6,7 +6,7 @@ import msgpack
 from hypothesis import strategies as st
 
 from fuzzing.material import NUMBERS, RAW_VALUES, UINT_MAX, VALUES, mutations, raw_array
-from rewind_cluster.records import VERSION_MAX, RecordKind, Refusal, Run, pack_record, pack_refusal, pack_run
+from rewind_cluster.records import VERSION_MAX, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 
 STREAMS = st.text("abcä€", min_size=1, max_size=9)
 
@@ -24,10 +24,10 @@ def shapes(draw: st.DrawFn) -> tuple[int, list[int] | None, list[int] | None]:
 
 
 @st.composite
-def runs(draw: st.DrawFn) -> Run:
+def runs(draw: st.DrawFn) -> RecordBatch:
     length, counts, parts = draw(shapes())
     versions = st.integers(1, VERSION_MAX)
-    return Run(
+    return RecordBatch(
         draw(NUMBERS),
         draw(NUMBERS),
         draw(NUMBERS),

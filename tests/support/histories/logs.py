@@ -19,7 +19,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.group_messages import Backlog
 from rewind_cluster.group_records import Operation, unpack_operation
 from rewind_cluster.names import CONTROL
-from rewind_cluster.records import RecordKind, Run, iterate_body, unpack_marking, unpack_run
+from rewind_cluster.records import RecordBatch, RecordKind, iterate_body, unpack_marking, unpack_run
 from rewind_node.partition.group_table import GroupTable
 from rewind_node.storage.store import Store
 
@@ -143,7 +143,7 @@ def views_of(table: GroupTable) -> GroupViews:
     }
 
 
-def _stored_appends(entry: Entry, run: Run, events: Events) -> Iterator[StoredAppend]:
+def _stored_appends(entry: Entry, run: RecordBatch, events: Events) -> Iterator[StoredAppend]:
     """Yield each part of each append of a run."""
     ids = [events.ids[start : start + ID_BYTES].hex() for start in range(0, len(events.ids), ID_BYTES)]
     digests = list(map(digest_of, events.types, events.datas, events.metadatas or repeat(None)))

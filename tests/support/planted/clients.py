@@ -2,8 +2,8 @@
 
 from planted.places import ALL
 from planted.plant import Change, Plant
-from rewind.core.doubts import Doubts
 from rewind.core.idempotency import _Operation
+from rewind.core.in_doubt import InDoubtAppends
 from rewind.core.writer import Writer
 
 PLANTS = (
@@ -67,7 +67,7 @@ PLANTS = (
         ("crashes", "cuts", "stragglers"),
         (
             Change(
-                Doubts.ready,
+                InDoubtAppends.ready,
                 """
                 - if append.key in self.asked:
                 + if False:

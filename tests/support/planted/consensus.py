@@ -3,9 +3,9 @@
 from planted.plant import Change, Plant
 from rewind_cluster.raft.acceptance import _unknown, accept
 from rewind_cluster.raft.elections import Elector
-from rewind_cluster.raft.electorate import Electorate
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.raft import Raft
+from rewind_cluster.raft.voter_set import VoterSet
 
 PLANTS = (
     Plant(
@@ -102,7 +102,7 @@ PLANTS = (
         ("elections", "crashes", "cuts"),
         (
             Change(
-                Electorate.agreed,
+                VoterSet.agreed,
                 """
                   indexes.append(persisted)
                 + indexes.append(persisted)

@@ -3,8 +3,8 @@
 from planted.places import ALL
 from planted.plant import Change, Plant
 from rewind.core.fanout import Follower, SharedFeed
-from rewind.core.feed import Beginning, Feed
-from rewind.core.inbox import Inbox
+from rewind.core.feed import PartitionFeed, StartPosition
+from rewind.core.receive_buffer import ReceiveBuffer
 from rewind.core.rows import Cursor
 from rewind_node.clients.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
@@ -19,7 +19,7 @@ PLANTS = (
         ("everything", "crashes", "cuts"),
         (
             Change(
-                Feed.begin,
+                PartitionFeed.begin,
                 """
                   self.connection = connection
                 + self.through += 1 if self.began_us else 0
@@ -35,7 +35,7 @@ PLANTS = (
         ("everything", "crashes", "cuts"),
         (
             Change(
-                Feed.begin,
+                PartitionFeed.begin,
                 """
                   self.connection = connection
                 + self.through -= 1 if self.began_us and self.through else 0
@@ -51,7 +51,7 @@ PLANTS = (
         ("everything", "crashes", "cuts"),
         (
             Change(
-                Feed.begin,
+                PartitionFeed.begin,
                 """
                   self.connection = connection
                 + self.through = self._consumed
@@ -76,7 +76,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                Feed.accept,
+                PartitionFeed.accept,
                 """
                 - if message.after != self.through or message.through < message.after:
                 + if message.through < message.after:
@@ -108,7 +108,7 @@ PLANTS = (
         ("everything", "calm", "crashes"),
         (
             Change(
-                Inbox.put,
+                ReceiveBuffer.put,
                 """
                 - elif newest is None:
                 + elif newest is not self._current or newest is None:
@@ -131,7 +131,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                Inbox.put,
+                ReceiveBuffer.put,
                 """
                 - self._cursor.positions[partition] = batch.through
                 + pass
@@ -170,10 +170,10 @@ PLANTS = (
         ("cuts", "disks", "lossy"),
         (
             Change(
-                Beginning.wanted,
+                StartPosition.wanted,
                 """
-                - (partition, ask(self._origin, partition, View(fresh=True, at_least=0), self.timeout_us))
-                + (partition, ask(self._origin, partition, View(fresh=False, at_least=0), self.timeout_us))
+                - (partition, ask(self._origin, partition, ReadConsistency(fresh=True, at_least=0), self.timeout_us))
+                + (partition, ask(self._origin, partition, ReadConsistency(fresh=False, at_least=0), self.timeout_us))
                 """,
             ),
         ),
@@ -218,7 +218,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Inbox.poll,
+                ReceiveBuffer.poll,
                 """
                 - while len(events) < max_events and (event := self.pop()) is not None:
                 + while (event := self.pop()) is not None and len(events) < max_events:

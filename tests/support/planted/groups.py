@@ -1,10 +1,10 @@
 """Bugs of consumer groups: events skipped, settled by others than their owner, out of order, or never dealt with."""
 
 from planted.plant import Change, Plant
-from rewind.core.group_claim import Claim
-from rewind.core.group_member import Member
-from rewind.core.group_report import Reporting
-from rewind.core.group_window import Window
+from rewind.core.groups.claim import PartitionClaim
+from rewind.core.groups.member import LocalMember
+from rewind.core.groups.report import Reporting
+from rewind.core.groups.window import Window
 from rewind_node.partition.group_coordinator import Coordinator
 from rewind_node.partition.group_requests import GroupDesk
 from rewind_node.partition.group_state import GroupState, _union
@@ -23,7 +23,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Claim._hand_out,
+                PartitionClaim._hand_out,
                 """
                   self.in_hand += 1
                 + self.reporting.settled(held.position, now_us, urgent=False)
@@ -129,7 +129,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Claim.fail,
+                PartitionClaim.fail,
                 """
                 - if held.replayed or (is_last and blame is Blame.CERTAIN):
                 + if held.replayed or is_last or blame is Blame.SHARED:
@@ -146,7 +146,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Member._settle,
+                LocalMember._settle,
                 """
                   held.releasing = held.lost = True
                 + report = type(report)([], [], [], [])
@@ -163,7 +163,7 @@ PLANTS = (
         ("everything", "cuts", "lossy"),
         (
             Change(
-                Claim._is_held_back,
+                PartitionClaim._is_held_back,
                 """
                 - if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
                 + if self.stop_by_us is not None or self.lost:
@@ -180,7 +180,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Claim._enter,
+                PartitionClaim._enter,
                 """
                 - if self.window.add(held):
                 + if self.window.add(held) or True:
@@ -195,14 +195,14 @@ PLANTS = (
                 """,
             ),
             Change(
-                Claim._evict,
+                PartitionClaim._evict,
                 """
                 - if not self.reporting.keeps_waits:
                 + if True:
                 """,
             ),
             Change(
-                Claim._close,
+                PartitionClaim._close,
                 """
                 - if following is not None:
                 + if False:
@@ -341,7 +341,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Claim._pass_over,
+                PartitionClaim._pass_over,
                 """
                 - self.reporting.filtered(self._scanned + 1, through)
                 + pass

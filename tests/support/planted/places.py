@@ -4,9 +4,9 @@ from simulator.flavours import FLAVOURS
 
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.next_step import begin_joint, next_step
-from rewind_cluster.placements import PartitionPlaces
+from rewind_cluster.placements import PartitionPlacement
 from rewind_cluster.planning.balancing import _levellings
+from rewind_cluster.planning.reconfiguration import begin_joint, next_step
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
 from rewind_node.core.peer_protocol import PeerProtocol
@@ -28,7 +28,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                PartitionPlaces.needs,
+                PartitionPlacement.needs,
                 """
                 - return self._ids.get(node) == replica or (node, replica) in self._former
                 + return self.intended.replicas.get(node) == replica
@@ -176,8 +176,8 @@ PLANTS = (
             Change(
                 ClusterMap.possible_level,
                 """
-                - return min([levels.PROGRAM, *known])
-                + return max([levels.FIRST, *known])
+                - return min([feature_levels.PROGRAM, *known])
+                + return max([feature_levels.FIRST, *known])
                 """,
             ),
         ),

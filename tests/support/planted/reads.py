@@ -2,7 +2,7 @@
 
 from planted.plant import Change, Plant
 from rewind_cluster.raft.leadership import Leadership
-from rewind_cluster.raft.read_rounds import ReadRounds
+from rewind_cluster.raft.read_index import ReadRounds
 from rewind_cluster.records import unpack_record
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from random import Random
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from simulator import miniatures, short_runs
 from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
@@ -24,7 +24,11 @@ PREFERRED_SHARE = 0.75
 DURATION_US = (18_000_000, 32_000_000)
 EARLY_US = 2_500_000  # founding takes a second or so
 KEPT_CUT_CHANCE = 0.2
-OLD_LEVELS = {0: 8, levels.MARKS: 1, levels.FIRST: 1}  # weights, for seeds below the elastic ones; 0 is the current
+OLD_LEVELS = {
+    0: 8,
+    feature_levels.MARKS: 1,
+    feature_levels.FIRST: 1,
+}  # weights, for seeds below the elastic ones; 0 is the current
 ZONES = (0, 0, 2, 3, 3)
 NTP_CHANCE = 0.85  # with skewed wall clocks no node says that all is well
 OUTAGES = (0, 1, 1, 2)  # of a run of full length
@@ -92,7 +96,7 @@ def draw_plan(seed: int) -> Plan:
     operations += draw_group_operations(source(seed, "groups"), shape, len(operations))
     drawn = draw_commands(source(seed, "commands"), shape)
     drawn += draw_stream_subscriptions(source(seed, "stream subscriptions"), shape)
-    if shape.elastic and shape.old_level != levels.FIRST:
+    if shape.elastic and shape.old_level != feature_levels.FIRST:
         drawn += draw_mark_operations(source(seed, "marks"), shape)
         drawn += draw_tenant_operations(source(seed, "tenants"), shape)
     operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.exits import NodeExit, RemovedNodeError
 from rewind_node.config.options import Plan
@@ -74,7 +74,9 @@ class Host(Machine):
         self._down_until_us = 0
         self.node_name = name
         shape = world.shape
-        self.level = (shape.old_level or levels.PROGRAM) if shape.elastic else levels.FIRST  # that its program reports
+        self.level = (
+            (shape.old_level or feature_levels.PROGRAM) if shape.elastic else feature_levels.FIRST
+        )  # that its program reports
         self.labels: dict[str, str] = {}
         if shape.zones:
             self.labels["zone"] = f"zone-{source(world.seed, f'zone-{name}').randrange(shape.zones)}"
@@ -105,12 +107,12 @@ class Host(Machine):
         return self.wiped > 0 and founding is not None and self.node_id not in {node.id for node in founding.nodes}
 
     @property
-    def founding(self) -> Founding | None:
+    def founding(self) -> BootstrapRecord | None:
         """The founding record that this host has, up or down."""
         if self.node is not None:
             return self.node.state.founding
         sealed = self.engine.get(NODE, FOUNDING_KEY.encode()) if NODE in self.engine.tables() else None
-        return None if sealed is None else Founding.unpack(unseal(NODE, FOUNDING_KEY.encode(), sealed))
+        return None if sealed is None else BootstrapRecord.unpack(unseal(NODE, FOUNDING_KEY.encode(), sealed))
 
     # Up and down.
 

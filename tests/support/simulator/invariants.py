@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
@@ -225,7 +225,9 @@ class Invariants:
             self._level = state.map.level
             for other in self._world.hosts:
                 # Removing a dead node of level 1 needs level 2, so both are logged in one entry.
-                is_removed = self._level == levels.PLACES and state.map.state(other.node_id) is NodeState.LEAVING
+                is_removed = (
+                    self._level == feature_levels.PLACES and state.map.state(other.node_id) is NodeState.LEAVING
+                )
                 if other.node_id in state.map.nodes and other.level < self._level and not is_removed:
                     text = f"the cluster has level {self._level}, and {other.name} knows {other.level}"
                     self._note(LEVEL_TOO_HIGH, CONTROL, text)

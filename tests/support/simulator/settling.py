@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
@@ -19,7 +19,7 @@ def unsettled(world: World) -> Iterator[str]:
         yield "partition 0 has no leader"
         return
     cluster_map = leader.node.state.map
-    if cluster_map.level < levels.PROGRAM:
+    if cluster_map.level < feature_levels.PROGRAM:
         yield f"the cluster has level {cluster_map.level}"
     yield from _nodes_left(world, cluster_map)
     yield from _members_left(world, cluster_map)

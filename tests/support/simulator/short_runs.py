@@ -13,7 +13,7 @@ are watched for a shorter time at the end.
 from dataclasses import replace
 from random import Random
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from simulator import miniatures
 from simulator.faults import outages
 from simulator.plan import Fault, Shape
@@ -38,7 +38,7 @@ def short_shape(random: Random, shape: Shape, theme: str) -> Shape:
         late_nodes=random.choice(LATE_NODES[theme]),
         partitions=2,
         duration_us=outages.FIRST_US + outages.OUTAGE_US if theme == "outage" else DURATION_US,
-        old_level=levels.MARKS if random.random() < UPGRADE_SHARE else 0,
+        old_level=feature_levels.MARKS if random.random() < UPGRADE_SHARE else 0,
         short=True,
     )
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.msgpack import encode
 
-from rewind_cluster.founding import Founding
+from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_node.partition.replica import Replica
 from simulator.clients.client_machine import ClientMachine
 from simulator.host import Host
@@ -134,7 +134,7 @@ class World:
     # Views.
 
     @property
-    def founding(self) -> Founding | None:
+    def founding(self) -> BootstrapRecord | None:
         """The record on which the cluster was founded, as soon as a host has it."""
         found = (host.founding for host in self.hosts)
         return next((founding for founding in found if founding is not None), None)

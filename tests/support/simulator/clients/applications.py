@@ -11,7 +11,7 @@ from typing import Any
 from rewind.core import request_types
 from rewind.core.append import Append
 from rewind.core.reads import StreamRead
-from rewind.core.request_types import Chunk
+from rewind.core.request_types import StreamChunk
 from rewind.core.requests import Call, Request
 from rewind.engine.calls import Calls
 from rewind.errors import OutcomeUnknown, StaleMark, WrongExpectedVersion
@@ -345,7 +345,7 @@ class Application:
 
         self.start(request, ended)
 
-    def _take(self, tag: Tag, read: StreamRead, chunk: Chunk, context: int, partition: int, stream: str) -> None:
+    def _take(self, tag: Tag, read: StreamRead, chunk: StreamChunk, context: int, partition: int, stream: str) -> None:
         """Take in the first chunk of a read. Nothing here is longer than one; if it is, the reader is content."""
         events = read.accept(chunk)
         self.recorder.end_read(tag, events, chunk.position, more=read.next_request() is not None)

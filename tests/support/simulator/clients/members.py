@@ -15,9 +15,9 @@ from histories.history import ScanDone
 from histories.recording import seen_event
 
 from rewind.core.feed import NOW
-from rewind.core.group_claim import Held
-from rewind.core.group_deliveries import Deliveries
-from rewind.core.group_requests import Joining, Membership
+from rewind.core.groups.claim import HeldEvent
+from rewind.core.groups.deliveries import Deliveries
+from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.requests import Call
 from rewind_cluster.group_messages import GROUP_WINDOW, MEMBER_BYTES
 from simulator.clients.fates import DEADLY, Fate, fate_of
@@ -99,7 +99,7 @@ class Worker:
         if not asked:
             self._join(joining, tag, begun_us)
 
-    def _join(self, joining: Joining, tag: Tag, begun_us: int) -> None:
+    def _join(self, joining: PendingMember, tag: Tag, begun_us: int) -> None:
         application = self._application
         self._joining = False
         application.recorder.end_scan(tag)
@@ -178,7 +178,7 @@ class Life:
         worker: Worker,
         application: "Application",
         operation: Operation,
-        who: Membership,
+        who: MemberSpec,
         tag: Tag,
         begun_us: int,
     ) -> None:
@@ -234,7 +234,7 @@ class Life:
         while not self._polls and self._in_hand < hands and not self._over and (held := self.deliveries.take()):
             self._work_on(held)
 
-    def _work_on(self, held: Held) -> None:
+    def _work_on(self, held: HeldEvent) -> None:
         application, partition = self._application, held.claim.partition
         seen, now_us = seen_event(held.event), application.world.now_us
         attempt = held.attempts + 1
@@ -248,7 +248,7 @@ class Life:
         work_us = 0 if self.hurried else self._arguments["work_ms"] * 1000
         application.later(work_us + fate.more_us, partial(self._done, held, place, fate))
 
-    def _fate(self, held: Held, attempt: int) -> Fate:
+    def _fate(self, held: HeldEvent, attempt: int) -> Fate:
         """Return what comes of a delivery. At the end of a run nobody dies, and what fails is soon tried again."""
         name = f"{self._application.seed}/{self._who.group}/{held.event.id.hex}"
         long_retry_us = self._arguments.get("long_retry_ms", 0) * 1000
@@ -257,7 +257,7 @@ class Life:
             return fate
         return Fate(ACK if fate.verdict == DEADLY else fate.verdict, retry_after_us=HURRIED_RETRY_US)
 
-    def _done(self, held: Held, place: int, fate: Fate) -> None:
+    def _done(self, held: HeldEvent, place: int, fate: Fate) -> None:
         if self._dead:
             return
         if self._application.machine.paused:
@@ -290,7 +290,7 @@ class Life:
         self._in_hand -= 1
         self._changed()
 
-    def _raise(self, held: Held, place: int) -> None:
+    def _raise(self, held: HeldEvent, place: int) -> None:
         """End with an exception. The history has a failure only of an event that was a batch of its own."""
         if self._batch_size == 1:
             handed, now_us = self._handed[held.claim.partition], self._application.world.now_us

@@ -10,7 +10,7 @@ from typing import Any
 
 from histories.group_history import GroupSaid, Said
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, Hello
 from rewind_cluster.group_messages import (
     Attempt,
@@ -93,7 +93,7 @@ def _said(message: Any) -> Said | None:
     """Return what a message says as the log would have it, or None if it only says that a member lives."""
     key = message.context, message.group
     if isinstance(message, ClaimGroup):
-        return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= levels.V0_3)
+        return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.V0_3)
     if isinstance(message, ResetGroup):
         return Reset(*key, message.checkpoint)
     if isinstance(message, ReplayParked):

@@ -3,7 +3,7 @@
 The checkpoint is the application's. It keeps one now and then, so what it is given after that it forgets when it ends
 or its machine goes down, and is given again in its next life. Each life of a subscription is recorded by itself.
 
-It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `Inbox`. Half of
+It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `ReceiveBuffer`. Half of
 the consumers iterate, the others poll.
 """
 
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from histories.history import Mark, ReadDone, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
-from rewind.core.feed import NOW, Batch, Beginning, Now, Tail
-from rewind.core.inbox import Inbox
+from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
+from rewind.core.receive_buffer import ReceiveBuffer
 from rewind.core.requests import Call
 from rewind.engine.calls import Calls
 from rewind.errors import RewindError
@@ -85,7 +85,7 @@ class Subscriber:
         if not asked:
             self._open(beginning, tag, begun_us)
 
-    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> Beginning:
+    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> StartPosition:
         options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
         return calls.subscribe(self.kept, arguments["types"], arguments["prefix"], **options)
 
@@ -95,7 +95,7 @@ class Subscriber:
         who = *tag, context, partition, begun_us, self._application.world.now_us
         self._application.recorder.scanned(ScanDone(*who, newest, newest=newest))
 
-    def _open(self, beginning: Beginning, tag: Tag, begun_us: int) -> None:
+    def _open(self, beginning: StartPosition, tag: Tag, begun_us: int) -> None:
         application, arguments = self._application, self._operation.arguments
         self._beginning = False
         application.recorder.end_scan(tag)
@@ -155,7 +155,7 @@ class StreamSubscriber(Subscriber):
         near = max(0, application.believed(arguments["context"], arguments["stream"]) + arguments["choice"] % 5 - 3)
         self.kept = {"start": 0, "now": NOW, "kept": near}[arguments["after"]]
 
-    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> Beginning:
+    def _subscribe(self, calls: Calls, arguments: dict[str, Any]) -> StartPosition:
         options = {"timeout": arguments["timeout_ms"] / 1000, "from_leaders": arguments["from_leaders"]}
         return calls.subscribe_stream(arguments["stream"], self.kept, **options)
 
@@ -178,7 +178,7 @@ class Life:
         self,
         application: "Application",
         operation: Operation,
-        tail: Tail,
+        tail: SubscriptionState,
         tag: Tag,
         begun_us: int,
         after: str | int | Now | None,
@@ -191,7 +191,7 @@ class Life:
         self._keep = keep
         self._feeds = application.machine.core.feeds
         self._tail = tail
-        self._inbox = Inbox(tail.origin, tail.positions, self._spent)
+        self._inbox = ReceiveBuffer(tail.origin, tail.positions, self._spent)
         begun = dict.fromkeys(tail.positions, 0)
         # Where it begins is what the application says, which need not be what the client library makes of it.
         self._after = read_checkpoint(after, tail.origin, begun) if isinstance(after, str) else begun

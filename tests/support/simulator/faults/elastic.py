@@ -11,7 +11,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
@@ -50,7 +50,9 @@ SUCCESSORS = "successors chosen by an operator"
 def elastic_shape(random: Random, shape: "Shape") -> "Shape":
     """Return the shape of a run as it is with the shipped controller."""
     late, old = random.randint(0, LATE_NODES_MAX), random.random() < 0.5
-    return replace(shape, late_nodes=late, memberships=False, elastic=True, old_level=levels.FIRST if old else 0)
+    return replace(
+        shape, late_nodes=late, memberships=False, elastic=True, old_level=feature_levels.FIRST if old else 0
+    )
 
 
 def draw_elastic_faults(random: Random, shape: "Shape") -> list["Fault"]:
@@ -137,7 +139,7 @@ def rearrange(it: Misfortune) -> None:
 def move_if_idle(it: Misfortune) -> None:
     """Move a replica by hand, if none moves and one can."""
     cluster_map = newest_map(it.world)
-    if cluster_map is None or cluster_map.level < levels.PLACES or cluster_map.moving:
+    if cluster_map is None or cluster_map.level < feature_levels.PLACES or cluster_map.moving:
         return
     partition = it.random.choice(cluster_map.partitions)
     nodes = cluster_map.placement(partition).nodes
@@ -167,7 +169,7 @@ def replace_disk(it: Misfortune, down_us: int | None = None) -> None:
         host.crash(notice=False)
         it.world.lost_us[host.node_id] = it.world.now_us
         it.world.old_disks.append((host.node_name, host.engine, host.level))
-        host.wipe(rename=it.world.level < levels.PLACES)  # only from then on may it come under the old name
+        host.wipe(rename=it.world.level < feature_levels.PLACES)  # only from then on may it come under the old name
         host.stay_down(it.fault.for_us if down_us is None else down_us)
 
 
@@ -214,7 +216,7 @@ def outrun(it: Misfortune) -> None:
     """Let a partition be placed anew, and then be led by a node that has not heard of that."""
     world, partition = it.world, it.random.randint(1, it.world.shape.partitions)
     controller, leader, cluster_map = world.leader(CONTROL), world.leader(partition), newest_map(world)
-    if controller is None or leader is None or cluster_map is None or cluster_map.level < levels.PLACES:
+    if controller is None or leader is None or cluster_map is None or cluster_map.level < feature_levels.PLACES:
         it.left_out("there is nobody to outrun, or no place")
         return
     nodes = cluster_map.placement(partition).nodes
@@ -260,8 +262,8 @@ def upgrade(it: Misfortune) -> None:
 
 def upgrade_host(host: Host) -> None:
     """Have a newer program on a host: at once, or as soon as the node there has stopped."""
-    if host.level < levels.PROGRAM:
-        host.level = levels.PROGRAM
+    if host.level < feature_levels.PROGRAM:
+        host.level = feature_levels.PROGRAM
         host.stop(UPGRADE_US)
 
 
@@ -271,7 +273,7 @@ def upgrade_host(host: Host) -> None:
 def settle_down(world: World) -> None:
     """Do what operators do when all is over: upgrade what is old, remove what is dead, undrain the others."""
     for host in world.hosts:
-        if host.up and not host.paused and host.level < levels.PROGRAM:
+        if host.up and not host.paused and host.level < feature_levels.PROGRAM:
             upgrade_host(host)
             return
     cluster_map = newest_map(world)
@@ -279,7 +281,7 @@ def settle_down(world: World) -> None:
         return
     _replace_damaged_disk(world)
     there = {host.node_id: host.node_name for host in world.hosts if host.up}
-    if cluster_map.level < levels.PLACES:
+    if cluster_map.level < feature_levels.PLACES:
         if gone := [node for node in cluster_map.nodes if node not in there]:
             order(world, "node remove", {"node": ",".join(gone)})  # nothing else lets the cluster rise
         return
@@ -298,7 +300,7 @@ def _replace_damaged_disk(world: World) -> None:
     for host in world.hosts:
         repair = host.node.state.repairs.get(CONTROL) if host.node is not None else None
         if repair is not None and repair.hopeless and may_lose(world, host):
-            host.wipe(rename=world.level < levels.PLACES)
+            host.wipe(rename=world.level < feature_levels.PLACES)
             host.stay_down(UPGRADE_US)
             return
 

@@ -7,10 +7,10 @@ may still go by. Nor may a majority of the voters that it is about to have lose 
 
 from collections.abc import Iterator
 
-from rewind_cluster.control_group import next_control_step
+from rewind_cluster.bootstrap import EVEN, ROTATED, BootstrapRecord, NodeInfo
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import EVEN, ROTATED, Founding, NodeInfo
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.control_group import next_control_step
 from rewind_cluster.raft.membership import Membership
 from rewind_node.storage.layout import INDEX_TABLES, LOG_PREFIX, RAFT, U16, unpack_state
 from simulator.disk import Flip
@@ -106,7 +106,7 @@ def memberships(world: World, partition: int) -> Iterator[Membership]:
     if founding is None:
         nodes = [_prospect(host) for host in world.hosts if host.is_seed]
         for digit in (ROTATED, EVEN):  # which rule applies depends on the seeds' levels at the bootstrap
-            record = Founding(digit * 32, world.shape.partitions, world.shape.replication_factor, tuple(nodes))
+            record = BootstrapRecord(digit * 32, world.shape.partitions, world.shape.replication_factor, tuple(nodes))
             yield record.placement(partition)
         return
     if world.shape.elastic:

@@ -1,17 +1,17 @@
 """The members of partition 0's own group: every node has its log, and some of them vote.
 
-It says where all others go, so its own members follow from the map: there is no `Place` for it.
+It says where all others go, so its own members follow from the map: there is no `PlacementChange` for it.
 """
 
 from collections.abc import Collection
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, NODES_MAX, odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.domains import Domains
-from rewind_cluster.founding import CONTROL_VOTERS_MAX, NODES_MAX, odd
 from rewind_cluster.names import CONTROL
-from rewind_cluster.next_step import begin_joint, end_joint
+from rewind_cluster.planning.failure_domains import FailureDomains
+from rewind_cluster.planning.reconfiguration import begin_joint, end_joint
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 
@@ -36,7 +36,7 @@ def next_control_step(
     missing = next((node for node in cluster_map.nodes if node not in placed and node not in going), None)
     if missing is not None:
         return membership.add_learner(_replica_id(cluster_map, missing), missing)
-    if cluster_map.level < levels.PLACES:
+    if cluster_map.level < feature_levels.PLACES:
         return None
     wanted = _wanted_voters(membership, cluster_map, ready, silent)
     if (joint := begin_joint(membership, wanted, frozenset(ready))) is not None:
@@ -78,7 +78,7 @@ def _wanted_voters(
     }
     names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in there.values()}
     count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), len(membership.voters), SAFE_VOTERS)))
-    domains = Domains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
+    domains = FailureDomains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     if count > SAFE_VOTERS and _fewer_are_safer(cluster_map, domains):
         count = SAFE_VOTERS
     wanted: dict[ReplicaId, str] = {}
@@ -95,7 +95,7 @@ def _wanted_voters(
     return frozenset(wanted)
 
 
-def _fewer_are_safer(cluster_map: ClusterMap, domains: Domains) -> bool:
+def _fewer_are_safer(cluster_map: ClusterMap, domains: FailureDomains) -> bool:
     """Return whether three voters survive the loss of a failure domain that five would not, as in zones a, a, a, b, c.
 
     Partition 0 then tolerates the same failures as data partitions of three replicas. Only labels count here, not who

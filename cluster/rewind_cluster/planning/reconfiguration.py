@@ -50,7 +50,7 @@ def _needed(membership: Membership, wanted: Replicas) -> Membership:
 
 
 def has_arrived(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> bool:
-    """Return whether a committed membership is that of a placement, and all are ready: then it is `Settled`."""
+    """Return whether a committed membership is that of a placement, and all are ready: then it has converged."""
     wanted = set(placement.replicas.values())
     return (
         membership.place == placement.index

@@ -2,11 +2,11 @@
 
 import pytest
 
-from rewind.bench.sightings import Sightings, decoded, delays
+from rewind.bench.position_times import PositionTimes, decoded, delays
 
 
 def test_sightings_survive_the_way_to_another_process() -> None:
-    sightings = Sightings()
+    sightings = PositionTimes()
     sightings.add(1, 7)
     sightings.add(2, 7)
     sightings.add(1, 8)

@@ -8,7 +8,7 @@ waits for it to be confirmed, or with the next sign of life where only a filter 
 from dataclasses import dataclass
 from typing import TypeVar
 
-from rewind.core.intervals import Intervals
+from rewind.core.groups.intervals import Intervals
 from rewind_cluster.group_messages import (
     GROUP_HEARTBEAT_US,
     SETTLE_ATTEMPTS_MAX,

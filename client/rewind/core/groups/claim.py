@@ -1,7 +1,7 @@
 """One partition in a member's hands: which of its events may be handed out now, and what became of those that were.
 
 Events of one stream are handed out one after the other, each when the one before is settled; the streams do not wait
-for each other. An event that was given back waits, and only its stream waits with it, see `rewind.core.group_window`.
+for each other. An event that was given back waits, and only its stream waits with it, see `rewind.core.groups.window`.
 After `max_attempts` it is parked and its stream goes on.
 
 An event may kill its consumer. The cluster counts that against the lowest position that is neither settled nor waiting,
@@ -19,13 +19,13 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 
 from rewind.core.feed import Batch
-from rewind.core.group_report import NEVER_US, Report, Reporting, encodable
-from rewind.core.group_window import OpenEvent, State, Window
-from rewind.core.intervals import Intervals
+from rewind.core.groups.failures import Blame
+from rewind.core.groups.intervals import Intervals
+from rewind.core.groups.report import NEVER_US, Report, Reporting, encodable
+from rewind.core.groups.window import EventState, OpenEvent, Window
 from rewind.core.rows import Filter
 from rewind.events import Event
-from rewind.group_failures import Blame
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
 
 LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner that heard nothing for longer may have been replaced
@@ -36,10 +36,10 @@ SLOW_EVENTS = 100  # at a higher rate other streams soon have their turn, and re
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Held(OpenEvent):
+class HeldEvent(OpenEvent):
     """An open event, and the claim that it is held under."""
 
-    claim: "Claim"
+    claim: "PartitionClaim"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Granted:
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class ClaimTerms:
     """The settings of a claim. `asked_us`: when its lease began at the earliest; `granted_us`: at the latest."""
 
     max_attempts: int
@@ -66,17 +66,17 @@ class Terms:
     granted_us: int
 
 
-class Claim:
+class PartitionClaim:
     """A partition that a member holds. `spent` is called with each range whose last event was begun."""
 
-    def __init__(self, partition: int, granted: Granted, terms: Terms, spent: Callable[[Batch], None]) -> None:
+    def __init__(self, partition: int, granted: Granted, terms: ClaimTerms, spent: Callable[[Batch], None]) -> None:
         self.partition = partition
         self.epoch = granted.epoch
         self.checkpoint = granted.checkpoint
         self.confirmed_us = terms.asked_us
         self.reporting = Reporting(terms.asked_us, granted.backlogs)
-        self.reporting.keeps_waits = granted.level >= levels.V0_3 or bool(granted.backlogs)
-        self.window = Window[Held](terms.window, granted.backlogs)
+        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
+        self.window = Window[HeldEvent](terms.window, granted.backlogs)
         self.replays = set(granted.replays)  # asked for, and not begun
         self.replaying: set[int] = set()  # begun, and not confirmed to be settled
         self.reading: set[str] = set()  # streams of which evicted events are being read
@@ -97,17 +97,17 @@ class Claim:
         self._careful_until_us = NEVER_US if has_suspects else 0  # it ends some time after the first event
         self._returning = 0  # how many events the cluster is being told of that will be handed out again
         self._unconfirmed: set[int] = set()  # not in hand any more; until that is confirmed nothing is handed out
-        self._suspects: deque[Held] = deque()  # that wait to be isolated
-        self._isolated: Held | None = None
+        self._suspects: deque[HeldEvent] = deque()  # that wait to be isolated
+        self._isolated: HeldEvent | None = None
         self._isolated_until_us = NEVER_US
         self._batches: deque[Batch] = deque()
         self._current: Batch | None = None  # of which some events were begun
         self._left = 0  # events of it that were not
         self._events: Iterator[Event] = iter(())
         self._scanned = granted.checkpoint  # up to here events were begun, or found settled
-        self._ready: deque[Held] = deque()
-        self._delayed: list[tuple[int, int, Held]] = []  # a heap
-        self._loading: dict[Held, None] = {}  # due, and without their data
+        self._ready: deque[HeldEvent] = deque()
+        self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap
+        self._loading: dict[HeldEvent, None] = {}  # due, and without their data
         self._slow_us = NEVER_US  # when to see whether the full window moves on
         self._settled_since = 0  # events, since that was set
 
@@ -126,7 +126,7 @@ class Claim:
 
     def put_replay(self, event: Event, now_us: int) -> None:
         """Take in a parked event that is to be delivered once more."""
-        self._enter(Held(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
+        self._enter(HeldEvent(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
 
     def put_backlog(self, events: Sequence[Event], wanted: Filter, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
@@ -140,16 +140,16 @@ class Claim:
         assert last is not None
         self.window.mark_read(last)
 
-    def put_data(self, held: Held, event: Event, now_us: int) -> None:
+    def put_data(self, held: HeldEvent, event: Event, now_us: int) -> None:
         """Go on with an event whose data was read again."""
         del self._loading[held]
         self.window.load(held, event)
         self._begin(held, now_us)
 
-    def to_read(self) -> list[Held | Backlog]:
+    def to_read(self) -> list[HeldEvent | Backlog]:
         """Return what was evicted and has its turn now: events without their data, and backlogs."""
         window = self.window
-        due: list[Held | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
+        due: list[HeldEvent | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
         due += [each for name, each in window.unread.items() if name not in window.queues and name not in self.reading]
         if due and not window.has_room_to_read:
             self._evict_waiting()
@@ -157,12 +157,12 @@ class Claim:
 
     # ── handing out ─────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self, now_us: int, *, in_batch: bool) -> Held | None:
+    def take(self, now_us: int, *, in_batch: bool) -> HeldEvent | None:
         """Return the next event to hand out, or None while there is none. `in_batch`: it would join others."""
         while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
             if self.is_isolating(now_us):
                 assert self._isolated is not None
-                if self._isolated.state is not State.READY:
+                if self._isolated.state is not EventState.READY:
                     break
                 self._ready.remove(self._isolated)
                 self._isolated_until_us = now_us + CAREFUL_US
@@ -176,8 +176,8 @@ class Claim:
                 break
         return None
 
-    def _hand_out(self, held: Held, now_us: int) -> Held:
-        held.state = State.IN_HAND
+    def _hand_out(self, held: HeldEvent, now_us: int) -> HeldEvent:
+        held.state = EventState.IN_HAND
         self.in_hand += 1
         if self._careful_until_us == NEVER_US:
             self._careful_until_us = now_us + CAREFUL_US
@@ -195,7 +195,10 @@ class Claim:
         held = self._isolated
         if held is None or now_us >= self._isolated_until_us or self.lost:
             return False
-        return held.state in (State.RETURNING, State.READY, State.IN_HAND) or held.position in self._unconfirmed
+        return (
+            held.state in (EventState.RETURNING, EventState.READY, EventState.IN_HAND)
+            or held.position in self._unconfirmed
+        )
 
     def _is_held_back(self, now_us: int) -> bool:
         if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
@@ -244,40 +247,40 @@ class Claim:
             self._scanned = through
 
     def _enter_new(self, event: Event, now_us: int) -> None:
-        held = Held(event, 0, claim=self, replayed=False)
+        held = HeldEvent(event, 0, claim=self, replayed=False)
         if event.position in self._attempts:
             held.attempts = self._attempts.pop(event.position)
             held.suspect = event.position not in self._due_us
             held.due_us = self._due_us.pop(event.position, 0)
         self._enter(held, now_us)
 
-    def _enter(self, held: Held, now_us: int) -> None:
+    def _enter(self, held: HeldEvent, now_us: int) -> None:
         if self.window.add(held):
             self._begin(held, now_us)
 
-    def _begin(self, held: Held, now_us: int) -> None:
+    def _begin(self, held: HeldEvent, now_us: int) -> None:
         """Move an event that is the first of its stream toward being handed out."""
         if held.attempts >= self._max_attempts:
             self._give_up(held, f"failed {held.attempts} times", now_us)
         elif held.due_us > now_us:
             self._delay(held, held.due_us)
         elif not held.loaded:
-            held.state = State.LOADING
+            held.state = EventState.LOADING
             self._loading[held] = None
             self.wants_reads = True
         elif held.suspect:
-            held.state = State.QUEUED
+            held.state = EventState.QUEUED
             self._suspects.append(held)
         elif not held.replayed and (held.attempts or (now_us < self._careful_until_us and self._has_blocked)):
             self._announce(held, now_us)
         else:
             if held.replayed and held.due_us:
                 self.reporting.delayed(held.position, now_us, now_us)  # from now on it can kill its consumer
-            held.state = State.READY
+            held.state = EventState.READY
             self._ready.append(held)
 
-    def _announce(self, held: Held, now_us: int) -> None:
-        held.state = State.RETURNING
+    def _announce(self, held: HeldEvent, now_us: int) -> None:
+        held.state = EventState.RETURNING
         self._returning += 1
         self.reporting.attempted(Attempt(held.position, held.attempts, waiting=False), now_us, urgent=True)
 
@@ -309,7 +312,7 @@ class Claim:
 
     # ── what the application says ───────────────────────────────────────────────────────────────────────────────────
 
-    def ack(self, held: Held, now_us: int) -> None:
+    def ack(self, held: HeldEvent, now_us: int) -> None:
         """Take in that an event was dealt with."""
         urgent = self._take_back(held, now_us)
         if held.replayed:
@@ -319,7 +322,7 @@ class Claim:
             self.reporting.settled(held.position, now_us, urgent=urgent)
         self._close(held, now_us)
 
-    def nack(self, held: Held, retry_after_us: int, now_us: int) -> None:
+    def nack(self, held: HeldEvent, retry_after_us: int, now_us: int) -> None:
         """Take in that an event is to be handed out again after a while; if it has failed too often, it is parked."""
         urgent = self._take_back(held, now_us)
         held.attempts += 1
@@ -332,7 +335,7 @@ class Claim:
             self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=urgent)
         self.reporting.delayed(held.position, held.due_us, now_us)
 
-    def fail(self, held: Held, why: str, blame: Blame, now_us: int) -> None:
+    def fail(self, held: HeldEvent, why: str, blame: Blame, now_us: int) -> None:
         """Record that the application ends, perhaps because of this event: the next owner isolates it as a suspect.
 
         Only certain blame parks it. Of a replay only its end can be told, so it is parked again at its first failure.
@@ -347,13 +350,13 @@ class Claim:
         self._delay(held, now_us + GROUP_LEASE_US)  # by then this claim is over
         self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=True)
 
-    def park(self, held: Held, reason: str, now_us: int) -> None:
+    def park(self, held: HeldEvent, reason: str, now_us: int) -> None:
         """Take in that an event is given up."""
         self._take_back(held, now_us)
         held.attempts += 1
         self._give_up(held, reason, now_us)
 
-    def _take_back(self, held: Held, now_us: int) -> bool:
+    def _take_back(self, held: HeldEvent, now_us: int) -> bool:
         """Note that an event is not in hand any more; returns whether the cluster believes that it is."""
         self.in_hand -= 1
         is_watched = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._careful_until_us)
@@ -361,19 +364,19 @@ class Claim:
             self._unconfirmed.add(held.position)
         return is_watched
 
-    def _give_up(self, held: Held, reason: str, now_us: int) -> None:
-        held.state = State.PARKING
+    def _give_up(self, held: HeldEvent, reason: str, now_us: int) -> None:
+        held.state = EventState.PARKING
         held.reason = encodable(reason, REASON_CHARACTERS_MAX)
         self.reporting.parked(Park(held.position, held.attempts, held.reason), now_us)
 
-    def _delay(self, held: Held, due_us: int) -> None:
-        held.state = State.WAITING
+    def _delay(self, held: HeldEvent, due_us: int) -> None:
+        held.state = EventState.WAITING
         held.due_us = due_us
         heappush(self._delayed, (due_us, held.position, held))
 
-    def _close(self, held: Held, now_us: int) -> None:
+    def _close(self, held: HeldEvent, now_us: int) -> None:
         """Let go of an event that is settled; the next of its stream may be handed out."""
-        held.state = State.SETTLED
+        held.state = EventState.SETTLED
         self.full_since_us = 0
         self._settled_since += 1
         following = self.window.remove(held)
@@ -389,13 +392,13 @@ class Claim:
         blocked_below = 0
         if self._has_blocked:
             firsts = (queue[0] for queue in self.window.queues.values())
-            going = [held.position for held in firsts if held.state is not State.WAITING and not held.replayed]
+            going = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
             blocked_below = min([self._scanned + 1, *going])
         return self.reporting.begin(now_us, blocked_below, self.window.backlogs())
 
     def observe_level(self, level: int, now_us: int) -> None:
         """Record the cluster's feature level: when an upgrade ends, it can keep the delays that are running."""
-        if level >= levels.V0_3 and not self.reporting.keeps_waits:
+        if level >= feature_levels.V0_3 and not self.reporting.keeps_waits:
             self.reporting.keeps_waits = True
             self._report_delays(now_us)
 
@@ -408,7 +411,7 @@ class Claim:
         """Take in that the cluster knew this claim when it got what was sent then."""
         self.confirmed_us = max(self.confirmed_us, asked_us)
 
-    def confirmed(self, unparked: Sequence[int], replays: Sequence[int], asked_us: int) -> list[Held]:
+    def confirmed(self, unparked: Sequence[int], replays: Sequence[int], asked_us: int) -> list[HeldEvent]:
         """Take in that a report was taken, but for what is `unparked`; returns the events for which there is no room.
 
         `replays`: the parked positions whose replay is wanted and not acknowledged. `asked_us`: when it was sent.
@@ -424,14 +427,14 @@ class Claim:
 
     def _returned(self, attempt: Attempt) -> None:
         held = self.window.open.get(attempt.position)
-        if held is not None and not attempt.waiting and held.state is State.RETURNING:
+        if held is not None and not attempt.waiting and held.state is EventState.RETURNING:
             self._returning -= 1
-            held.state = State.READY
+            held.state = EventState.READY
             self._ready.append(held)
 
-    def _parked(self, park: Park, unparked: bool, now_us: int) -> Held | None:
+    def _parked(self, park: Park, unparked: bool, now_us: int) -> HeldEvent | None:
         held = self.window.open[park.position]
-        assert held.state is State.PARKING
+        assert held.state is EventState.PARKING
         if unparked:
             self._delay(held, now_us + UNPARKED_RETRY_US)
             return held
@@ -494,6 +497,6 @@ class Claim:
             f"{len(self._delayed)} wait for a retry, and the longest queue is that of stream {stream!r}, {len(queue)}"
         )
 
-    def events_in_hand(self) -> list[Held]:
+    def events_in_hand(self) -> list[HeldEvent]:
         """Return the events that the application has, in the order in which they came."""
-        return [held for held in self.window.open.values() if held.state is State.IN_HAND]
+        return [held for held in self.window.open.values() if held.state is EventState.IN_HAND]

@@ -13,7 +13,7 @@ from rewind_cluster.raft.quorum import agreed_index, majority
 _MATCH, _ROUND = attrgetter("match"), attrgetter("round")
 
 
-class Electorate:
+class VoterSet:
     """Voters. `needed`: how many of them make a majority, the leader not counted."""
 
     def __init__(

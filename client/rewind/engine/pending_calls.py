@@ -15,7 +15,7 @@ from typing import Protocol
 from weakref import WeakSet
 
 from rewind.core.append import Append
-from rewind.core.requests import Call, Kind, Request
+from rewind.core.requests import Call, Request, RequestKind
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 
@@ -25,7 +25,7 @@ APPEND_BYTES_MAX = 64 * 1024 * 1024  # one append may be of 8 MiB
 logger = logging.getLogger("rewind.client")
 
 
-class Room:
+class InFlightLimit:
     """Counts the appends under way.
 
     Threads that enter hold a lock; the one that runs the core needs none to take off, for it alone writes `_left`.
@@ -68,7 +68,7 @@ class Consumer(Protocol):
         """Take in that nothing comes any more. More than once does no harm: the first counts."""
 
 
-class Callers:
+class PendingCalls:
     """The calls and consumers of one core. The shell changes them where it runs the core, or under its lock.
 
     Each call that the core is given next is added to `calls`.
@@ -133,7 +133,7 @@ def _tell_future(call: Call) -> None:
 
 
 def _unanswered(call: Call, why: str) -> RewindError:
-    if isinstance(call, Append) or (isinstance(call, Request) and call.kind is Kind.WRITE):
+    if isinstance(call, Append) or (isinstance(call, Request) and call.kind is RequestKind.WRITE):
         parts = call.parts if isinstance(call, Append) else ()
         return OutcomeUnknown(f"{call.what()}: {why}; it may have taken effect: look, then try again", parts)
     return Closed(f"{call.what()}: {why}")

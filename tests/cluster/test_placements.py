@@ -4,11 +4,18 @@ import msgpack
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
+from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap, node_record
-from rewind_cluster.control_records import LevelRise, NodeState, Place, SettingChange, Settled, StateChange
+from rewind_cluster.control_records import (
+    FeatureLevelChange,
+    NodeState,
+    PlacementChange,
+    PlacementConverged,
+    SettingChange,
+    StateChange,
+)
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.founding import Founding, NodeInfo
 from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.records import RecordKind, iterate_body
 
@@ -22,7 +29,9 @@ def cluster():
 
 @pytest.mark.parametrize(("partitions", "replicas", "count"), [(1, 3, 1), (7, 3, 2), (16, 3, 5), (9, 5, 7)])
 def test_without_a_place_each_partition_is_where_the_founding_put_it(partitions, replicas, count):
-    founding = Founding("cluster", partitions, replicas, tuple(node(f"n{each}", levels.FIRST) for each in range(count)))
+    founding = BootstrapRecord(
+        "cluster", partitions, replicas, tuple(node(f"n{each}", feature_levels.FIRST) for each in range(count))
+    )
 
     cluster_map = ClusterMap(founding)
 
@@ -35,13 +44,13 @@ def test_without_a_place_each_partition_is_where_the_founding_put_it(partitions,
         assert placement.nodes[0] == founding.first_leader(partition)
         assert cluster_map.replica_nodes(partition) == [member.node for member in founded.values()]
         assert cluster_map.settled(partition) == placement
-    assert (cluster_map.level, cluster_map.moving) == (levels.FIRST, [])
+    assert (cluster_map.level, cluster_map.moving) == (feature_levels.FIRST, [])
 
 
 def test_a_member_keeps_its_replica_id_and_others_get_one_that_was_never_used(cluster):
     known = cluster.map.placement(1).replicas
 
-    index = cluster.write(Place(1, ("n4", "n1", "n2")))
+    index = cluster.write(PlacementChange(1, ("n4", "n1", "n2")))
 
     assert cluster.map.placement(1).replicas == {
         "n4": IDS_PER_RECORD * index,
@@ -54,7 +63,7 @@ def test_a_member_keeps_its_replica_id_and_others_get_one_that_was_never_used(cl
 def test_who_lost_its_vote_gets_a_new_id_on_the_same_node(cluster):
     known = cluster.map.placement(1)
 
-    index = cluster.write(Place(1, known.nodes, anew=("n2",)))
+    index = cluster.write(PlacementChange(1, known.nodes, anew=("n2",)))
 
     place = known.nodes.index("n2")
     assert cluster.map.placement(1).replicas == {**known.replicas, "n2": IDS_PER_RECORD * index + place}
@@ -64,14 +73,14 @@ def test_who_is_placed_again_before_its_data_may_go_keeps_its_id_and_afterwards_
     nodes = cluster.map.placement(1).nodes
     known = cluster.map.placement(1).replicas["n3"]
 
-    cluster.write(Place(1, ("n1", "n2", "n4")))
+    cluster.write(PlacementChange(1, ("n1", "n2", "n4")))
     kept = cluster.map.may_delete(1, "n3", known)
-    cluster.write(Place(1, nodes))
+    cluster.write(PlacementChange(1, nodes))
     again = cluster.map.placement(1).replicas["n3"]
-    cluster.write(Place(1, ("n1", "n2", "n4")))
+    cluster.write(PlacementChange(1, ("n1", "n2", "n4")))
     cluster.settle(1)
     deleted = cluster.map.may_delete(1, "n3", known)
-    cluster.write(Place(1, nodes))
+    cluster.write(PlacementChange(1, nodes))
 
     assert (kept, again, deleted) == (False, known, True)
     assert cluster.map.placement(1).replicas["n3"] > IDS_PER_RECORD
@@ -83,7 +92,7 @@ def test_the_data_of_a_lost_vote_is_needed_until_the_group_has_settled_with_the_
     nodes = cluster.map.placement(1).nodes
     lost = cluster.map.placement(1).replicas["n3"]
 
-    cluster.write(Place(1, nodes, anew=("n3",)))
+    cluster.write(PlacementChange(1, nodes, anew=("n3",)))
     kept = not cluster.map.may_delete(1, "n3", lost)
     cluster.settle(1)
 
@@ -100,12 +109,12 @@ def test_a_map_that_is_older_than_a_replica_does_not_have_its_data_deleted(clust
 
 def test_clients_hear_of_a_place_when_it_is_settled_and_only_of_the_newest(cluster):
     before = cluster.map.replica_nodes(1)
-    older = cluster.write(Place(1, ("n4", "n1", "n2")))
-    newer = cluster.write(Place(1, ("n4", "n1", "n3")))
+    older = cluster.write(PlacementChange(1, ("n4", "n1", "n2")))
+    newer = cluster.write(PlacementChange(1, ("n4", "n1", "n3")))
 
-    cluster.write(Settled(1, older))
+    cluster.write(PlacementConverged(1, older))
     meanwhile = cluster.map.replica_nodes(1)
-    index = cluster.write(Settled(1, newer))
+    index = cluster.write(PlacementConverged(1, newer))
 
     assert before == meanwhile == ["n1", "n2", "n3"]
     assert cluster.map.replica_nodes(1) == ["n1", "n3", "n4"]
@@ -138,41 +147,48 @@ def test_a_node_with_data_that_is_needed_is_not_removed(cluster):
 
 
 def test_founders_of_one_level_begin_with_it():
-    assert ClusterMap(Founding("cluster", 1, 3, FOUNDERS)).first_changes() == [LevelRise(levels.PROGRAM)]
+    assert ClusterMap(BootstrapRecord("cluster", 1, 3, FOUNDERS)).first_changes() == [
+        FeatureLevelChange(feature_levels.PROGRAM)
+    ]
 
 
 def test_a_cluster_with_an_old_founder_begins_with_the_first_level_and_goes_on_when_all_are_upgraded():
-    cluster = PlacedCluster(*FOUNDERS[:2], node("n3", levels.FIRST))
+    cluster = PlacedCluster(*FOUNDERS[:2], node("n3", feature_levels.FIRST))
     before = cluster.map.level, cluster.map.possible_level()
 
     cluster.join(node("n3"))
 
-    assert before == (levels.FIRST, levels.FIRST)
+    assert before == (feature_levels.FIRST, feature_levels.FIRST)
     assert cluster.map.first_changes() == []
-    assert cluster.map.possible_level() == levels.PROGRAM
+    assert cluster.map.possible_level() == feature_levels.PROGRAM
 
 
 @pytest.mark.parametrize(
-    "changes", [[SettingChange("replicas", "1")], [LevelRise(levels.PLACES)], [Place(1, ("n1",)), LevelRise(2)]]
+    "changes",
+    [
+        [SettingChange("replicas", "1")],
+        [FeatureLevelChange(feature_levels.PLACES)],
+        [PlacementChange(1, ("n1",)), FeatureLevelChange(2)],
+    ],
 )
 def test_no_record_is_made_that_a_node_would_stop_at(changes):
-    cluster = PlacedCluster(*FOUNDERS, node("n5", levels.FIRST))
+    cluster = PlacedCluster(*FOUNDERS, node("n5", feature_levels.FIRST))
 
     with pytest.raises(AssertionError):
         cluster.map.body(*changes)
 
 
 def test_the_level_may_rise_in_the_entry_that_sends_the_last_old_node_away():
-    cluster = PlacedCluster(*FOUNDERS, node("n5", levels.FIRST))
+    cluster = PlacedCluster(*FOUNDERS, node("n5", feature_levels.FIRST))
 
-    cluster.write(LevelRise(levels.PLACES), StateChange("n5", NodeState.LEAVING))
+    cluster.write(FeatureLevelChange(feature_levels.PLACES), StateChange("n5", NodeState.LEAVING))
 
-    assert cluster.map.level == levels.PLACES
+    assert cluster.map.level == feature_levels.PLACES
 
 
 def test_a_level_that_this_program_lacks_stops_it(cluster):
     with pytest.raises(DamagedError, match="upgrade this node"):
-        cluster.map.apply(9, RecordKind.LEVEL, [levels.PROGRAM + 1])
+        cluster.map.apply(9, RecordKind.LEVEL, [feature_levels.PROGRAM + 1])
 
 
 def test_a_node_tells_its_level_behind_what_older_nodes_read():
@@ -181,7 +197,7 @@ def test_a_node_tells_its_level_behind_what_older_nodes_read():
 
     assert fields[:6] == ["n1", "n1", "h:1", "h:2", "h:3", {}]
     assert NodeInfo.unpack(fields) == FOUNDERS[0]
-    assert NodeInfo.unpack(fields[:6]).level == levels.FIRST
+    assert NodeInfo.unpack(fields[:6]).level == feature_levels.FIRST
 
 
 @pytest.mark.parametrize(

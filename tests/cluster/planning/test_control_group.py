@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from placed_cluster import PlacedCluster, node
 
-from rewind_cluster import levels
-from rewind_cluster.control_group import next_control_step
+from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState, StateChange
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.control_group import next_control_step
 from rewind_cluster.raft.messages import ReplicaId
 
 
@@ -45,7 +45,7 @@ def test_the_group_of_a_single_node_grows_to_five_voters_and_no_more():
 
 def test_before_level_2_late_nodes_learn_and_never_vote():
     cluster = PlacedCluster(*nodes(3))
-    cluster.map.level = levels.FIRST
+    cluster.map.level = feature_levels.FIRST
     cluster.join(*nodes(2, 4))
 
     membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 
 from rewind.arguments import TIMEOUT_MAX_S
-from rewind.core.feed import Batch, Progress
+from rewind.core.feed import Batch, FeedProgress
 from rewind.core.rows import Cursor
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
@@ -35,7 +35,7 @@ def check_poll(max_events: object, timeout: object, default_us: int) -> int:
     return int(timeout * 1_000_000)
 
 
-class Inbox:
+class ReceiveBuffer:
     """The consumer's side of a subscription. `spent` is called with each batch whose last event is popped or held."""
 
     def __init__(self, origin: Origin, positions: Mapping[int, int], spent: Callable[[Batch], None]) -> None:
@@ -47,7 +47,7 @@ class Inbox:
         self._queue: deque[Batch] = deque()
         self._current: Batch | None = None
         self._newest: dict[int, Batch] = {}  # by partition, of those that were not popped to their ends
-        self._progress: dict[int, Progress] = {}  # by partition, where a shared feed serves it
+        self._progress: dict[int, FeedProgress] = {}  # by partition, where a shared feed serves it
         self._catching_up = True  # until `caught_up` is true for the first time; after that nothing is held
         self._missing = set(positions)  # partitions of which not all of the past has arrived, while catching up
         self._held: Batch | None = None  # the current one, if its last event was held: it is spent already

@@ -12,10 +12,10 @@ from contextlib import AbstractContextManager
 from itertools import chain
 
 from rewind.core.feed import Batch
-from rewind.core.group_claim import Claim, Held
-from rewind.core.group_window import State
+from rewind.core.groups.claim import HeldEvent, PartitionClaim
+from rewind.core.groups.failures import Blame, DeliveryLike, Failure, describe, find_failures, is_failure
+from rewind.core.groups.window import EventState
 from rewind.errors import Closed, RewindError
-from rewind.group_failures import Blame, Delivery, Failure, describe, find_failures, is_failure
 from rewind_cluster.group_messages import GROUP_LEASE_US
 
 VERDICT_WAIT_US = GROUP_LEASE_US  # a cluster that is silent for longer may be so because of who waits here
@@ -41,7 +41,7 @@ class Deliveries:
         wait_until: Callable[[Callable[[], bool]], object] = lambda _: None,
     ) -> None:
         self.lock = lock
-        self.claims: dict[int, Claim] = {}  # by partition
+        self.claims: dict[int, PartitionClaim] = {}  # by partition
         self.ended = False
         self.error: RewindError | None = None
         self.is_registered = False  # the group's coordinator has answered, so the cluster lists this member
@@ -53,13 +53,13 @@ class Deliveries:
         self._check = check
         self._wait_until = wait_until
         self.touched: Callable[[int], None] = lambda _: None  # what is told where the core should look
-        self._turns: dict[Claim, None] = {}  # those that may have something to hand out
-        self._isolating: Claim | None = None  # the last one that has isolated a suspect
+        self._turns: dict[PartitionClaim, None] = {}  # those that may have something to hand out
+        self._isolating: PartitionClaim | None = None  # the last one that has isolated a suspect
         self._handed_out = 0
 
     # ── for the application ─────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self, taker: int | None = None, *, in_batch: bool = False) -> Held | None:
+    def take(self, taker: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
         """Return the next event to hand out, or None while there is none. Call it with the lock held.
 
         `taker`: the thread or task that gets it. `in_batch`: it would join others.
@@ -81,14 +81,14 @@ class Deliveries:
             del self._turns[claim]
         return None
 
-    def _next_claim(self, now_us: int) -> Claim | None:
+    def _next_claim(self, now_us: int) -> PartitionClaim | None:
         if self._isolating is not None and not self._isolating.is_isolating(now_us):
             self._isolating = None
         return self._isolating or next(iter(self._turns), None)
 
-    def take_batch(self, count_max: int, taker: int | None = None) -> list[Held]:
+    def take_batch(self, count_max: int, taker: int | None = None) -> list[HeldEvent]:
         """Return the events that can be handed out now, so many at most. Call it with the lock held."""
-        batch: list[Held] = []
+        batch: list[HeldEvent] = []
         while len(batch) < count_max and (held := self.take(taker, in_batch=bool(batch))) is not None:
             batch.append(held)
             if held.suspect or held.replayed:
@@ -102,19 +102,19 @@ class Deliveries:
         if self.ended:
             raise self.error or Closed("this member of the group is closed; call store.group to join again")
 
-    def ack(self, held: Held, attempt: int) -> bool:
+    def ack(self, held: HeldEvent, attempt: int) -> bool:
         """Settle an event. Returns False if that has no effect: it was settled, or given back, or is not ours."""
         return self._settle(held, attempt, lambda now_us: held.claim.ack(held, now_us))
 
-    def nack(self, held: Held, attempt: int, retry_after_us: int) -> bool:
+    def nack(self, held: HeldEvent, attempt: int, retry_after_us: int) -> bool:
         """Give an event back, to be handed out again later. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.nack(held, retry_after_us, now_us))
 
-    def park(self, held: Held, attempt: int, reason: str) -> bool:
+    def park(self, held: HeldEvent, attempt: int, reason: str) -> bool:
         """Give an event up. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.park(held, reason, now_us))
 
-    def fail(self, error: BaseException | None, kind: type[Delivery], *, guess: bool) -> None:
+    def fail(self, error: BaseException | None, kind: type[DeliveryLike], *, guess: bool) -> None:
         """Count an attempt of the events that an exception came from, which is about to end this member.
 
         `guess`: where it does not show any, it may have been the first that is in hand of each partition.
@@ -145,20 +145,20 @@ class Deliveries:
                     blamed.append((first, Blame.LIKELY, why))
             self._fail_all(blamed)
 
-    def _fail_all(self, blamed: list[tuple[Held, Blame, str]]) -> None:
+    def _fail_all(self, blamed: list[tuple[HeldEvent, Blame, str]]) -> None:
         for held, blame, why in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
-            if held.state is State.IN_HAND:
+            if held.state is EventState.IN_HAND:
                 held.claim.fail(held, why, blame, self.clock())
 
-    def _in_hand(self) -> list[list[Held]]:
+    def _in_hand(self) -> list[list[HeldEvent]]:
         """Return the events that the application has, by partition."""
         return [events for claim in self.claims.values() if not claim.lost and (events := claim.events_in_hand())]
 
-    def _settle(self, held: Held, attempt: int, verdict: Callable[[int], None]) -> bool:
+    def _settle(self, held: HeldEvent, attempt: int, verdict: Callable[[int], None]) -> bool:
         self._check()
         claim = held.claim
         with self.lock:
-            if claim.lost or held.state is not State.IN_HAND or held.attempts + 1 != attempt:
+            if claim.lost or held.state is not EventState.IN_HAND or held.attempts + 1 != attempt:
                 return False
             now_us = self.clock()
             verdict(now_us)
@@ -168,7 +168,7 @@ class Deliveries:
                 self._wait_until(lambda: self.is_kept(claim, now_us) is not None)
             return self.is_kept(claim, now_us) is not False
 
-    def is_kept(self, claim: Claim, said_us: int) -> bool | None:
+    def is_kept(self, claim: PartitionClaim, said_us: int) -> bool | None:
         """Return whether a settlement of that time holds, or None where another member may have taken over before it.
 
         So it is after a silence: of the network, of the nodes, or of this program, if something has stopped it. What
@@ -180,7 +180,7 @@ class Deliveries:
         may_be_told = self.error is None and self.claims.get(claim.partition) is claim
         return None if may_be_told else claim.in_doubt or claim.reporting.under_way is not None
 
-    def _touch(self, claim: Claim) -> None:
+    def _touch(self, claim: PartitionClaim) -> None:
         """Wake the core where it has to tell something earlier than it thinks."""
         if claim.due_us() < claim.looked_for_us:
             claim.looked_for_us = claim.due_us()
@@ -188,19 +188,19 @@ class Deliveries:
 
     # ── for the core ─────────────────────────────────────────────────────────────────────────────────────────────
 
-    def mark(self, claim: Claim) -> None:
+    def mark(self, claim: PartitionClaim) -> None:
         """Let a claim be asked again; consumers are told. Call it with the lock held."""
         self._turns[claim] = None
         self.changed()
 
-    def put(self, claim: Claim, batch: Batch) -> None:
+    def put(self, claim: PartitionClaim, batch: Batch) -> None:
         """Take in a range that came for a claim."""
         with self.lock:
             if not claim.lost and claim.stop_by_us is None:
                 claim.put(batch)
                 self.mark(claim)
 
-    def drop(self, claim: Claim) -> None:
+    def drop(self, claim: PartitionClaim) -> None:
         """Let go of a claim. What is in hand of it can no more be settled."""
         claim.lost = True
         self._turns.pop(claim, None)
@@ -217,7 +217,7 @@ class Deliveries:
             self.changed()
 
 
-def _blame(failure: Failure, in_hand: list[Held]) -> list[tuple[Held, Blame]]:
+def _blame(failure: Failure, in_hand: list[HeldEvent]) -> list[tuple[HeldEvent, Blame]]:
     """Return the events that a failure may have come from."""
     named_ids, listed_ids = set(map(id, failure.named)), set(map(id, failure.listed))
     shown = [held for held in in_hand if id(held.event) in named_ids or id(held.event) in listed_ids]
@@ -233,6 +233,6 @@ def _blame(failure: Failure, in_hand: list[Held]) -> list[tuple[Held, Blame]]:
     return [(first, Blame.LIKELY if is_newest else Blame.CERTAIN)]
 
 
-def _taken_with(held: Held, in_hand: list[Held]) -> list[Held]:
+def _taken_with(held: HeldEvent, in_hand: list[HeldEvent]) -> list[HeldEvent]:
     """Return the other events that the same thread or task has taken and not settled."""
     return [other for other in in_hand if other.taker == held.taker and other is not held]

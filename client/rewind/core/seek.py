@@ -3,31 +3,33 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rewind.core.request_types import View, get_position
+from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import Request
 from rewind.tokens import Origin
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.ranges import FindTime, TimeIs
 
 
-class Start(NamedTuple):
+class SeekResult(NamedTuple):
     """The position after which to start in a partition, and the context's newest there, which may be lower."""
 
     after: int
     newest: int
 
 
-Seek = Callable[[Origin, int, View, int], Request]  # given partition, view and timeout; the result is a `Start`
+Seek = Callable[
+    [Origin, int, ReadConsistency, int], Request
+]  # given partition, view and timeout; the result is a `SeekResult`
 
 
-def seek_position(position: int, origin: Origin, partition: int, view: View, timeout_us: int) -> Request:
+def seek_position(position: int, origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for the start at a position, which the context need not have reached."""
     request = get_position(origin, partition, view, timeout_us)
-    request.accept = lambda message, _: Start(position, message.position)
+    request.accept = lambda message, _: SeekResult(position, message.position)
     return request
 
 
-def seek_time(timestamp: int, origin: Origin, partition: int, view: View, timeout_us: int) -> Request:
+def seek_time(timestamp: int, origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for the start of what is stamped later than `timestamp`."""
     return Request(
         f"finding the position of a time (partition {partition})",
@@ -36,8 +38,8 @@ def seek_time(timestamp: int, origin: Origin, partition: int, view: View, timeou
             number, partition, origin.context, timestamp, view.confirmed, view.at_least, deadline_us
         ),
         TimeIs,
-        lambda message, _: Start(message.after, message.position),
+        lambda message, _: SeekResult(message.after, message.position),
         place=view.place,
         partition=partition,
-        level=levels.MARKS,
+        level=feature_levels.MARKS,
     )

@@ -21,7 +21,7 @@ from rewind_cluster.client_messages import SESSION_WINDOW
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.records import VERSION_MAX
 
-KNOWN_US = 60_000_000  # as long as the same event objects are known again, see `rewind.engine.repeats`
+KNOWN_US = 60_000_000  # as long as the same event objects are known again, see `rewind.engine.deduplication`
 WRITTEN_MAX = 16_384  # as many as a store has under way
 NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # of a question, about
@@ -49,7 +49,7 @@ def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> Outc
     return OutcomeUnknown(f"{tried} ({why}); it may have been written: {advice}", append.parts)
 
 
-class Question(Append):
+class OutcomeProbe(Append):
     """Asks how an append ended that took any version. Nobody waits for it: it is not among the calls that end."""
 
     __slots__ = ("counts", "subject")
@@ -72,18 +72,18 @@ def _versions_before(append: Append, counts: list[int]) -> list[int]:
     return [result.version - count for result, count in zip(results, counts, strict=True)]
 
 
-class Doubts:
+class InDoubtAppends:
     """The appends of one writer that are asked about, and those of them that have taken effect, by what they are."""
 
     def __init__(self) -> None:
-        self.asked: dict[Key, Question] = {}
+        self.asked: dict[Key, OutcomeProbe] = {}
         self.written: dict[Key, tuple[list[int], int]] = {}  # the version that each part found, and until when
 
-    def ask(self, append: Append, now_us: int) -> Question | None:
+    def ask(self, append: Append, now_us: int) -> OutcomeProbe | None:
         """Return the question how an append ended that is given up, None where it is not needed, or asked already."""
-        if not append.open or append.is_conditional or type(append) is Question or append.key in self.asked:
+        if not append.open or append.is_conditional or type(append) is OutcomeProbe or append.key in self.asked:
             return None
-        question = self.asked[append.key] = Question(append, now_us)
+        question = self.asked[append.key] = OutcomeProbe(append, now_us)
         return question
 
     def renew(self, waiting: Iterable[Append]) -> None:
@@ -101,7 +101,7 @@ class Doubts:
         """Take in what was answered to questions, and return the other calls."""
         others = []
         for call in ended:
-            if type(call) is not Question:
+            if type(call) is not OutcomeProbe:
                 others.append(call)
                 continue
             if self.asked.get(call.subject) is call:

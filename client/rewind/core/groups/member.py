@@ -12,13 +12,13 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from rewind.core import group_requests
-from rewind.core.feed import Batch, Tail
-from rewind.core.group_claim import Claim, Granted, Held, Terms
-from rewind.core.group_deliveries import Deliveries
-from rewind.core.group_requests import Membership, Settled
+from rewind.core.feed import Batch, SubscriptionState
+from rewind.core.groups import requests
+from rewind.core.groups.claim import ClaimTerms, Granted, HeldEvent, PartitionClaim
+from rewind.core.groups.deliveries import Deliveries
+from rewind.core.groups.requests import MemberSpec, SettleResult
 from rewind.core.requests import FINAL_ERRORS, Request
-from rewind.core.retrying import WARN_AGAIN_US, Patience
+from rewind.core.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.subscriptions import Feeds
 from rewind.errors import RewindError
 from rewind_cluster.client_messages import Code
@@ -36,12 +36,12 @@ PASSING_CODES = frozenset({Code.FENCED, Code.HELD})  # they end a request, and n
 logger = logging.getLogger("rewind.client")
 
 
-class Member:
+class LocalMember:
     """One member. `ask` begins a request. Everything here runs on the core's thread."""
 
     def __init__(
         self,
-        who: Membership,
+        who: MemberSpec,
         deliveries: Deliveries,
         feeds: Feeds,
         random: Callable[[], float],
@@ -59,13 +59,13 @@ class Member:
         self._assigned: frozenset[int] = frozenset()
         self._claiming: dict[int, int] = {}  # partitions that are asked for; since when
         self._claim_after_us: dict[int, int] = {}
-        self._tails: dict[Claim, Tail] = {}
+        self._tails: dict[PartitionClaim, SubscriptionState] = {}
         self._asked: dict[Request, Callable[[Request], None]] = {}
         self._read_after_us = 0  # a read of evicted events has failed, and the next should not begin earlier
         self._attending = False
         self._attend_us = 0
         self.leaving = False
-        self._patience = Patience(self._what, self._log)
+        self._patience = FailureLog(self._what, self._log)
         self._records: list[tuple[int, str, tuple[object, ...]]] = []
         self._warn_unlike_us = 0  # when to complain (again) of members that want other events
         deliveries.touched = self._touch
@@ -153,7 +153,7 @@ class Member:
         self._attending = True
         holds = sorted({*self.deliveries.claims, *self._claiming})
         self._attend_us = now_us + GROUP_HEARTBEAT_US
-        request = group_requests.attend(self._who, holds, leaving=self.leaving)
+        request = requests.attend(self._who, holds, leaving=self.leaving)
         self._begin(request, partial(self._attended, self.leaving), now_us)
 
     def _attended(self, leaving: bool, request: Request) -> None:
@@ -195,7 +195,7 @@ class Member:
         for number in self._assigned - self.deliveries.claims.keys() - self._claiming.keys():
             if now_us >= self._claim_after_us.get(number, 0):
                 self._claiming[number] = now_us
-                self._begin(group_requests.claim(self._who, number), partial(self._claimed, number), now_us)
+                self._begin(requests.claim(self._who, number), partial(self._claimed, number), now_us)
 
     def _claimed(self, number: int, request: Request) -> None:
         asked_us = self._claiming.pop(number)
@@ -210,15 +210,15 @@ class Member:
 
     def _granted(self, number: int, granted: Granted, asked_us: int) -> None:
         self._log(logging.INFO, "%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
-        terms = Terms(self._who.max_attempts, self._who.window, asked_us, self.deliveries.clock())
-        self.deliveries.claims[number] = Claim(number, granted, terms, self._spent)
+        terms = ClaimTerms(self._who.max_attempts, self._who.window, asked_us, self.deliveries.clock())
+        self.deliveries.claims[number] = PartitionClaim(number, granted, terms, self._spent)
 
     def _spent(self, batch: Batch) -> None:
         self.deliveries.tell(partial(self._feeds.consumed, batch))
 
     # ── tending to claims ───────────────────────────────────────────────────────────────────────────────────────────
 
-    def _tend(self, held: Claim, now_us: int) -> None:
+    def _tend(self, held: PartitionClaim, now_us: int) -> None:
         if held.stop_by_us is None and held.partition not in self._assigned:
             held.stop(now_us if self.leaving else now_us + STOP_PATIENCE_US, now_us)
         if held.stop_by_us is not None:
@@ -234,38 +234,40 @@ class Member:
             self._settle(held, now_us)
         held.looked_for_us = held.due_us()
 
-    def _follow(self, held: Claim, now_us: int) -> None:
+    def _follow(self, held: PartitionClaim, now_us: int) -> None:
         if held not in self._tails:
-            tail = Tail(self._who.origin, {held.partition: held.checkpoint}, self._who.wanted, len(self._who.starts))
-            tail.consumer = _Taker(self, held)
+            tail = SubscriptionState(
+                self._who.origin, {held.partition: held.checkpoint}, self._who.wanted, len(self._who.starts)
+            )
+            tail.consumer = _ClaimConsumer(self, held)
             self._tails[held] = tail
             self._feeds.add(tail, now_us)
 
-    def _unfollow(self, held: Claim) -> None:
+    def _unfollow(self, held: PartitionClaim) -> None:
         tail = self._tails.pop(held, None)
         if tail is not None:
             self._feeds.remove(tail, 0)
 
-    def _drop(self, held: Claim) -> None:
+    def _drop(self, held: PartitionClaim) -> None:
         self._unfollow(held)
         self.deliveries.drop(held)
         self._patience.forget(held.partition)
 
-    def _look_whether_full(self, held: Claim, now_us: int) -> None:
+    def _look_whether_full(self, held: PartitionClaim, now_us: int) -> None:
         what = "handing out events of"
         if held.full_since_us and now_us - held.full_since_us >= FULL_US:
             self._patience.fails(what, held.partition, held.describe_queues(), held.full_since_us)
         else:
             self._patience.works(what, held.partition, now_us)
 
-    def _settle(self, held: Claim, now_us: int) -> None:
+    def _settle(self, held: PartitionClaim, now_us: int) -> None:
         report = held.begin_report(now_us)
         if held.release_due_us <= now_us and not held.reporting.has_news:
             held.releasing = held.lost = True
-        request = group_requests.settle(self._who, held, report, release=held.releasing)
+        request = requests.settle(self._who, held, report, release=held.releasing)
         self._begin(request, partial(self._settled, held), now_us)
 
-    def _settled(self, held: Claim, request: Request) -> None:
+    def _settled(self, held: PartitionClaim, request: Request) -> None:
         if self.deliveries.claims.get(held.partition) is not held:
             return
         held.in_doubt = request.error is not None and (held.in_doubt or request.unanswered > 0)
@@ -280,7 +282,7 @@ class Member:
             held.reporting.put_back(request.sent_us + AGAIN_US)
             self._failed("settling", held.partition, request)
 
-    def _confirmed(self, held: Claim, settled: Settled, asked_us: int) -> None:
+    def _confirmed(self, held: PartitionClaim, settled: SettleResult, asked_us: int) -> None:
         held.renew(asked_us)
         if held.releasing:
             self._log(logging.INFO, "%s: released partition %d", self._what, held.partition)
@@ -297,21 +299,21 @@ class Member:
 
     # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _read_evicted(self, held: Claim, now_us: int) -> None:
+    def _read_evicted(self, held: PartitionClaim, now_us: int) -> None:
         held.wants_reads = False
         if held.stop_by_us is not None or now_us < self._read_after_us:
             return
         for each in held.to_read()[: READS_MAX - len(held.reading)]:
-            if isinstance(each, Held):
+            if isinstance(each, HeldEvent):
                 held.reading.add(each.event.stream)
-                request = group_requests.read_event(self._who.origin, held.partition, each.position, READ_TIMEOUT_US)
+                request = requests.read_event(self._who.origin, held.partition, each.position, READ_TIMEOUT_US)
             else:
                 held.reading.add(each.stream)
-                request = group_requests.read_backlog(self._who.origin, held.partition, each, READ_TIMEOUT_US)
+                request = requests.read_backlog(self._who.origin, held.partition, each, READ_TIMEOUT_US)
             self._begin(request, partial(self._evicted_read, held, each), now_us)
 
-    def _evicted_read(self, held: Claim, wanted: Held | Backlog, request: Request) -> None:
-        held.reading.discard(wanted.event.stream if isinstance(wanted, Held) else wanted.stream)
+    def _evicted_read(self, held: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
+        held.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
         if held.lost:
             return
         what, now_us = "reading waiting events of", self.deliveries.clock()
@@ -320,7 +322,7 @@ class Member:
             self._read_after_us = now_us + AGAIN_US
             return
         self._patience.works(what, held.partition, now_us)
-        if isinstance(wanted, Held):
+        if isinstance(wanted, HeldEvent):
             held.put_data(wanted, request.result, now_us)
         else:
             held.put_backlog(request.result, self._who.wanted, now_us)
@@ -328,14 +330,14 @@ class Member:
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _replay(self, held: Claim, now_us: int) -> None:
+    def _replay(self, held: PartitionClaim, now_us: int) -> None:
         for position in sorted(held.replays)[: REPLAYS_MAX - len(held.replaying)]:
             held.replays.discard(position)
             held.replaying.add(position)
-            request = group_requests.read_event(self._who.origin, held.partition, position, READ_TIMEOUT_US)
+            request = requests.read_event(self._who.origin, held.partition, position, READ_TIMEOUT_US)
             self._begin(request, partial(self._read_replay, held, position), now_us)
 
-    def _read_replay(self, held: Claim, position: int, request: Request) -> None:
+    def _read_replay(self, held: PartitionClaim, position: int, request: Request) -> None:
         if held.lost:
             return
         if request.error is not None:
@@ -347,10 +349,10 @@ class Member:
             self.deliveries.mark(held)
 
 
-class _Taker:
+class _ClaimConsumer:
     """Takes what the feed of a claim brings."""
 
-    def __init__(self, member: Member, claim: Claim) -> None:
+    def __init__(self, member: LocalMember, claim: PartitionClaim) -> None:
         self._member = member
         self._claim = claim
 
@@ -371,11 +373,11 @@ class Groups:
         self._feeds = feeds
         self._random = random
         self._ask = ask
-        self.members: dict[Deliveries, Member] = {}
+        self.members: dict[Deliveries, LocalMember] = {}
 
-    def join(self, who: Membership, deliveries: Deliveries, _: int) -> None:
+    def join(self, who: MemberSpec, deliveries: Deliveries, _: int) -> None:
         """Become a member of a group."""
-        self.members[deliveries] = Member(who, deliveries, self._feeds, self._random, self._ask)
+        self.members[deliveries] = LocalMember(who, deliveries, self._feeds, self._random, self._ask)
 
     def leave(self, deliveries: Deliveries, now_us: int) -> None:
         """Begin to leave: `deliveries` are told when that is done."""

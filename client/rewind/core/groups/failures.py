@@ -22,7 +22,7 @@ from rewind_cluster.names import shown
 ITEMS_MAX = 4096  # looked at of each collection: enough to see that it is a batch
 
 
-class Delivery(Protocol):
+class DeliveryLike(Protocol):
     """What an application holds of an event in its hands."""
 
     event: Event
@@ -50,7 +50,7 @@ class Failure:
     dedicated: bool
 
 
-def find_failures(error: BaseException, in_hand: Collection[Event], kind: type[Delivery]) -> list[Failure]:
+def find_failures(error: BaseException, in_hand: Collection[Event], kind: type[DeliveryLike]) -> list[Failure]:
     """Return the failures within an exception that show any of these events. `kind`: the class of deliveries."""
     by_id = {id(event): event for event in in_hand}
     found = (_trace(each, by_id, kind, in_group=each is not error) for each in _failures(error))
@@ -87,7 +87,7 @@ def _failures(error: BaseException) -> Iterator[Exception]:
         yield error
 
 
-def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[Delivery], *, in_group: bool) -> Failure | None:
+def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[DeliveryLike], *, in_group: bool) -> Failure | None:
     def events(values: Iterable[object]) -> list[Event]:
         # By class, not by attribute: what users hold may do anything when it is asked.
         ids = (id(each.event if type(each) is kind else each) for each in values)

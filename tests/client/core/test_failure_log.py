@@ -4,17 +4,17 @@ import logging
 
 import pytest
 
-from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US, Patience
+from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US, FailureLog
 
 
 @pytest.fixture
-def patience(caplog: pytest.LogCaptureFixture) -> Patience:
+def patience(caplog: pytest.LogCaptureFixture) -> FailureLog:
     caplog.set_level(logging.INFO)
-    return Patience("group 'mailer'")
+    return FailureLog("group 'mailer'")
 
 
 def test_what_fails_for_long_is_complained_of_and_again_each_minute(
-    patience: Patience, caplog: pytest.LogCaptureFixture
+    patience: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     patience.fails("settling", 3, "no leader", 0)
     patience.fails("settling", 3, "no answer", 5_000_000)
@@ -31,7 +31,7 @@ def test_what_fails_for_long_is_complained_of_and_again_each_minute(
 
 
 def test_what_works_again_is_told_only_if_it_failed_for_long(
-    patience: Patience, caplog: pytest.LogCaptureFixture
+    patience: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     patience.fails("settling", 3, "no leader", 0)
     patience.works("settling", 3, PATIENCE_US - 1)
@@ -42,7 +42,7 @@ def test_what_works_again_is_told_only_if_it_failed_for_long(
     assert caplog.messages == ["group 'mailer': settling partition 3 works again"]
 
 
-def test_what_is_not_wanted_any_more_is_forgotten(patience: Patience, caplog: pytest.LogCaptureFixture) -> None:
+def test_what_is_not_wanted_any_more_is_forgotten(patience: FailureLog, caplog: pytest.LogCaptureFixture) -> None:
     patience.fails("settling", 3, "no leader", 0)
     patience.fails("claiming", 3, "no leader", 0)
     patience.fails("claiming", 13, "no leader", 0)

@@ -14,7 +14,7 @@ from collections import deque
 from contextlib import suppress
 from weakref import ref
 
-from rewind.core.append import Append, Attempt, Same
+from rewind.core.append import Append, AppendAttempt, Same
 from rewind.engine.clock import now_us
 from rewind.events import NewEvent
 
@@ -40,26 +40,26 @@ def this_caller() -> object:
     return _here.thread if loop is None else current_task(loop) or _here.thread
 
 
-class Repeats:
+class RetryDeduplicator:
     """The attempts of one store that may be repeated. `any`: whether there are some."""
 
     def __init__(self) -> None:
         self.any = False
         # The thread that tells of outcomes takes no lock that callers take: who holds it may be in a signal handler,
         # and wait there for that very thread.
-        self._news: deque[Attempt] = deque()
+        self._news: deque[AppendAttempt] = deque()
         self._lock = threading.RLock()
-        self._attempts: dict[Attempt, None] = {}  # as they were told
-        self._known: dict[Same, list[Attempt]] = {}
+        self._attempts: dict[AppendAttempt, None] = {}  # as they were told
+        self._known: dict[Same, list[AppendAttempt]] = {}
 
     def told(self, append: Append, caller: object) -> None:
         """Take in that a caller is told that an append's outcome is unknown. Any thread may say so."""
         last, told = append.repeats, (ref(caller), now_us() / 1e6)
         if last is not None:  # a repetition may expect another version by now than its caller did
-            attempt = Attempt(*told, last.same, last.given, last.single, last.parts, last.size)
+            attempt = AppendAttempt(*told, last.same, last.given, last.single, last.parts, last.size)
         elif _has_drawn_ids(append):
             parts = append.parts if append.single is None else ()
-            attempt = Attempt(*told, _same(append), append.given, append.single, parts, append.size)
+            attempt = AppendAttempt(*told, _same(append), append.given, append.single, parts, append.size)
         else:
             return
         self._news.append(attempt)
@@ -96,7 +96,7 @@ class Repeats:
                 break
             self._forget(oldest)
 
-    def _forget(self, attempt: Attempt) -> None:
+    def _forget(self, attempt: AppendAttempt) -> None:
         del self._attempts[attempt]
         alike = self._known[attempt.same]
         alike.remove(attempt)
@@ -115,7 +115,7 @@ def _has_drawn_ids(append: Append) -> bool:
     return any(event.id is None for events in _events(append) for event in events)
 
 
-def _content(append: Append | Attempt) -> list[tuple[str, bytes]]:
+def _content(append: Append | AppendAttempt) -> list[tuple[str, bytes]]:
     """Return type and data of each event as it is sent: the caller may have refilled a `bytearray` since."""
     if append.single is not None:
         return [append.single[3:5]]

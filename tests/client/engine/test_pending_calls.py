@@ -13,7 +13,7 @@ from threads_by_hand import in_a_thread, submit_with_callback
 
 import rewind
 from rewind import NewEvent
-from rewind.engine.waiting import Room
+from rewind.engine.pending_calls import InFlightLimit
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch
 
 EVENT = NewEvent("T", b"")
@@ -38,7 +38,7 @@ def resume(server: Any, leader: Any) -> None:
 
 
 def test_who_waits_for_room_goes_on_when_there_is_some(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 1)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
         leader = pause_leader(server, store)
@@ -74,15 +74,15 @@ def test_a_signal_handler_appends_while_its_thread_begins_an_append(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with rewind.connect(server.addresses) as store:
-        enter = Room.enter
+        enter = InFlightLimit.enter
         versions: list[int] = []
 
-        def interrupted(room: Room, append: Any) -> bool:
-            monkeypatch.setattr(Room, "enter", enter)
+        def interrupted(room: InFlightLimit, append: Any) -> bool:
+            monkeypatch.setattr(InFlightLimit, "enter", enter)
             signal.raise_signal(signal.SIGUSR1)
             return enter(room, append)
 
-        monkeypatch.setattr(Room, "enter", interrupted)
+        monkeypatch.setattr(InFlightLimit, "enter", interrupted)
         before = signal.signal(signal.SIGUSR1, lambda *_: versions.append(store.append("s", EVENT).version))
         try:
             versions.append(store.append("s", EVENT).version)
@@ -94,21 +94,21 @@ def test_a_signal_handler_appends_while_its_thread_begins_an_append(
 
 @pytest.mark.timeout(PATIENCE_S)  # else it waits for ever
 def test_a_signal_handler_reads_while_its_thread_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rewind.engine.waiting.APPENDS_MAX", 1)
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
         leader = pause_leader(server, store)
         store.submit("s", EVENT)
-        enter = Room.enter
+        enter = InFlightLimit.enter
         versions: list[int] = []
 
-        def interrupted(room: Room, append: Any) -> bool:
+        def interrupted(room: InFlightLimit, append: Any) -> bool:
             if store._engine._crowd and not versions:  # type: ignore[attr-defined] # the lock is held
                 resume(server, leader)
                 signal.raise_signal(signal.SIGUSR1)
             return enter(room, append)
 
-        monkeypatch.setattr(Room, "enter", interrupted)
+        monkeypatch.setattr(InFlightLimit, "enter", interrupted)
         before = signal.signal(signal.SIGUSR1, lambda *_: versions.append(store.version("s")))
         try:
             versions.append(store.append("s", EVENT).version)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 Sharing = tuple[int, ...]  # by label, outermost first: how many nodes share it; the smaller tuple is the better one
 
 
-class Domains:
+class FailureDomains:
     """Where nodes stand."""
 
     def __init__(self, spread: Sequence[str], labels: Mapping[str, Mapping[str, str]]) -> None:

@@ -14,7 +14,7 @@ from rewind.bench.latencies import Latencies
 SIGHTINGS_MAX = 20_000_000  # 16 bytes each: more is a mistake in a measurement of latency
 
 
-class Sightings:
+class PositionTimes:
     """Positions and when each was seen, by partition."""
 
     def __init__(self) -> None:

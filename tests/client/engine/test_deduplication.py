@@ -244,7 +244,7 @@ def test_a_repetition_that_finds_no_room_may_be_repeated(
 ) -> None:
     give_up(cluster, store)
     with monkeypatch.context() as crowded:
-        crowded.setattr("rewind.engine.waiting.APPENDS_MAX", 0)
+        crowded.setattr("rewind.engine.pending_calls.APPENDS_MAX", 0)
         with pytest.raises(rewind.Overloaded):
             store.append("s", PAID, 1, timeout=SOON)
 
@@ -271,8 +271,8 @@ def test_the_error_goes_with_who_was_told(cluster: Cluster, store: rewind.Store)
 
 def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 1000.0
-    monkeypatch.setattr("rewind.engine.repeats.now_us", lambda: now_s * 1e6)
-    monkeypatch.setattr("rewind.engine.repeats.ATTEMPTS_MAX", 2)
+    monkeypatch.setattr("rewind.engine.deduplication.now_us", lambda: now_s * 1e6)
+    monkeypatch.setattr("rewind.engine.deduplication.ATTEMPTS_MAX", 2)
     events = [NewEvent("T", b"") for _ in range(4)]
 
     def ids(event: NewEvent) -> bytes:

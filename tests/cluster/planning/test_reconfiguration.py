@@ -4,8 +4,8 @@ from itertools import combinations
 
 import pytest
 
-from rewind_cluster.next_step import has_arrived, next_step
 from rewind_cluster.placements import Placement
+from rewind_cluster.planning.reconfiguration import has_arrived, next_step
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgpack
 
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.errors import ClusterError, ProtocolError
 from rewind_cluster.names import (
     CONTROL,
@@ -39,7 +39,7 @@ ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5
 class NodeInfo:
     """One node, as it describes itself. Addresses are `host:port` texts, resolved at each connection.
 
-    `level`: what its program knows, see `rewind_cluster.levels`.
+    `level`: what its program knows, see `rewind_cluster.feature_levels`.
     """
 
     id: str
@@ -48,7 +48,7 @@ class NodeInfo:
     peer_address: str
     http_address: str
     labels: Mapping[str, str] = field(default_factory=dict)
-    level: int = levels.FIRST
+    level: int = feature_levels.FIRST
 
     def pack(self) -> list[Any]:
         """Return the node as a msgpack array."""
@@ -70,14 +70,14 @@ class NodeInfo:
             raise ProtocolError("a node's labels are not a map of texts")
         if len(labels) > LABELS_MAX or any(len(text) > FIELD_BYTES_MAX for pair in labels.items() for text in pair):
             raise ProtocolError(f"a node has more than {LABELS_MAX} labels, or a longer one than any can be")
-        level = fields[NODE_FIELDS] if len(fields) > NODE_FIELDS else levels.FIRST
-        if type(level) is not int or level < levels.FIRST:
+        level = fields[NODE_FIELDS] if len(fields) > NODE_FIELDS else feature_levels.FIRST
+        if type(level) is not int or level < feature_levels.FIRST:
             raise ProtocolError("a node's level is no positive number")
         return cls(texts[0], texts[1], texts[2], texts[3], texts[4], labels, level)
 
 
 @dataclass(frozen=True, slots=True)
-class Founding:
+class BootstrapRecord:
     """The record that made a cluster: written once, by one node, and never changed."""
 
     cluster_id: str
@@ -86,9 +86,11 @@ class Founding:
     nodes: tuple[NodeInfo, ...]
 
     @classmethod
-    def create(cls, new_id: str, partitions: int, replication_factor: int, nodes: tuple[NodeInfo, ...]) -> "Founding":
+    def create(
+        cls, new_id: str, partitions: int, replication_factor: int, nodes: tuple[NodeInfo, ...]
+    ) -> "BootstrapRecord":
         """Return the record of a new cluster, with even placement if all its nodes know that rule."""
-        is_even = len(nodes) > odd(replication_factor) and all(node.level >= levels.V0_3 for node in nodes)
+        is_even = len(nodes) > odd(replication_factor) and all(node.level >= feature_levels.V0_3 for node in nodes)
         cluster_id = new_id[:ID_VERSION_DIGIT] + (EVEN if is_even else ROTATED) + new_id[ID_VERSION_DIGIT + 1 :]
         return cls(cluster_id, partitions, replication_factor, nodes)
 
@@ -105,7 +107,7 @@ class Founding:
         return packed
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "Founding":
+    def unpack(cls, packed: bytes) -> "BootstrapRecord":
         """Return the record in `packed`, or raise `ProtocolError`."""
         try:
             cluster_id, partitions, factor, nodes = unpack(packed)[:4]

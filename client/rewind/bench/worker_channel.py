@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 
-from rewind.bench.tasks import Outcome
+from rewind.bench.tasks import TaskResult
 from rewind.errors import RewindError
 
 END_PATIENCE_S = 3.0  # for closing a store; whoever started this waits a little longer
@@ -64,7 +64,7 @@ def tell_ready() -> None:
     _tell({"said": "ready"})
 
 
-def tell_outcome(outcome: Outcome) -> None:
+def tell_outcome(outcome: TaskResult) -> None:
     """Tell a task's outcome."""
     _tell({"outcome": asdict(outcome)})
 

@@ -4,17 +4,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rewind.core.feed import Beginning
-from rewind.core.group_claim import Claim, Granted
-from rewind.core.group_report import Report, encodable
+from rewind.core.feed import StartPosition
+from rewind.core.groups.claim import Granted, PartitionClaim
+from rewind.core.groups.report import Report, encodable
 from rewind.core.reads import StreamRead
-from rewind.core.request_types import Range, View, read_range
-from rewind.core.requests import Place, Request
+from rewind.core.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.requests import Request, RequestTarget
 from rewind.core.rows import Filter
 from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
-from rewind_cluster import levels
+from rewind_cluster import feature_levels
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.group_messages import (
     GROUP_WINDOW,
@@ -46,7 +46,7 @@ Frames = Sequence[Frame]
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class MemberSpec:
     """Who takes part in what. `label`: the member for people; `starts`: where a new group begins, by partition."""
 
     origin: Origin
@@ -67,13 +67,13 @@ class Membership:
 
 
 @dataclass(frozen=True, slots=True)
-class Joining:
+class PendingMember:
     """A member to be. It has no `starts` until `beginning` is answered, which says where a new group begins."""
 
-    who: Membership
-    beginning: Beginning
+    who: MemberSpec
+    beginning: StartPosition
 
-    def membership(self) -> Membership:
+    def membership(self) -> MemberSpec:
         """Return the member."""
         return replace(self.who, starts=self.beginning.positions())
 
@@ -87,7 +87,7 @@ class Assignment:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class SettleResult:
     """How a report was taken. `unparked`: for what there was no room; `replays`: those that are wanted."""
 
     unparked: list[int]
@@ -95,7 +95,7 @@ class Settled:
     level: int
 
 
-def attend(who: Membership, holds: Sequence[int], *, leaving: bool) -> Request:
+def attend(who: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
     """Return a request for the partitions that a member should have, an `Assignment`."""
     types, prefix = who.wanted.wire_types(), who.wanted.prefix
     is_short = sum(map(len, types or ())) <= WANTED_BYTES_MAX
@@ -121,7 +121,7 @@ def attend(who: Membership, holds: Sequence[int], *, leaving: bool) -> Request:
     return _to_leader(text, ATTEND_TIMEOUT_US, make, AssignmentIs, accept, who.coordinator)
 
 
-def claim(who: Membership, partition: int) -> Request:
+def claim(who: MemberSpec, partition: int) -> Request:
     """Return a request for the claim on a partition, a `Granted`."""
 
     def make(number: int, deadline_us: int) -> ClaimGroup:
@@ -134,7 +134,7 @@ def claim(who: Membership, partition: int) -> Request:
             who.starts[partition],
             who.max_attempts,
             deadline_us,
-            levels.PROGRAM,
+            feature_levels.PROGRAM,
         )
 
     def accept(message: ClaimIs, _: Frames) -> Granted:
@@ -155,8 +155,8 @@ def claim(who: Membership, partition: int) -> Request:
     return _to_leader(text, CLAIM_TIMEOUT_US, make, ClaimIs, accept, partition)
 
 
-def settle(who: Membership, held: Claim, report: Report, *, release: bool) -> Request:
-    """Return a request that tells a report, a `Settled`."""
+def settle(who: MemberSpec, held: PartitionClaim, report: Report, *, release: bool) -> Request:
+    """Return a request that tells a report, a `SettleResult`."""
     partition = held.partition
 
     def make(number: int, deadline_us: int) -> SettleGroup:
@@ -175,9 +175,9 @@ def settle(who: Membership, held: Claim, report: Report, *, release: bool) -> Re
             None if report.waits is None else list(report.waits),
         )
 
-    def accept(message: SettledIs, _: Frames) -> Settled:
+    def accept(message: SettledIs, _: Frames) -> SettleResult:
         _check_partition(message.partition, partition)
-        return Settled(unpack_numbers(message.unparked), unpack_numbers(message.replays), message.level)
+        return SettleResult(unpack_numbers(message.unparked), unpack_numbers(message.replays), message.level)
 
     text = f"settling partition {partition} of group {who.group!r}"
     return _to_leader(text, SETTLE_TIMEOUT_US, make, SettledIs, accept, partition)
@@ -188,7 +188,7 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
     found = read_range(
         origin,
         partition,
-        View(fresh=False, at_least=position),
+        ReadConsistency(fresh=False, at_least=position),
         timeout_us,
         Filter(),
         after=position - 1,
@@ -199,7 +199,7 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
     accept_range = found.accept
 
     def accept(message: AllIs, frames: Frames) -> Event:
-        taken: Range = accept_range(message, frames)
+        taken: ContextRange = accept_range(message, frames)
         for event in taken.rows.events():
             if event.position == position:
                 return event
@@ -212,7 +212,7 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
 def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: int) -> Request:
     """Return a request for the first events of a backlog, a list that is not empty."""
     count = min(BACKLOG_CHUNK_EVENTS, backlog.last_version - backlog.version + 1)
-    newest = View(fresh=True, at_least=0)
+    newest = ReadConsistency(fresh=True, at_least=0)
     read = StreamRead(
         origin, partition, backlog.stream, newest, timeout_us, after=backlog.version - 1, limit=count, reverse=False
     )
@@ -234,7 +234,7 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
 
 def _to_leader(text: str, timeout_us: int, make: Any, answer: type[Any], accept: Any, partition: int) -> Request:
-    return Request(text, timeout_us, make, answer, accept, place=Place.LEADER, partition=partition)
+    return Request(text, timeout_us, make, answer, accept, place=RequestTarget.LEADER, partition=partition)
 
 
 def _check_partition(told: int, asked: int) -> None:

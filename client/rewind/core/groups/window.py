@@ -16,7 +16,7 @@ from rewind_cluster.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_b
 OPEN_BYTES_MAX = 4 * 1024 * 1024  # of events that were begun and are not settled; as much again is on its way
 
 
-class State(Enum):
+class EventState(Enum):
     """Where an event stands that was begun and is not settled."""
 
     QUEUED = "behind another event of its stream, or another suspect"
@@ -36,7 +36,7 @@ class OpenEvent:
     event: Event
     attempts: int
     replayed: bool
-    state: State = State.QUEUED
+    state: EventState = EventState.QUEUED
     due_us: int = 0
     reason: str | None = None  # why it is given up
     suspect: bool = False  # it may have ended a consumer

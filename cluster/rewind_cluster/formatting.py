@@ -1,0 +1,51 @@
+"""Formatting of durations, sizes and lists, the same in the messages of nodes and in the tables of the command."""
+
+from collections.abc import Iterable
+
+GIGABYTE = 1_000_000_000
+MEGABYTE = 1_000_000
+DECIMALS_BELOW_GB = 100  # a larger size has three digits without them
+
+
+def shown_age(seconds: int) -> str:
+    """Return a time in its largest unit."""
+    for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
+        if seconds >= size:
+            return f"{seconds // size} {unit}"
+    return f"{seconds} s"
+
+
+def shown_transfer_time(size: int, bytes_per_second: int) -> str:
+    """Return how long it takes to copy `size` bytes, rounded up to minutes."""
+    return f"{-(-size // (bytes_per_second * 60)) or 1} min"
+
+
+def shown_bytes(count: int | None) -> str:
+    """Return a size in about three digits, "?" if it is unknown."""
+    if count is None:
+        return "?"
+    if count < GIGABYTE:
+        return f"{-(-count // MEGABYTE)} MB"
+    gigabytes = count / GIGABYTE
+    return f"{gigabytes:.1f} GB" if gigabytes < DECIMALS_BELOW_GB else f"{gigabytes:,.0f} GB"
+
+
+def listed(items: list[str]) -> str:
+    """Return items as a sentence has them."""
+    return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
+
+
+def ranges(partitions: Iterable[int]) -> str:
+    """Return numbers in order, those that follow each other as a range."""
+    runs: list[list[int]] = []
+    for partition in sorted(partitions):
+        if runs and runs[-1][-1] == partition - 1:
+            runs[-1][1:] = [partition]
+        else:
+            runs.append([partition])
+    return ", ".join("-".join(map(str, run)) for run in runs)
+
+
+def partition_list(partitions: list[int]) -> str:
+    """Return "partition 3" or "partitions 1-3, 7"."""
+    return f"partition{'' if len(partitions) == 1 else 's'} {ranges(partitions)}"

@@ -1,7 +1,7 @@
 """The program `rewind-node`, also as `python -m rewind_node`.
 
-The bare client brings this program along without the libraries that a server needs, so nothing that needs them is
-imported before they are known to be there.
+A client-only installation includes this program but not the server's libraries, so it checks for them before it imports
+anything that needs them.
 """
 
 import gc
@@ -13,7 +13,7 @@ from rewind_node.base.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
 LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system
-GC_ALLOCATIONS = 50_000  # between two collections: what imports make is no garbage
+GC_ALLOCATIONS = 50_000  # between two collections: imports create no garbage
 
 
 def main() -> None:
@@ -37,7 +37,7 @@ def main() -> None:
 
 
 def _import_structlog_alone() -> None:
-    """Keep it from loading `rich`, for tracebacks that a node never draws: that would be a sixth of a node's start."""
+    """Import structlog without `rich`, which a node never uses and which would take a sixth of its startup time."""
     if "rich" not in sys.modules:
         sys.modules["rich"] = None  # type: ignore[assignment] # Python's way to say that there is none
         import_module("structlog")

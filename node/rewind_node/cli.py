@@ -1,4 +1,4 @@
-"""The `rewind-node` command: run a server, or a local cluster, or watch one survive, or look into a data directory.
+"""The `rewind-node` command: run a node, a local cluster or the failover demo, or dump a data directory.
 
 Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.base.exits`), never a
 traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
@@ -53,7 +53,7 @@ def command_line(context: click.Context) -> None:
 
 
 def _node_flags(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command a flag for each row of the table of options; which value holds is decided by `resolve`."""
+    """Add a flag for each row of the table of options. `resolve` decides which value applies."""
     for option in reversed(OPTIONS):
         default = DEFAULTS.get(option.field)
         shown = f" [default: {default}]" if isinstance(default, str | int) and default and option.metavar else ""
@@ -80,7 +80,7 @@ def _node_flags(command: Callable[..., Any]) -> Callable[..., Any]:
 def run(**flags: object) -> int:
     """Run one node in the foreground.
 
-    SIGTERM hands its leaderships over, then ends it.
+    On SIGTERM it transfers its leaderships, then exits.
     """
     options = resolve(flags, os.environ)
     logs.configure(options.log_level, options.log_format, node=options.name)
@@ -131,7 +131,7 @@ def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> i
 @command_line.command()
 @click.argument("file", required=False, type=_WrittenPath(exists=True, dir_okay=False, path_type=Path))
 def demo(file: Path | None) -> int:
-    """Take events in, kill a leader on the way, read all back. FILE holds JSON lines as `rewind import` takes them.
+    """Import events, kill a leader meanwhile, read all back. FILE holds JSON lines as for `rewind import`.
 
     Exits with 0 only if nothing was lost and nothing happened twice.
     """
@@ -158,7 +158,7 @@ def execute(arguments: Sequence[str]) -> int:
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except BrokenPipeError:
-        # Whoever read the output has seen enough. What is still buffered must not raise again when Python ends.
+        # The reader has closed the pipe. Buffered output must not raise again when Python exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except Exception as error:  # noqa: BLE001 - the last line of defence against a traceback
@@ -185,7 +185,7 @@ def _asks_for_json(arguments: Sequence[str]) -> bool:
 
 
 def _explain(error: Exception) -> tuple[str, int]:
-    """Return what to tell the user, and the exit code."""
+    """Return the error message and the exit code."""
     match error:
         case click.ClickException():
             return f"{error.format_message()} (see {PROGRAM} --help)", error.exit_code
@@ -202,7 +202,7 @@ def _explain(error: Exception) -> tuple[str, int]:
 
 
 def main() -> NoReturn:
-    """Run as a program. Its exit code is told whether or not anybody takes what it says."""
+    """Run as a program. It exits with its code even if nothing reads its standard error."""
     with standard_error_taken_over():
         code = execute(sys.argv[1:])
     sys.exit(code)

@@ -1,8 +1,8 @@
-"""The loop: one function, `turn`, that carries everything between sockets, core and disk, and one that repeats it.
+"""The event loop. `turn` is one iteration, which moves data between sockets, core and disk; `run` repeats it.
 
-A blocking fsync in the middle of a turn is the group commit: what arrives meanwhile forms the next turn. Nothing here
-is busy in another thread, for the store lets go of the interpreter's lock at each access. The loop sleeps while it
-waits for a follower: polling would take the processor that the follower needs.
+A blocking fsync in the middle of a turn is the group commit: messages that arrive meanwhile form the next turn. No
+other thread does work, because the store releases the GIL at each access. The loop sleeps while it waits for a
+follower, because busy polling would take the CPU that the follower needs.
 """
 
 import time
@@ -21,12 +21,12 @@ from rewind_node.transport.descriptor_reserve import DescriptorReserve
 SPACE_INTERVAL_US = 100_000
 SNAPSHOT_INTERVAL_US = 500_000
 STATUS_INTERVAL_US = 4_000_000  # while nobody asks: HTTP shows the last status of a node that hangs
-DRAIN_TIME_MAX_US = 5_000_000  # a leadership that cannot be handed over by then is left to an election
-DRAIN_LINGER_US = 50_000  # after the last hand-over: the answers that are still under way
+DRAIN_TIME_MAX_US = 5_000_000  # a leadership that is not transferred by then is left to an election
+DRAIN_LINGER_US = 50_000  # after the last transfer, for replies that are still in flight
 
 
 class Carrier(Protocol):
-    """What carries a turn's messages: the sockets of `Transport`, or a simulated network."""
+    """The transport of a turn's messages: the sockets of `Transport`, or a simulated network."""
 
     def receive_links(
         self,
@@ -35,11 +35,11 @@ class Carrier(Protocol):
         on_down: Callable[[str], None],
         on_message: Callable[[str, Frames], None],
     ) -> None:
-        """Hand over what happened on the connections that this node dialled: up, what arrived, down."""
+        """Deliver the events of outgoing connections, in this order: up, messages, down."""
         ...
 
     def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
-        """Hand over messages of nodes that dialled this one, then those of clients."""
+        """Deliver the messages of nodes that dialled this one, then those of clients."""
         ...
 
     def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
@@ -51,19 +51,19 @@ class Carrier(Protocol):
         ...
 
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
-        """Send to clients; `on_gone` is told of each that has vanished."""
+        """Send to clients; call `on_gone` for each that has disconnected."""
         ...
 
 
 @dataclass(slots=True)
 class Stopping:
-    """Set from a signal handler: the loop hands over and ends."""
+    """A graceful shutdown, requested by a signal handler: the loop transfers its leaderships and exits."""
 
     requested: bool = False
     _stop_us: int | None = None
 
     def is_over(self, node: Node, now_us: int) -> bool:
-        """Return whether the loop may end now; the first call that finds it requested begins to hand over."""
+        """Return whether the loop can exit now. The first call after the request starts the transfers."""
         if not self.requested:
             return False
         if self._stop_us is None:
@@ -93,7 +93,7 @@ def run(
     lookups: LookupDesk,
     publish: Callable[[bool], None],
 ) -> None:
-    """Run a node until it is told to stop; `publish` hands over a snapshot, with or without the status."""
+    """Run a node until a shutdown is requested; `publish` publishes a snapshot, with or without the status."""
     space_us = snapshot_us = status_us = 0
     while True:
         transport.dial(node.state.peers.dialled)
@@ -137,16 +137,16 @@ def turn(
     transport.receive(ready, node.peer_protocol.received, node.client_protocol.received)
     node.tick()
 
-    # Committed appends are answered first, before they are applied; in a turn that has new ones, once their entries are
-    # on their way into the store, for whoever is answered wakes up and wants the processor.
+    # Committed appends are answered before they are applied. In a turn with new appends the replies wait until the new
+    # entries are in the store, because a client that gets a reply wakes up and competes for the CPU.
     if node.answer():
         _send_clients(node, transport)
 
-    # What may leave before the disk: a leader's entries are on their way while its own fsync runs.
+    # Send before the disk sync: a leader's entries are in flight while its own fsync runs.
     node.flush()
     _send_peers(node, transport)
 
-    # Everything the turn owes, for all partitions, in one transaction; then what is committed is applied.
+    # Write the turn's changes, for all partitions, in one transaction; then apply committed entries.
     must_commit = node.persist()
     _send_clients(node, transport)
     commit_us = 0
@@ -155,7 +155,7 @@ def turn(
         store.commit()
         commit_us = clock() - started_us
 
-    # What had to wait for the disk: votes and acknowledgements. What nobody waits for comes after them.
+    # Send the votes and acknowledgements that waited for the disk sync. Deferred work comes after them.
     if node.committed():
         _send_peers(node, transport)
     node.end_turn()

@@ -1,7 +1,7 @@
 """One node as a process: identity, files, sockets, admin HTTP and signals around the loop.
 
-Everything that can be refused (a directory or an address in use, a newer format) is tried before the node says a word
-to anybody, in the order in which an operator would mend it.
+Everything that can fail at startup (a directory or an address in use, a newer format) is checked before the node sends
+any message, in the order in which an operator would fix it.
 """
 
 import gc
@@ -47,7 +47,7 @@ GC_GENERATION = 50
 
 
 def serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None = None) -> int:
-    """Run a node until SIGTERM or SIGINT and return the exit code; early ends are raised with their own.
+    """Run a node until SIGTERM or SIGINT and return the exit code; an early exit raises an error with its own code.
 
     `config`: the configuration file, from which the self-check learns the options of the next start.
     """
@@ -147,7 +147,7 @@ def _make_node(
 
 
 def _node_id(store: Store) -> str:
-    """Return this data directory's node ID, drawn at its first start and durable before anyone hears of it."""
+    """Return this data directory's node ID, generated at its first start and durable before it is sent."""
     stored = store.node_value(NODE_ID_KEY)
     if stored is not None:
         return stored.decode()

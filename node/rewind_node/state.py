@@ -1,4 +1,4 @@
-"""What a node knows. It is passed on whole: who only needs to know does not need the `Node`, which has the turn."""
+"""A node's shared state. Code that only needs this data takes `State`, and does not depend on `Node`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -63,7 +63,7 @@ class State:
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
     founding: BootstrapRecord | None = None
-    cluster_id: str = ""  # of the cluster this node belongs to, as the founding record has it
+    cluster_id: str = ""  # from the bootstrap record
     map: ClusterMap | None = None
     control: ControlPartition | None = None
     replicas: dict[int, Replica] = field(default_factory=dict)
@@ -76,8 +76,8 @@ class State:
     sizes: Sizes = field(default_factory=Sizes)
     pace: TransferRate = field(default_factory=TransferRate)
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
-    reached: dict[int, int] = field(default_factory=dict)  # the last place that a group led from here has reached
-    room: int | None = None  # bytes that this node can take, its reserve left alone, None where that is not known
+    reached: dict[int, int] = field(default_factory=dict)  # the last placement that a group led here has reached
+    room: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
 
     joining: str = ""  # why this node has no replicas, where it has none
     obstacles: list[str] = field(default_factory=lambda: [NO_SEED_YET])  # what it waits for before there is a cluster

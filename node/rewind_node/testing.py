@@ -1,7 +1,7 @@
 """A cluster for applications' tests: the real node, on memory, in a thread of the test's own process.
 
-Clients reach it over the loopback device, so they are the real ones too. A failure is made between sockets and node, by
-letting messages be late: the errors are what the client itself concludes from that.
+Real clients connect to it over the loopback device. Failures are injected between the sockets and the node, by delaying
+messages, so the errors are those that the client itself raises.
 """
 
 import logging
@@ -39,7 +39,7 @@ __all__ = ["MemoryCluster"]
 
 PARTITIONS = cast("int", DEFAULTS["partitions"])
 ANY_PORT = "127.0.0.1:0"
-POLL_US = 10_000  # so long at most it takes to see that the cluster is closed, or a failure is over
+POLL_US = 10_000  # the longest delay in noticing that the cluster is closed, or a failure is over
 FOUNDING_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
 
 
@@ -82,7 +82,7 @@ class MemoryCluster:
         self.close()
 
     def close(self) -> None:
-        """End the node and give its ports back. More than once does no harm."""
+        """Stop the node and release its ports. Idempotent."""
         self._closed = True
         self._thread.join()
 
@@ -125,7 +125,7 @@ class MemoryCluster:
 
 
 def _found(transport: Transport, partitions: int) -> Node:
-    """Return a node that leads a new cluster. It has lived through its first seconds at once, on clocks set back."""
+    """Return a node that leads a new cluster. Its first seconds are fast-forwarded on clocks that were set back."""
     engine = MemoryEngine()
     bring_to_format(engine)
     store = Store(engine)
@@ -153,7 +153,7 @@ def _found(transport: Transport, partitions: int) -> Node:
 
 
 class _FailingTransport(Transport):
-    """Sockets that hold messages back while a failure lasts: as many as clients have appends under way."""
+    """Sockets that hold messages back during a failure, at most as many as clients have appends in flight."""
 
     def __init__(self) -> None:
         super().__init__(ANY_PORT, ANY_PORT)

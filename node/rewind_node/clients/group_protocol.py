@@ -1,4 +1,4 @@
-"""The part of the clients' protocol that is about consumer groups: what is asked is checked and taken to its leader."""
+"""Consumer group requests: validation, and dispatch to the partition's leader."""
 
 from collections.abc import Callable, Collection, Sized
 from typing import TYPE_CHECKING
@@ -51,14 +51,14 @@ GroupRequest = (
 
 
 class GroupProtocol:
-    """What a node does with requests about groups. `fail` answers a request that is refused."""
+    """The dispatcher of consumer group requests. `fail` answers a request that is refused."""
 
     def __init__(self, state: State, fail: Callable[[Client, int, Code, str, int], None]) -> None:
         self._state = state
         self._fail = fail
 
     def take(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
-        """Take a request to the leader's desk, or refuse it."""
+        """Pass a request to the leader's group handler, or refuse it."""
         state = self._state
         desk = replica.group_desk
         context = None if state.map is None else state.map.contexts.get(message.context)
@@ -119,7 +119,7 @@ class GroupProtocol:
     def _read(
         self, client: Client, message: ListGroups | ListParked, replica: "DataPartition", serve: Callable[[], None]
     ) -> None:
-        """Let an operator's question wait until it is certain that this replica still leads."""
+        """Delay an operator's read until this replica has confirmed that it still leads."""
 
         def fail(why: str) -> None:
             self._fail(client, message.request, Code.NOT_READY, why, message.partition)
@@ -130,7 +130,7 @@ class GroupProtocol:
 
 
 def _check(message: GroupRequest) -> None:
-    """Raise `InvalidArgumentError` where a request is outside the rules, `ProtocolError` where it is none."""
+    """Raise `InvalidArgumentError` if a request breaks a limit or rule, and `ProtocolError` if it is malformed."""
     if not isinstance(message, ListGroups) or message.group is not None:
         check_group_name(message.group)
     match message:

@@ -1,7 +1,7 @@
-"""Operators' requests, at the leader of partition 0: first what will follow is forecast, then it is begun.
+"""Operator commands, at the leader of partition 0: their effect is forecast first, and then they are started.
 
-A forecast may take many steps, of some milliseconds each where there are a thousand partitions. So each takes its turn
-among the changes of the map, as one that changes nothing, and clients' appends pass between them.
+A forecast can take many steps, of some milliseconds each with a thousand partitions. So each step is queued as an empty
+change of the map, and clients' appends run in between.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,13 +18,13 @@ from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.controller import current_situation
 from rewind_node.state import State
 
-PACE_ASSUMED = 50_000_000  # bytes a second of a copy beside a busy cluster's appends, until one has been seen
+PACE_ASSUMED = 50_000_000  # bytes a second of a catch-up in a busy cluster, until one has been measured
 
 Fail = Callable[[Code, str], None]
 
 
 def operate(state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
-    """Do what an operator asks for, or only tell what it would do, and answer; `fail` answers where it cannot be."""
+    """Run an operator's command, or only forecast it in a dry run, and reply; `fail` sends an error."""
     try:
         operating = _Operating(state, control, client, message, fail)
     except InvalidArgumentError as error:
@@ -34,7 +34,7 @@ def operate(state: State, control: ControlPartition, client: Client, message: Op
 
 
 class _Operating:
-    """One request on its way."""
+    """An operator command in progress."""
 
     def __init__(self, state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
         self._state = state
@@ -52,7 +52,7 @@ class _Operating:
         self._foreseen = False
 
     def take_turn(self) -> None:
-        """Have the next step done when it is its turn."""
+        """Queue the next step."""
         self._control.change(self._step, self._stepped)
 
     @property
@@ -60,7 +60,7 @@ class _Operating:
         return self._state.now_us > self._message.deadline_us
 
     def _step(self) -> Sequence[Change]:
-        """Look one step further, or return the changes: judged anew, for others may have come before them."""
+        """Advance the forecast, or return the changes, recomputed because the map may have changed meanwhile."""
         if self._forecast.advance():
             return ()
         self._foreseen = True

@@ -1,13 +1,13 @@
-"""Subscriptions: a context's events in one partition pushed to clients, first the past, then what is applied.
+"""Subscriptions: a context's events in one partition, pushed to clients, first stored ones and then live ones.
 
-Rules it keeps:
+Invariants:
 
-* The ranges of a subscription join, from `Subscribe` on; what is sent has been applied here, so a majority has it.
-* Credit: at most a window is sent and not consumed, or one row that is larger. A slow subscriber costs that and holds
-  nobody up.
-* A turn spends a bounded amount on them: first on those that were caught up and have news, then on those that read the
-  past, one after the other. Both wait in line and keep their place into the next turn.
-* Nobody waits in silence: a sign of life every second, or the end of the subscription with its reason.
+* A subscription's ranges are contiguous from `Subscribe` on. Only applied events are sent, so a majority has them.
+* Backpressure: at most one window, or one larger row, is sent and not yet consumed. A slow subscriber costs only that,
+  and blocks no other.
+* A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
+  round robin. Both queues keep their order into the next turn.
+* A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
 """
 
 from collections import deque
@@ -36,7 +36,7 @@ from rewind_node.state import State
 
 MESSAGE_COST_BYTES = 512  # what a message counts beside its rows: it bounds how many small ones a window holds
 
-SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a sign of life a second
+SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a heartbeat a second
 CLIENT_SUBSCRIPTIONS_MAX = 4096  # on one connection: four for each partition of the largest cluster
 PUSH_BYTES_MAX = (
     128 * 1024
@@ -44,14 +44,14 @@ PUSH_BYTES_MAX = (
 PUSH_COST_MAX = 256 * 1024  # of reading and sending one message
 LIVE_COST_MAX = 1024 * 1024  # in one turn for those that were caught up: about 2 ms, for they read the same entries
 PAST_COST_MAX = 512 * 1024  # and for the others: about 2 ms, at 3 to 6 ms per MiB
-SIGN_INTERVAL_US = 100_000  # between messages that only tell how far a filter has seen
+SIGN_INTERVAL_US = 100_000  # between messages that only report a filter's progress
 LEADERLESS_MAX_US = 3_000_000  # longer than any election: a replica that sees no leader is cut off, another may not be
 
 
 class Subscription:
     """A subscription as this node serves it.
 
-    `through`: everything up to there was read here; `told`: the client knows that, so `told <= through`.
+    `through`: the position read so far. `told`: the position reported to the client, so `told <= through`.
     """
 
     __slots__ = (
@@ -78,7 +78,7 @@ class Subscription:
         self.context = message.context
         self.selection = selection
         self.through = self.told = message.after
-        self.queued = False  # it waits in line to be served
+        self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
         self.sign_us: int | None = None  # when the last one without rows was
@@ -93,7 +93,7 @@ class Subscription:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is sent and not consumed: then a row goes out however large it is."""
+        """Whether everything sent has been consumed. Then one row is sent, however large it is."""
         return not self._sent
 
     def tell(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
@@ -124,9 +124,9 @@ class Subscriptions:
         self._by_partition: dict[int, dict[Subscription, None]] = {}
         self._count = 0
         self._new: list[Subscription] = []  # wait until their replicas know what was committed before
-        self._live: deque[Subscription] = deque()  # were caught up, and have news
+        self._live: deque[Subscription] = deque()  # caught up, with new events
         self._past: deque[Subscription] = deque()
-        self._applied: dict[int, int] = {}  # what of each partition has been looked at
+        self._applied: dict[int, int] = {}  # the applied index of each partition at the last check
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
 
     def __len__(self) -> int:
@@ -137,10 +137,10 @@ class Subscriptions:
         """Whether any subscription can be served in the next turn."""
         return bool(self._live or self._past)
 
-    # What clients send.
+    # Client requests.
 
     def subscribe(self, client: Client, message: Subscribe) -> None:
-        """Begin a subscription, or end it at once and say why."""
+        """Start a subscription, or refuse it with the reason."""
         own = self._by_client.get(client.route, {})
         if message.subscription in own:
             raise ProtocolError(f"subscription {message.subscription} is in use on this connection")
@@ -179,7 +179,7 @@ class Subscriptions:
         return None
 
     def consumed(self, client: Client, message: Consumed) -> None:
-        """Take in that a client has consumed what it was sent, and go on where the subscription waited for that."""
+        """Handle a client's credit, and resume the subscription if it was waiting for that."""
         subscription = self._by_client.get(client.route, {}).get(message.subscription)
         if subscription is not None:
             subscription.consumed(message.through)
@@ -197,26 +197,26 @@ class Subscriptions:
         for subscription in list(self._by_client.get(route, {}).values()):
             self._remove(subscription)
 
-    # Ends.
+    # Termination.
 
     def end_partition(self, partition: int, code: Code, text: str) -> None:
-        """End all subscriptions of a partition and tell their clients, who resume elsewhere."""
+        """End all subscriptions of a partition and notify their clients, which resume at another node."""
         for subscription in list(self._by_partition.get(partition, ())):
             self._remove(subscription)
             self._say_ended(subscription.client, subscription.number, code, text)
 
     def deny(self, client: Client, text: str) -> None:
-        """Tell a client whose state is about to end that its subscriptions can go on at no other node either."""
+        """Send `ACCESS_DENIED` for a client's subscriptions, so that it does not resume them at another node."""
         for number in self._by_client.get(client.route, ()):
             self._say_ended(client, number, Code.ACCESS_DENIED, text)
 
     def end_all(self, text: str) -> None:
-        """End everything: this node stops."""
+        """End all subscriptions, because this node is shutting down."""
         for partition in list(self._by_partition):
             self.end_partition(partition, Code.NOT_READY, text)
 
     def _remove(self, subscription: Subscription) -> None:
-        subscription.ended = True  # it may still stand in line
+        subscription.ended = True  # it may still be queued
         self._count -= 1
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
@@ -235,7 +235,7 @@ class Subscriptions:
     # A turn.
 
     def push(self) -> None:
-        """Send what this turn has applied, and a bounded amount of the past; credit permitting."""
+        """Send newly applied events and a bounded amount of older ones, as far as credit allows."""
         if self._by_partition or self._live or self._past:
             self._begin()
             self._gather_news()
@@ -243,7 +243,7 @@ class Subscriptions:
             self._work_off(self._past, PAST_COST_MAX)
 
     def _begin(self) -> None:
-        """Put new subscriptions in line, once their replicas know what was committed before: that is their past."""
+        """Queue new subscriptions for catch-up, once their replicas know the commit index at their start."""
         new, self._new = self._new, []
         for subscription in new:
             replica = self._replica(subscription)
@@ -314,7 +314,7 @@ class Subscriptions:
         return replica if isinstance(replica, DataPartition) and replica.damage is None else None
 
     def _position(self, subscription: Subscription) -> int:
-        """Return the newest position of a subscription's context here, 0 at a replica that is (found to be) damaged."""
+        """Return the newest local position of a subscription's context, or 0 if the replica is corrupt."""
         replica = self._replica(subscription)
         if replica is None:
             return 0
@@ -327,7 +327,7 @@ class Subscriptions:
     # Ten times a second.
 
     def maintain(self) -> None:
-        """Send signs of life, and end what can no longer be served here."""
+        """Send heartbeats, and end the subscriptions that can no longer be served here."""
         self._watch_leaders()
         for partition in self._by_partition:
             self._listen(partition)
@@ -345,7 +345,7 @@ class Subscriptions:
 
     def _needs_sign(self, subscription: Subscription) -> bool:
         if subscription.sent_us is None:
-            return False  # its first message is under way
+            return False  # its first message is still queued
         silence_us = self._state.now_us - subscription.sent_us
         return subscription.told < subscription.through or silence_us >= SIGN_OF_LIFE_INTERVAL_US
 

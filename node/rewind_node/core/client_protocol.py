@@ -1,12 +1,12 @@
-"""The protocol between clients and a node, as the node speaks it: handshakes, routing and limits.
+"""The node's side of the client protocol: handshakes, routing and limits.
 
-A connection is its state from `Hello` on. A message without a state gets only `HelloRequired`; a malformed one ends the
-state with an error, never the node. States are found by the routing ID that ZeroMQ has drawn for a connection. One that
-a client has set itself is refused: it could be that of a connection that has just ended, and get its state.
-At a locked port a state belongs to a key as well, and the guard sees each message before its handler does.
+`Hello` creates a connection's state. A message without a state gets only `HelloRequired`; a malformed one drops the
+state with an error, and never stops the node. States are keyed by the routing ID that ZeroMQ generated for the
+connection. An ID set by the client is refused, because it could take over the state of a connection that has just
+closed. On an encrypted port a state is also bound to a key, and each message is authorized before it is handled.
 
-The state lives as long as the connection: silence proves nothing, for on a slow line a large message takes minutes, and
-all that comes after it waits.
+The state lives as long as the connection. Silence proves nothing, because on a slow link a large message takes minutes
+and blocks everything behind it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -70,7 +70,7 @@ from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 REQUEST_BYTES_MAX = 72 * 1024  # of a header: the largest has a filter of 256 types and a prefix, 257 bytes each
 CLIENTS_MAX = 4096  # connections with a state; a process of an application needs one
-SILENT_US = 2 * PING_INTERVAL_US  # who has been silent for longer is asked after, with each further interval
+SILENT_US = 2 * PING_INTERVAL_US  # a client that is silent for longer is probed once per ping interval
 SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s
 LEADER_SEARCH_US = 500_000  # a client that still asks a follower so long after its `Hello` reaches no leader
 DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
@@ -79,7 +79,7 @@ Handler = Callable[[Client, Any, Frames], None]
 
 
 class ClientProtocol:
-    """What a node does with clients' messages."""
+    """The dispatcher of client messages, and the state of each connection."""
 
     def __init__(self, state: State, subscriptions: Subscriptions) -> None:
         self._state = state
@@ -113,7 +113,7 @@ class ClientProtocol:
         return iter(self._clients.values())
 
     def received(self, route: bytes, frames: Frames, caller: Caller = ANYBODY) -> None:
-        """Take in a message of a client."""
+        """Handle a message from a client."""
         client = self._clients.get(route)
         if client is not None and client.caller.key != caller.key:
             self._forget(route)
@@ -135,7 +135,7 @@ class ClientProtocol:
             self._refuse(route, "malformed", f"{error}; the client does not follow the protocol")
 
     def gone(self, route: bytes) -> None:
-        """End a connection's state: what was sent to it did not arrive."""
+        """Drop a connection's state, because a message to it could not be delivered."""
         self._forget(route)
 
     def _forget(self, route: bytes) -> Client | None:
@@ -146,7 +146,7 @@ class ClientProtocol:
         return client
 
     def reconsider(self, *, keys_changed: bool) -> None:
-        """End what users have open whose keys or rights have ended; other connections go on as they are."""
+        """Drop the connections of users whose keys or permissions were revoked; leave the others alone."""
         state = self._state
         for client in list(self):
             if client.user is None:
@@ -157,7 +157,7 @@ class ClientProtocol:
                 self._subscriptions.deny(client, text)
                 self._refuse(client.route, "access", text)
             elif not set(user.grants) >= set(client.user.grants):
-                self._forget(client.route)  # it asks for all again, and is denied what it has lost
+                self._forget(client.route)  # it repeats its requests, and is denied what was revoked
                 state.outbox.send_to_route(client.route, HelloRequired(state.me.id))
             else:
                 client.user = user
@@ -165,15 +165,15 @@ class ClientProtocol:
                     self._guard.tell_keys(client)
 
     def expire(self) -> None:
-        """End the states of connections that are gone, and of those that have been silent for too long."""
+        """Drop the states of connections that are closed or have been silent for too long."""
         latest_us = self._state.now_us - SILENT_US
         for client in [client for client in self._clients.values() if client.heard_us < latest_us]:
             self._ask_after(client)
 
     def _ask_after(self, client: Client) -> None:
-        """Say something to a silent client: where nobody is there it cannot be sent, and the state ends by `gone`.
+        """Probe a silent client. If it has disconnected, the send fails and `gone` drops its state.
 
-        If it is there, it learns that this node is, too, and does not give the connection up.
+        If it is still connected, it learns that this node is alive, and keeps the connection.
         """
         state = self._state
         if state.now_us - client.heard_us >= SILENCE_US_MAX:
@@ -183,7 +183,7 @@ class ClientProtocol:
             state.outbox.send(client, Pong(state.clock.latest, state.now_us))
 
     def broadcast(self, message: object) -> None:
-        """Tell every client something unasked."""
+        """Send an unsolicited message to every client."""
         for client in self._clients.values():
             self._state.outbox.send(client, message)
 
@@ -266,7 +266,7 @@ class ClientProtocol:
         return not now_us <= deadline_us <= now_us + DEADLINE_AHEAD_MAX_US
 
     def _in_time(self, handler: Handler) -> Handler:
-        """Return the handler of a request that is looked at only if it arrives before its deadline."""
+        """Wrap a handler so that it rejects requests that arrive after their deadline."""
 
         def handle(client: Client, message: Any, frames: Frames) -> None:
             if self._past(message.deadline_us):
@@ -306,9 +306,9 @@ class ClientProtocol:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
 
     def _map_will_do(self, client: Client, message: FindContext) -> bool:
-        """Return whether a context is told from this node's map, though only the leader knows that it is not deleted.
+        """Return whether to answer from the local map, though only the leader knows that the context still exists.
 
-        Who cannot get at a leader must still be able to read what is here.
+        A client that cannot reach a leader must still be able to read this node's data.
         """
         state = self._state
         assert state.map is not None
@@ -439,7 +439,7 @@ class ClientProtocol:
 
 
 def _check_names(message: Read) -> None:
-    """Raise `InvalidArgumentError` where a read names what cannot be a stream or a type."""
+    """Raise `InvalidArgumentError` if a read has an invalid stream name or event type."""
     if isinstance(message, ReadStream | GetVersion):
         check_stream_name(message.stream)
     elif isinstance(message, ReadAll):

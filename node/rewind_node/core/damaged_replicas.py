@@ -1,9 +1,9 @@
-"""Where a node's damaged replicas are repaired, and the rounds that find damage before a reader does.
+"""Repair of corrupt replicas, and the background scrub that finds corruption before a reader does.
 
-Both are jobs of small slices: a damaged replica costs the sound ones a few milliseconds a second.
+Both work in small slices, so a corrupt replica costs the healthy ones a few milliseconds a second.
 
-A replica of partition 0 that cannot be repaired leads to no map any more, and the other replicas of its node, which go
-on and lead, are asked for contexts. So its node goes on reading partition 0's log, from its leader, into the map alone.
+An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
+know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,15 +19,15 @@ from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
 FETCH_REPEAT_US = 500_000
-REPAIRS_MAX = 5  # in succession, none of them followed by some time of service: another would end as they did
-SERVED_US = 3600 * 1_000_000  # in service for as long as this, a replica has been repaired
+REPAIRS_MAX = 5  # consecutive repairs without `SERVED_US` of service in between: another would fail too
+SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
 SCRUB_BYTES = 64 * 1024  # read and verified at each call, ten times a second: a day reads some 50 GB
 SCRUB_PAUSE_US = 3600 * 1_000_000  # between the end of one round over all logs and the next
 
 
 @dataclass(frozen=True, slots=True)
 class Scrub:
-    """The round's walk along the log of one replica."""
+    """The scrub's progress through the log of one replica."""
 
     replica: Replica
     check: LogCheck
@@ -35,27 +35,27 @@ class Scrub:
 
 @dataclass(slots=True)
 class History:
-    """How many repairs of a replica were begun in succession, and when the last one ended."""
+    """The number of consecutive repairs of a replica, and when the last one finished."""
 
     repairs: int = 0
     ended_us: int = 0
 
 
 class DamagedReplicas:
-    """Damaged replicas of one node, by partition, and the scrub of the others."""
+    """A node's corrupt replicas, by partition, and the scrub of the others."""
 
     def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
         self._state = state
         self._load_replica = load_replica
         self._asked_us: dict[int, int] = {}
-        self._given_up: set[int] = set()  # hopeless ones that the log has told of
+        self._given_up: set[int] = set()  # unrepairable replicas that have been logged
         self._histories: dict[int, History] = {}
         self._scrub: Scrub | None = None
         self._scrubbed: set[int] = set()
         self._scrub_us = state.now_us + SCRUB_PAUSE_US
 
     def admit(self, partition: int, reason: str) -> None:
-        """Begin to repair a replica, which is out of service by now."""
+        """Start to repair a replica that is already out of service."""
         repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason)
         history = self._histories.setdefault(partition, History())
         if self._state.now_us - history.ended_us >= SERVED_US:
@@ -66,7 +66,7 @@ class DamagedReplicas:
         self._state.log.error("a replica is damaged and under quarantine", partition=partition, reason=repair.told)
 
     def dismiss(self, partition: int) -> None:
-        """Give up a replica whose data is needed no more."""
+        """Abandon the repair of a replica whose data is no longer needed."""
         del self._state.repairs[partition], self._histories[partition]
         self._asked_us.pop(partition, None)
         self._given_up.discard(partition)
@@ -98,7 +98,7 @@ class DamagedReplicas:
             state.peers.send(link, message)
 
     def received(self, message: EntriesAre, frames: Sequence[bytes]) -> None:
-        """Take in committed entries that were asked for. Raises `ClusterError` where they do not fit."""
+        """Handle fetched committed entries. Raises `ClusterError` if they do not fit the log."""
         repair = self._state.repairs.get(message.partition)
         if repair is None or message.replica != repair.replica:
             return
@@ -111,7 +111,7 @@ class DamagedReplicas:
         cluster_map = self._state.map
         assert cluster_map is not None
         if first != cluster_map.index + 1:
-            return  # it was asked of several, and another has answered
+            return  # several nodes were asked, and another has already answered
         for data in frames:
             entry = Entry.decode(data)
             if entry.index != cluster_map.index + 1:

@@ -1,4 +1,4 @@
-"""What a node does about keys by itself: it follows its key file and the map, reports, and finds the cluster secure."""
+"""Key reload: a node follows its key file and the map, reports key usage, and marks the cluster as secure."""
 
 import msgspec
 
@@ -16,7 +16,7 @@ REPORT_INTERVAL_US = 1_000_000
 
 
 class KeyReloader:
-    """Keeps a node's connections, and what other nodes know of them, in step with its keys and the map."""
+    """Keeps a node's connections and key usage reports consistent with its keys and the map."""
 
     def __init__(self, state: State, clients: ClientProtocol) -> None:
         self._state = state
@@ -27,7 +27,7 @@ class KeyReloader:
         self._rebuffs: list[str] = []
 
     def check_start(self) -> None:
-        """Raise `UsageError` where locked ports would shut out nodes that cannot have a key."""
+        """Raise `UsageError` if encrypted ports would lock out nodes that are too old to use a key."""
         state = self._state
         if state.map is None or not state.keyring.locks_clients or state.keyring.stage is not Stage.OPEN:
             return
@@ -41,7 +41,7 @@ class KeyReloader:
             raise UsageError(f"{', '.join(old)} cannot encrypt yet: say --insecure beside --key until all are upgraded")
 
     def follow(self) -> None:
-        """Take in what has changed of users and keys, before any further message is looked at."""
+        """Apply changes of users and keys, before any further message is handled."""
         state, keyring = self._state, self._state.keyring
         access = keyring.access
         if access is None or (access.index, keyring.keys) == (self._index, self._keys):
@@ -55,7 +55,7 @@ class KeyReloader:
         self._index, self._keys, self._report_us = access.index, keyring.keys, 0
 
     def work(self) -> None:
-        """Do what is due, ten times a second."""
+        """Do the periodic work; called ten times a second."""
         state = self._state
         state.keyring.access_is_current = is_map_current(state)
         if state.keyring.rebuffs or self._rebuffs:
@@ -71,7 +71,7 @@ class KeyReloader:
             self._report()
         self._clients.administration.answer_applied()
         if state.control is not None and state.control.idle and (changes := self._secured()):
-            state.control.change(lambda: changes, lambda *_: None)  # what has not come of it is found due again
+            state.control.change(lambda: changes, lambda *_: None)  # a failed change is proposed again later
 
     def _report(self) -> None:
         state = self._state
@@ -82,7 +82,7 @@ class KeyReloader:
                 state.peers.send(link, message)
 
     def _secured(self) -> list[Change]:
-        """Return that the cluster is secure, once all its nodes listen with the key."""
+        """Return the change that marks the cluster as secure, once all its nodes listen with the key."""
         state = self._state
         assert state.map is not None
         if state.map.access.secure or state.map.level < feature_levels.KEYS:

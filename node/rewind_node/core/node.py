@@ -1,8 +1,7 @@
-"""One node's core: everything between the sockets and the disk, without either.
+"""The core of a node: everything between the sockets and the disk, without I/O.
 
-What arrives goes in as frames, with one reading of the clocks a turn; what is to be sent comes out as frames, in two
-parts: before and after the disk. The loop that carries both is `rewind_node.loop`; a simulator can be another. The
-order of a turn:
+Input arrives as frames, with one reading of the clocks per turn (loop iteration). Output leaves as frames in two parts:
+before and after the disk sync. `rewind_node.loop` or a simulator does the I/O. The order of a turn:
 
     received …, link_up/link_down …, tick → answer (answers) → flush (send) → persist (answers; commit if asked) →
     committed (send) → end_turn (answers)
@@ -54,7 +53,7 @@ REPORT_INTERVAL_US = 1_000_000
 SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
 FOUNDING_KEY = "founding"
 CLOCK_KEY = "clock"
-CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: no restart is quicker, and not every commit writes it
+CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart, and saves a write in most commits
 
 
 class Node:
@@ -77,7 +76,7 @@ class Node:
         keyring: Keyring | None = None,
         version: str = "",
     ) -> None:
-        self._kept_clock = _kept_clock(store)  # on disk: this node has stamped nothing beyond it
+        self._kept_clock = _kept_clock(store)  # on disk: an upper bound of this node's timestamps
         metrics = Metrics()
         self.state = State(
             me,
@@ -133,7 +132,7 @@ class Node:
     # The cluster.
 
     def accept_founding(self, packed: bytes) -> None:
-        """Store a founding record that was received or drawn, unless there is one."""
+        """Store a bootstrap record that was received or created, unless there already is one."""
         state = self.state
         if state.founding is not None:
             return
@@ -143,7 +142,7 @@ class Node:
         state.store.commit()
         self._enter_cluster(founding)
         state.log.info("joined a cluster", cluster=founding.cluster_id, replicas=len(state.replicas))
-        self.peer_protocol.hello_again()  # it carries the record, and who has it answers as a member to a member
+        self.peer_protocol.hello_again()  # the hello now has the record, so peers answer as to a member
 
     def _enter_cluster(self, founding: BootstrapRecord) -> None:
         state = self.state
@@ -158,10 +157,10 @@ class Node:
     def _want_links(self) -> None:
         self.state.peers.want(dialled_by(self.state))
 
-    # What arrives.
+    # Input.
 
     def set_storage_full(self, full: bool, exhausted: bool) -> None:
-        """Learn whether this node's disk space is below its reserve, and whether even that is going."""
+        """Record whether free disk space is below the reserve, and whether the reserve is running out too."""
         state = self.state
         if full != state.storage_full:
             state.storage_full = full
@@ -175,7 +174,7 @@ class Node:
                 replica.raft.storage_full = exhausted
 
     def set_crowded(self, crowded: bool) -> None:
-        """Learn whether new clients are kept out, for want of file descriptors."""
+        """Record whether new clients are refused for lack of file descriptors."""
         state = self.state
         if crowded != state.crowded:
             state.crowded = crowded
@@ -187,14 +186,14 @@ class Node:
                 state.log.warning("there are enough free file descriptors again: new clients are let in")
 
     def link_up(self, address: str) -> None:
-        """Learn that a connection that this node dialled is up."""
+        """Handle an outgoing connection that has come up."""
         link = self.state.peers.links.get(address)
         if link is not None:
             link.up = True
             self.peer_protocol.hello(link)
 
     def link_down(self, address: str) -> None:
-        """Learn that a connection that this node dialled has dropped: what was on its way is lost, perhaps the node."""
+        """Handle a dropped outgoing connection: messages in flight are lost, and the node may be down."""
         node_id = self.state.peers.down(address)
         if node_id is not None:
             self._lost(node_id, address)
@@ -212,13 +211,13 @@ class Node:
     # The turn.
 
     def begin_turn(self, now_us: int, wall_us: int) -> None:
-        """Take in what the clocks show, for the whole turn."""
+        """Record the clock readings that the whole turn uses."""
         state = self.state
         state.now_us, state.wall_us = now_us, state.clocks.read(now_us, wall_us)
 
     @property
     def deadline_us(self) -> int:
-        """When the next turn must come, whatever arrives."""
+        """The time of the next turn, even if no message arrives."""
         deadline = 0 if self.subscriptions.waiting else self._maintenance_us
         if self._sync_us is not None:
             deadline = min(deadline, self._sync_us)
@@ -227,7 +226,7 @@ class Node:
         return min((deadline, *self.replicas.deadlines.values()))
 
     def tick(self) -> None:
-        """Judge all timers, after everything that arrived has been taken in."""
+        """Fire the timers that are due, after all received messages have been handled."""
         state = self.state
         now_us = state.now_us
         deadlines = self.replicas.deadlines
@@ -235,7 +234,7 @@ class Node:
             for partition, deadline_us in deadlines.items():
                 if deadline_us <= now_us:
                     state.touch(state.replicas[partition])
-        for replica in state.touched.values():  # to which what arrived may have given another deadline
+        for replica in state.touched.values():  # received messages may have changed their deadlines
             replica.raft.tick(now_us)
         if self._maintenance_us <= now_us:
             self._maintenance_us = now_us + MAINTENANCE_INTERVAL_US
@@ -309,7 +308,7 @@ class Node:
             self.accept_founding(founding.pack())
 
     def answer(self) -> bool:
-        """Answer for what has been committed; return whether that may leave, for no new appends come first."""
+        """Queue replies to committed appends; return whether to send them now, as no new appends go first."""
         leads = gathered = False
         for replica in self.state.touched.values():
             if replica.led_term != replica.raft.led_term:
@@ -320,7 +319,7 @@ class Node:
         return leads and not gathered
 
     def flush(self) -> None:
-        """Close the turn's gathering: what may leave before the disk is queued."""
+        """Close the turn's batches, and queue the messages that can be sent before the disk sync."""
         envelopes: list[Envelope] = []
         for replica in self.state.touched.values():
             envelopes += replica.flush(self.state.wall_us)
@@ -328,7 +327,7 @@ class Node:
             self.peer_protocol.send(envelopes)
 
     def persist(self) -> bool:
-        """Put what the turn owes into the store; return whether the store must commit before `committed`."""
+        """Put the turn's writes into the store; return whether the store must commit before `committed`."""
         state = self.state
         owes = False
         for replica in state.touched.values():
@@ -348,7 +347,7 @@ class Node:
         return owes
 
     def committed(self) -> bool:
-        """Queue what had to wait for the disk, and return whether there is any: everything put before is durable."""
+        """Queue the messages that waited for the disk sync, and return whether there are any."""
         envelopes: list[Envelope] = []
         for replica in self.state.touched.values():
             if replica.owed:
@@ -358,7 +357,7 @@ class Node:
         return bool(envelopes)
 
     def end_turn(self) -> None:
-        """Do what nobody waits for, and see who needs a turn when, and who leads."""
+        """Do deferred work, update the replicas' deadlines, and detect leader changes."""
         state = self.state
         touched, state.touched = state.touched, {}
         seen, deadlines = state.leaders.seen, self.replicas.deadlines
@@ -371,7 +370,7 @@ class Node:
                 self._watch(replica)
 
     def _watch(self, replica: "Replica") -> None:
-        """See who leads a replica's partition, and tell the log and the clients if that has changed."""
+        """Log a change of a partition's leader, and notify the clients."""
         state = self.state
         change = state.leaders.watch(replica, state.node_of)
         if change is None:
@@ -399,20 +398,20 @@ class Node:
         if cluster_map.removed:
             self.peer_protocol.turn_out()
         if cluster_map.level >= feature_levels.PLACES:
-            self.state.joining = ""  # who has come this far is one of the cluster's, and gets what the others give
+            self.state.joining = ""  # this node is a member by now, and waits to be assigned replicas
         self._want_links()
         self.client_protocol.broadcast(self.client_protocol.map_message(0))
 
-    # Ending.
+    # Shutdown.
 
     def drain(self) -> None:
-        """Hand every leadership over; this node takes no new one by itself."""
+        """Transfer all leaderships away; this node no longer seeks new ones."""
         self.state.draining = True
         self.subscriptions.end_all("this node stops; ask another")
         self.replicas.hand_over()
 
     def finish(self) -> None:
-        """Store everything that has been applied, before the process ends; a damaged replica holds up no other."""
+        """Checkpoint everything applied before the process exits; a corrupt replica blocks no other."""
         for replica in self.state.replicas.values():
             if replica.damage is None:  # else its checkpoint may have ended half-way
                 replica.guard(replica.finish_checkpoint)
@@ -420,7 +419,7 @@ class Node:
 
     @property
     def handing_over(self) -> bool:
-        """Whether a leadership is on its way to another node."""
+        """Whether a leadership transfer is in progress."""
         return any(replica.raft.transferring for replica in self.state.replicas.values())
 
     @property
@@ -430,9 +429,9 @@ class Node:
 
 
 def _kept_clock(store: Store) -> int:
-    """Return what the node's clock may have shown when it last ran: its timestamps go on above that."""
+    """Return the stored upper bound of the node's clock in its last run. New timestamps are above it."""
     try:
         kept = store.node_value(CLOCK_KEY)
     except DamagedError:
-        return 0  # the logs tell nearly the same, and the next commit writes it anew
+        return 0  # the logs give nearly the same bound, and the next commit rewrites it
     return 0 if kept is None else int(U64.unpack(kept)[0])

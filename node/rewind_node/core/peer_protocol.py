@@ -1,8 +1,7 @@
-"""The protocol between nodes, as one node speaks it: handshakes, founding, Raft batches and reports.
+"""The protocol between nodes: handshakes, bootstrap, Raft batches and reports.
 
-A message either has its effect or ends the state of the connection it came on; it never ends the node. The exception is
-a node that finds, at its start, that it does not belong where it was sent: it ends with a clear error before it has
-done anything.
+A message either takes effect or drops the state of its connection; it never stops the node. The exception is a starting
+node that finds that it does not belong to the cluster: it exits with a clear error before it has done anything.
 """
 
 from collections import deque
@@ -53,13 +52,13 @@ from rewind_node.peers.peer_discovery import members_at, seeds_told
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
 from rewind_node.state import State
 
-HEADER_BYTES_MAX = 2 * 1024 * 1024  # a founding record of 1,000 nodes with 2 KB each; other messages are smaller
+HEADER_BYTES_MAX = 2 * 1024 * 1024  # a bootstrap record of 1,000 nodes with 2 KB each; others are smaller
 REFUSALS_LOGGED_MAX = 256  # remembered, so that a node that dials each second is logged once
-NAME_GRACE_US = 6_000_000  # others take this long to miss the node before it, where that one's machine has vanished
+NAME_GRACE_US = 6_000_000  # the time that peers need to detect that the name's former holder has vanished
 
 
 class PeerProtocol:
-    """What a node does with other nodes' messages."""
+    """The dispatcher of messages from other nodes."""
 
     def __init__(
         self, state: State, replicas: Replicas, arrivals: ReplicaCreation, accept_founding: Callable[[bytes], None]
@@ -89,18 +88,18 @@ class PeerProtocol:
             PeerFound: self._found,
         }
 
-    # Messages that this node starts.
+    # Outgoing messages.
 
     def hello(self, link: Link) -> None:
-        """Introduce this node to whoever answers at a link's address."""
+        """Send a hello to a link's address."""
         link.hellos += 1
         self._state.peers.send(link, self._hello_for(link))
 
     def repeat_hellos(self) -> None:
-        """Introduce this node again where nobody has answered: the hello or its answer may have been lost.
+        """Repeat the hello on links without an answer, because the hello or its answer may have been lost.
 
-        Until the map has it, it asks all: their answers say where the others are, and who leads may have moved.
-        Another cluster is asked again only at a member's address, which keeps up the claim to that member.
+        A node that is not in the map yet repeats it to all: the answers name the other nodes, and the leader may have
+        changed. Another cluster gets it again only at a member's address, which renews the claim to that member.
         """
         state = self._state
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
@@ -110,7 +109,7 @@ class PeerProtocol:
                 self.hello(link)
 
     def hello_again(self) -> None:
-        """Introduce this node anew to everyone it is connected to: what it says of itself has changed."""
+        """Send a new hello to every connected node, because its contents have changed."""
         for link in self._state.peers.links.values():
             if link.up and not link.self_link:
                 self.hello(link)
@@ -138,7 +137,7 @@ class PeerProtocol:
                 state.peers.send(link, message, *frames)
 
     def report(self, message: PeerStatus) -> None:
-        """Tell the other nodes how this one is doing."""
+        """Send this node's status report to the other nodes."""
         if self._state.founding is None:
             return
         for link in self._state.peers.carriers:
@@ -166,10 +165,10 @@ class PeerProtocol:
             self.copies.member_us,
         )
 
-    # What arrives.
+    # Incoming messages.
 
     def received(self, route: bytes, frames: Frames) -> None:
-        """Take in a message of a node that dialled us."""
+        """Handle a message on an incoming connection."""
         try:
             if not route.startswith(DRAWN_ROUTE):
                 raise ProtocolError("a connection must not set a routing ID of its own")
@@ -191,7 +190,7 @@ class PeerProtocol:
             self._state.peers.reply(route, PeerRefused("malformed", text, self._state.cluster_id))
 
     def link_received(self, address: str, frames: Frames) -> None:
-        """Take in an answer of a node that this one dialled."""
+        """Handle a reply on an outgoing connection."""
         link = self._state.peers.links.get(address)
         if link is None:
             return
@@ -210,7 +209,7 @@ class PeerProtocol:
         self.take_hello(route, message)
 
     def take_hello(self, route: bytes, message: PeerHello) -> None:
-        """Let a node in that has dialled us, or refuse it, or let it wait for the answer."""
+        """Admit or refuse a node that has dialled this one, or defer the answer."""
         state = self._state
         stranger = NodeInfo.unpack(message.node)
         plan = plan_of(message)
@@ -242,13 +241,13 @@ class PeerProtocol:
         """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
         if message.founding is None:
             return None
-        founding = _check_founding(message.founding, message.cluster_id)  # now: nobody is there to refuse it later
+        founding = _check_founding(message.founding, message.cluster_id)  # now, because it cannot be refused later
         if self._state.founding is not None or self.joining.is_invited(founding, message):
             return None
         return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
 
     def _is_news(self, peer: str, refusal: PeerRefused) -> bool:
-        """Return whether a refusal of or by a peer is not among those that were logged lately."""
+        """Return whether a refusal of or by a peer has not been logged recently."""
         key = peer, refusal.code[:CLUSTER_ID_SHOWN_MAX]
         if key in self._logged:
             return False
@@ -256,7 +255,7 @@ class PeerProtocol:
         return True
 
     def refuse(self, route: bytes, refusal: PeerRefused) -> None:
-        """Tell a node that has dialled us that it is not let in."""
+        """Send a refusal to a node that has dialled this one."""
         self._count_refusal(refusal.code)
         self._state.peers.reply(route, refusal)
 
@@ -269,7 +268,7 @@ class PeerProtocol:
             self._state.clocks.heard(node_id, wall_us, self._state.now_us, self._state.clock.latest)
 
     def turn_out(self) -> None:
-        """Hear no removed node any more: it has to knock again, and is told then. If it is this one, end."""
+        """Drop removed nodes, whose next hello is then refused. Exit if this node was removed."""
         state = self._state
         assert state.map is not None
         if state.me.id in state.map.removed:
@@ -356,7 +355,7 @@ class PeerProtocol:
             self.copies.refused(message)
 
     def _name_refused(self, why: str) -> None:
-        """End this node, unless who has its name may be itself, as it was before its disk was lost."""
+        """Exit after a grace period, because the name's holder may be this node before it lost its disk."""
         now_us = self._state.now_us
         if self._nameless_since_us is None:
             self._nameless_since_us = now_us
@@ -405,7 +404,7 @@ class PeerProtocol:
                 state.touched[partition] = replica
 
     def _is_in_map(self, node_id: str) -> bool:
-        """Return whether a node is one of the cluster's: of others nothing is kept, there is no end to them."""
+        """Return whether a node is a member. No state is kept for others, because their number is unbounded."""
         return self._state.map is not None and node_id in self._state.map.nodes
 
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
@@ -463,7 +462,7 @@ class PeerProtocol:
 
 
 def _check_founding(packed: bytes, cluster_id: str) -> BootstrapRecord:
-    """Return the founding record of a hello, or raise `ProtocolError`."""
+    """Return the bootstrap record of a hello, or raise `ProtocolError`."""
     founding = check_record(packed)
     if founding.cluster_id != cluster_id:
         raise ProtocolError("a hello's founding record names another cluster than the hello")

@@ -1,7 +1,7 @@
-"""A node's replicas: made when the cluster is founded or joined, loaded at each start, taken out for repair.
+"""A node's replicas: created at bootstrap or on joining, loaded at each start, taken out of service for repair.
 
-A replica is in service from `load` on: it takes part in turns, and `State.replicas` has it. One that meets damage
-leaves at the end of that turn, and comes back when it has been repaired.
+A replica is in service from `load` on: it takes part in turns, and is in `State.replicas`. One that finds corruption is
+taken out at the end of that turn, and returns once it is repaired.
 """
 
 from collections.abc import Iterable
@@ -32,20 +32,20 @@ from rewind_node.trackers.catch_up import Backlog
 
 
 def create_replica(store: Store, partition: int, replica: ReplicaId, membership: Membership) -> None:
-    """Put a replica without a log into the store, uncommitted there."""
+    """Put a replica without a log into the store; the caller commits."""
     store.create_partition(partition)
     keep_id(store, partition, replica)
     store.put_replica_state(partition, _first_state(replica, membership))
 
 
 def pass_on_log(store: Store, partition: int, replica: ReplicaId) -> None:
-    """Give all that a replica has stored to one of a new ID, uncommitted in the store. Its group has done with it.
+    """Reuse the data of a replica that has left its group for one with a new ID; the caller commits.
 
-    The new one is a follower that has heard earlier leaders: it keeps their term, takes no more for committed than the
-    old one did, and its leader cuts off what differs. No membership in this log names it, so it has no vote.
+    The new replica is like a follower of earlier leaders: it keeps their term, its commit index is no higher than the
+    old one's, and its leader truncates what differs. No membership in this log names it, so it has no vote.
     """
     keep_id(store, partition, replica)
-    with suppress(DamagedError):  # loading meets that, too, and has the replica replaced
+    with suppress(DamagedError):  # loading finds the corruption too, and has the replica replaced
         store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
 
 
@@ -64,7 +64,7 @@ def _first_state(replica: int, membership: Membership) -> ReplicaState:
 
 
 class Replicas:
-    """The replicas of one node as their owner."""
+    """The owner of a node's replicas."""
 
     def __init__(self, state: State, subscriptions: Subscriptions) -> None:
         self.deadlines: dict[int, int] = {}  # of each replica, as its last turn left it: only a turn changes it
@@ -75,7 +75,7 @@ class Replicas:
     # In service and out of it.
 
     def found(self, founding: BootstrapRecord) -> None:
-        """Make the replicas that a founding record places here, uncommitted in the store."""
+        """Create the replicas that a bootstrap record assigns to this node; the caller commits."""
         for partition in range(founding.partitions + 1):
             placement = founding.placement(partition)
             for replica, member in placement.members.items():
@@ -95,7 +95,7 @@ class Replicas:
         self._state.log.info("got a replica", partition=partition, replica=replica, has_log=has_log)
 
     def withdraw(self, partition: int) -> None:
-        """Take a replica out of service for good: other nodes have its data."""
+        """Take a replica out of service permanently, because other nodes have its data."""
         state, why = self._state, "this node has no replica of it any more; ask another"
         if partition in state.repairs:
             self.damaged.dismiss(partition)
@@ -115,7 +115,7 @@ class Replicas:
             self.load(partition)
 
     def load(self, partition: int) -> None:
-        """Bring the stored replica of a partition into service; damage puts it under repair instead."""
+        """Bring the stored replica of a partition into service, or start its repair if it is corrupt."""
         try:
             replica = _load(self._state, partition)
         except DamagedError as error:
@@ -129,7 +129,7 @@ class Replicas:
             self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
 
     def take_out(self, replica: Replica, damage: str) -> None:
-        """Take a replica that has met damage in this turn out of service, for repair."""
+        """Take a replica that has found corruption in this turn out of service, for repair."""
         partition = replica.partition
         del self._state.replicas[partition], self.deadlines[partition]
         self._state.backlogs.pop(partition, None)
@@ -141,14 +141,14 @@ class Replicas:
     # Other nodes.
 
     def node_connected(self, node_id: str) -> None:
-        """Learn that a connection to a node may be used from now on."""
+        """Notify the replicas that a connection to a node is usable."""
         for replica in self._state.replicas.values():
             replica.raft.forget_former_peers()
         for replica, member in self._members_on(node_id):
             self._state.touch(replica).raft.peer_connected(member, self._state.now_us)
 
     def node_dropped(self, node_id: str, *, rerouted: bool) -> None:
-        """Learn that what was on its way to a node is lost; `rerouted`: another connection to it is up."""
+        """Notify the replicas that messages in flight to a node are lost; `rerouted`: another connection is up."""
         for replica, member in self._members_on(node_id):
             raft = self._state.touch(replica).raft
             (raft.peer_rerouted if rerouted else raft.peer_dropped)(member, self._state.now_us)
@@ -159,10 +159,10 @@ class Replicas:
                 if place.node == node_id:
                     yield replica, member
 
-    # Who leads.
+    # Leadership.
 
     def campaign_first(self) -> None:
-        """Let the first leaders be those that the founding record spreads, as soon as a majority hears of it."""
+        """Campaign in the new partitions whose first leader the bootstrap record assigns to this node."""
         state = self._state
         assert state.founding is not None
         for partition, replica in state.replicas.items():
@@ -171,7 +171,7 @@ class Replicas:
                 state.touch(replica)
 
     def hand_over(self) -> None:
-        """Hand every leadership to a node that can take it."""
+        """Transfer every leadership to an eligible node."""
         state = self._state
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
         for number, replica in enumerate(led):

@@ -1,12 +1,13 @@
-"""Founding: how nodes that know nothing but the same list of seeds become one cluster, and never two.
+"""Bootstrap: how nodes that know only the same list of seeds become one cluster, and never two.
 
-The rule: the first seed in sorted order draws the founding record, but only while every seed has answered that it is
-empty and was started with the same seeds, partitions and replication factor; it makes the record durable and only then
-sends it. A node that stored a record never accepts another and passes it on. A node that is not named in the record it
-gets joins as new: it has forgotten nothing, for it has promised nothing.
+The first seed in sorted order creates the bootstrap record, but only while every seed has answered that it is empty and
+was started with the same seeds, partitions and replication factor. It makes the record durable before it sends it. A
+node that has stored a record passes it on and never accepts another. A node that the record does not name joins as new,
+which is safe because it has promised nothing.
 
-So two records need two founders. The founder is the same node as long as its data directory lives; if it is lost before
-any other seed had its record, nobody had; if after, that seed is no longer empty and nothing is founded again.
+So two records need two bootstrapping nodes. The first seed is the same node as long as its data directory exists. If
+that is lost before another seed has the record, no node has it; if later, that seed is no longer empty, which prevents
+a second bootstrap.
 
 That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
 Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
@@ -29,14 +30,14 @@ NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for
 
 
 class Bootstrapper:
-    """Decides whether this node may found, from what the seeds have answered on connections that are up now."""
+    """Decides whether this node can bootstrap, from the seeds' answers on connections that are up now."""
 
     def __init__(self, me: NodeInfo, plan: Plan) -> None:
         self._me = me
         self._plan = plan
 
     def obstacles(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
-        """Return why nothing can be founded now, a line each, and whether that is a mistake, which somebody must mend.
+        """Return the reasons against a bootstrap now, each with whether it is a mistake that an operator must fix.
 
         `own_addresses`: the seeds at which this node met itself. `answers`: by seed, those of the other nodes.
         """
@@ -71,11 +72,11 @@ class Bootstrapper:
         return {}
 
     def may_found(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
-        """Return whether this node is the first seed and nothing stands in the way."""
+        """Return whether this node is the first seed and there are no obstacles."""
         return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
 
     def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
-        """Return the founding record of a new cluster. It must be durable before anyone hears of it.
+        """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
         Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over
         failure domains without a change of that rule.
@@ -101,7 +102,7 @@ def _difference(mine: Plan, theirs: Plan) -> str:
 
 
 def claimed_twice(address: str, names: Sequence[str]) -> str:
-    """Return what to tell of nodes that advertise one address: a configuration file was copied, perhaps."""
+    """Return the message for nodes that advertise the same address, perhaps from a copied configuration file."""
     return (
         f"nodes {', '.join(sorted(names))} say that they are at one address, {address}: give each an "
         "--advertise and a --peer-advertise of its own, and start it again"
@@ -109,9 +110,9 @@ def claimed_twice(address: str, names: Sequence[str]) -> str:
 
 
 def contradiction(plan: Plan, founding: BootstrapRecord) -> str:
-    """Return why a node that is new was not meant for a cluster, or "".
+    """Return why a new node's options contradict a cluster, or "".
 
-    Only a number of partitions that is not the default was surely asked for: whoever joins need not know the cluster's.
+    Only a number of partitions other than the default counts, because a joining node need not know the cluster's.
     """
     if plan.partitions in (founding.partitions, DEFAULTS["partitions"]):
         return ""
@@ -122,7 +123,7 @@ def contradiction(plan: Plan, founding: BootstrapRecord) -> str:
 
 
 def check_record(packed: bytes) -> BootstrapRecord:
-    """Return a founding record from the network, or raise `ProtocolError`."""
+    """Validate and return a bootstrap record from the network, or raise `ProtocolError`."""
     founding = BootstrapRecord.unpack(packed)
     if not founding.cluster_id:
         raise ProtocolError("a founding record names no cluster")

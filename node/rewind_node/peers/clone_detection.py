@@ -1,34 +1,34 @@
-"""Copies of a data directory: of all processes that say that they are one node, one is heard, and the others end.
+"""Detection of cloned data directories: of all processes with the same node ID, one is accepted and the others exit.
 
-A machine that was cloned, or a directory that was copied to new hardware, runs beside the original as the same node. If
-both were heard, a vote or an acknowledgement of one would count for the other, and acknowledged events could be lost.
-So each node hears one process of every other node, its speaker:
+A cloned machine, or a directory copied to new hardware, runs beside the original as the same node. If both were
+accepted, a vote or an acknowledgement of one would count for the other, and acknowledged events could be lost. So each
+node accepts one process of every other node, its current incarnation (`Speaker`):
 
-- A node that was killed and is back is let in at once: its old process has dropped its connections. Where the speaker
-  is still connected it is asked, and the new one waits for the answer. If the speaker answers, both live, and the new
-  one is refused. If the connection drops, the new one is let in, and nothing more is heard of the old one's routes.
-- Of two that live the elder stays: the one that is a member for longer, by its own monotonic clock, for the wall clocks
-  of copied machines are often wrong. A process is a member once a node of its cluster has welcomed it, or where there
-  is no other node, a while after its start. So all nodes decide alike, and a copy that comes back each second, and is
-  first at a node that has just started, does not stay there: that node meets the elder on its own link, and turns to
-  it. Where both became members within a second, what they drew at their starts decides.
-- A hello is no sign of life: it may have been on its way since before its node was restarted. So an elder that says
-  hello is told the speaker's nonce, and is heard when it repeats that.
-- Who is refused for an elder ends, and so does who is no member and is refused. A member that is refused for a younger
-  one stays.
-- Two processes of one node that meet decide by the same rule; before either is a member, chance does.
+- A node that was killed and restarted is admitted at once, because its old process has dropped its connections. If the
+  incarnation is still connected, it is probed while the new process waits. If it answers, both are alive and the new
+  one is refused. If the connection drops, the new one is admitted and the old one's routes are ignored.
+- Of two live processes the older stays: the one that has been a member for longer by its own monotonic clock, because
+  the wall clocks of cloned machines are often wrong. A process is a member once a node of its cluster has welcomed it
+  or, if there is no other node, shortly after its start. So all nodes decide alike. A clone that restarts every second
+  and reaches a freshly started node first does not stay: that node meets the older process on its own link, and
+  switches to it. If both became members within a second, their random nonces decide.
+- A hello does not prove liveness, because it may have been in flight since before its node restarted. So an older
+  process that sends a hello gets the incarnation's nonce, and is accepted when it echoes it.
+- A refused process exits if the other is older, or if it is not a member itself. A member that is refused in favour of
+  a younger process stays.
+- Two processes of one node that meet decide by the same rule, or by their nonces if neither is a member yet.
 
-A process that ends for one that is an elder beyond doubt notes that in its data directory, which is out of date for
-good: it ends at each further start, for it could get in while the elder is away, and what that one has acknowledged
-would be forgotten. The eldest has noted nothing, so there is always one that can go on. Only people know better, where
-a copy was tried out while the original was away: `lift_note` is for them. A node without others notes nothing, since
-what it has acknowledged is nowhere else.
+A process that exits for a clearly older one marks its data directory as permanently stale. It then exits at every
+start, because it could be admitted while the older one is down, and lose what that one has acknowledged. The oldest
+process is never marked, so one can always continue. If a clone was tried out while the original was down, only the
+operator knows which is right, and `lift_note` clears the mark. A sole node is never marked, because what it has
+acknowledged exists nowhere else.
 
-With one node the copy finds the original among its seeds, or never meets it. With two, three and five each other node
-decides, and all alike; no majority is needed, so that none of them has to be reached. What cannot be told from a node
-that has moved is a copy that starts for the first time while the original is away: the copy stays, and the original
-ends when it is back. Nodes of the first release ask nobody, and do not tell since when they are members: of two
-processes of which one is such a node newer nodes hear the one that they heard first.
+In a cluster of one, the clone finds the original among its seeds, or never meets it. In larger clusters each other node
+decides on its own, and all alike, so no majority has to be reachable. A clone that first starts while the original is
+down is indistinguishable from a moved node: the clone stays, and the original exits when it returns. Nodes of 0.1.0
+neither probe nor report how long they have been members: if one of two processes is such a node, newer nodes keep the
+one that they met first.
 """
 
 from collections.abc import Callable
@@ -45,26 +45,26 @@ from rewind_node.storage.store import Store
 
 COPY_KEY = "copy"  # in the store: why this data directory must not be used any more
 LONE_US = 3_000_000  # after its start a node without others is a member: by then it has met an original at its seeds
-APART_US = 1_000_000  # far more than a message takes: who is told for how long another is a member hears it late
-QUESTIONS_MAX = 64  # at one link: who waits for an answer says hello each second, and there may be several copies
+APART_US = 1_000_000  # far more than a message's delay, by which a reported `member_us` is out of date
+QUESTIONS_MAX = 64  # per link: a waiting process sends a hello each second, and there may be several clones
 
 
 class Claim(Protocol):
-    """What a process says of itself, and others of it: see `PeerHello`."""
+    """A process's nonce and membership age, as it or another node reports them: see `PeerHello`."""
 
     @property
     def nonce(self) -> bytes:
-        """What it drew at its start."""
+        """The random bytes that it generated at its start."""
         ...
 
     @property
     def member_us(self) -> int | None:
-        """For how long it has been a member, 0 if it is none; None of a node of the first release."""
+        """How long it has been a member: 0 if it is none, None for a node of 0.1.0."""
         ...
 
 
 def is_elder(one: Claim, other: Claim) -> bool:
-    """Return whether a process is a member, and for longer than another. Of two members that tell it is always one."""
+    """Return whether a process has been a member for longer than another. Two members with known ages never tie."""
     if not one.member_us or other.member_us is None:
         return False
     if other.member_us == 0 or abs(one.member_us - other.member_us) >= APART_US:
@@ -73,38 +73,38 @@ def is_elder(one: Claim, other: Claim) -> bool:
 
 
 def is_far_elder(one: Claim, other: Claim) -> bool:
-    """Return whether a process is elder than another beyond doubt."""
+    """Return whether a process is clearly older than another."""
     return is_elder(one, other) and (one.member_us or 0) - (other.member_us or 0) >= APART_US
 
 
 def lift_note(store: Store) -> None:
-    """Let a data directory be used again that was noted to be a copy."""
+    """Clear the mark that a data directory is a clone, so that it can be used again."""
     store.put_node_value(COPY_KEY, b"")
     store.commit()
 
 
 class Introductions(Protocol):
-    """What is said between nodes of who they are."""
+    """The handshake operations that clone detection needs."""
 
     def hello(self, link: Link) -> None:
-        """Introduce this node to whoever answers at a link's address."""
+        """Send a hello to a link's address."""
         ...
 
     def hello_again(self) -> None:
-        """Introduce this node anew to everyone it is connected to."""
+        """Send a new hello to every connected node."""
         ...
 
     def take_hello(self, route: bytes, message: PeerHello) -> None:
-        """Let a node in that has dialled us, or refuse it."""
+        """Admit or refuse a node that has dialled this one."""
         ...
 
     def refuse(self, route: bytes, refusal: PeerRefused) -> None:
-        """Tell a node that has dialled us that it is not let in."""
+        """Send a refusal to a node that has dialled this one."""
         ...
 
 
 class CloneDetector:
-    """Which process is heard as each node, and whether this one is a copy itself."""
+    """Decides which process is accepted as each node, and whether this process is itself a clone."""
 
     def __init__(self, state: State, introductions: Introductions) -> None:
         self._state = state
@@ -124,7 +124,7 @@ class CloneDetector:
         return 0 if self._joined_us is None else max(1, self._state.now_us - self._joined_us)
 
     def joined(self) -> None:
-        """Take in that this process is a member of its cluster."""
+        """Record that this process is a member of its cluster."""
         if self._joined_us is None and self._state.founding is not None:
             self._joined_us = self._state.now_us
             self._introductions.hello_again()
@@ -139,12 +139,12 @@ class CloneDetector:
         return self._state.map is not None and self._state.map.nodes.keys() == {self._state.me.id}
 
     def refused(self, message: PeerRefused) -> None:
-        """Take in that a node hears another process in place of this one; end, unless this one is the elder."""
+        """Handle a refusal in favour of another process: exit, unless this one is older."""
         if message.nonce != self.nonce and not is_elder(self, message):
             self._end(message.text, for_good=is_far_elder(message, self))
 
     def meet(self, other: NodeInfo, claim: Claim) -> PeerRefused:
-        """Take in that another process runs on a copy of this one's data: end, or return what to tell it."""
+        """Handle another process with this node's ID: exit, or return the refusal to send it."""
         state = self._state
         by_chance = self.member_us == claim.member_us == 0 and claim.nonce < self.nonce
         if is_elder(claim, self) or by_chance:
@@ -153,11 +153,11 @@ class CloneDetector:
         return self._refusal(state.me, other, self)
 
     def _refusal(self, original: NodeInfo, copy: NodeInfo, claim: Claim) -> PeerRefused:
-        """Return what to tell a copy: `claim` is the original's."""
+        """Return the refusal for a clone; `claim` is the original's."""
         return PeerRefused("copy", _complaint(original, copy), self._state.cluster_id, claim.member_us, claim.nonce)
 
     def welcomed_by_copy(self, other: NodeInfo, cluster_id: str) -> None:
-        """End beside another process on the same data: one of the first release, which refuses no copy and stays."""
+        """Exit, unless already a member, for a 0.1.0 process with this ID: that one refuses no clone, and stays."""
         if self.member_us == 0:
             self._end(_complaint(other, self._state.me), for_good=cluster_id != "")
 
@@ -170,7 +170,7 @@ class CloneDetector:
     # Other nodes' processes.
 
     def may_speak(self, route: bytes, message: PeerHello, stranger: NodeInfo) -> bool:
-        """Return whether a process may be heard as the node that it says it is; else it is answered later."""
+        """Return whether a process is accepted as the node that it claims to be; otherwise it is answered later."""
         speaker = self._state.peers.speakers.get(stranger.id)
         if speaker is None or speaker.nonce == message.nonce:
             return True
@@ -188,7 +188,7 @@ class CloneDetector:
     def _judge(
         self, route: bytes, message: PeerHello, stranger: NodeInfo, speaker: Speaker, answer: PeerWelcome | None
     ) -> None:
-        """Decide between a process and the speaker if that has answered, else look at the hello anew."""
+        """Decide between a process and the current incarnation if that answered; otherwise retry the hello."""
         if answer is None or answer.nonce != speaker.nonce:
             self._introductions.take_hello(route, message)
             return
@@ -210,7 +210,7 @@ class CloneDetector:
         )
 
     def answered(self, link: Link, message: PeerWelcome) -> None:
-        """Take in a welcome: it may be the answer to questions, or come from an elder than the one that is heard."""
+        """Handle a welcome, which may answer probes, or come from a process older than the accepted one."""
         due = [question for question in link.questions if question.hello <= link.welcomes]
         link.questions = [question for question in link.questions if question.hello > link.welcomes]
         for question in due:
@@ -219,7 +219,7 @@ class CloneDetector:
             self._ask(link, partial(self._turn_to, link.node, message.nonce))
 
     def dropped(self, link: Link) -> None:
-        """Take in that a link has dropped: its questions are not answered any more."""
+        """Fail the pending probes of a link that has dropped."""
         questions, link.questions = link.questions, []
         for question in questions:
             question.then(None)
@@ -232,14 +232,14 @@ class CloneDetector:
         return is_elder(message, replace(speaker, member_us=speaker.member_us and speaker.member_us + heard_ago_us))
 
     def _turn_to(self, other: NodeInfo, nonce: bytes, answer: PeerWelcome | None) -> None:
-        """Hear the elder from now on, which has answered once more and so lives, and refuse the other."""
+        """Switch to the older process if its second answer has proved it alive, and refuse the other."""
         state = self._state
         if answer is None or answer.nonce != nonce or not self._is_elder_than_speaker(other, answer):
             return
         self._hear_elder(other, answer, state.peers.speakers[other.id].node)
 
     def _hear_elder(self, elder: NodeInfo, claim: Claim, younger: NodeInfo) -> None:
-        """Hear a process from now on in place of the one before, and refuse that."""
+        """Accept the older process in place of the younger, and refuse the younger."""
         state = self._state
         self._warn(younger, elder)
         for route in state.peers.hear(Speaker(claim.nonce, elder, claim.member_us, state.now_us)):

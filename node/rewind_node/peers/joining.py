@@ -65,7 +65,7 @@ class Joining:
 
 
 def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
-    """Return why a node that has dialled this one is refused, None if it is let in."""
+    """Return why a node that has dialled this one is refused, or None if it is admitted."""
     if state.map is not None and stranger.id in state.map.removed:
         return PeerRefused("removed", REMOVED, state.cluster_id)
     return (
@@ -76,7 +76,7 @@ def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> P
 
 
 def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
-    """Refuse a new node that would stop at a record of partition 0, and then be waited for by all that moves."""
+    """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move."""
     if state.map is None or stranger.level >= state.map.level or stranger.id in state.map.nodes:
         return None
     text = f"the cluster has level {state.map.level}, and this node's program only {stranger.level}: upgrade it"
@@ -88,7 +88,7 @@ def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRe
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
     is_ours = state.founding is not None and message.cluster_id == state.cluster_id
     if is_ours and stranger.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
-        return None  # it may have got the name while this node was away, and be the leader that would tell of that
+        return None  # it may have got the name while this node was down, and be the leader that would report it
     up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
     namesakes = (other for other in (state.me, *up) if other.name == stranger.name)
     holder = next((other for other in namesakes if state.map is None or state.map.keeps_name(other)), None)
@@ -99,7 +99,7 @@ def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRe
 
 
 def _asks_for_others(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
-    """Return why a node that is new to the cluster is not let in: it was meant for another one, or None."""
+    """Return the refusal for a new node whose options were meant for another cluster, or None."""
     known = state.map is not None and stranger.id in state.map.nodes
     if state.founding is None or message.cluster_id or known:
         return None

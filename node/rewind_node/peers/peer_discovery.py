@@ -1,13 +1,13 @@
-"""Where the other nodes are: which addresses this node dials, and what partition 0's leader writes into the map.
+"""Peer discovery: the addresses that this node dials, and those that partition 0's leader writes into the map.
 
-A node may come back under another address while the others know the old one. It dials them, for it knows theirs; who is
-told its new address dials that, and tells those who may look for it still (`PeerStatus.moved`). So all find each other
-as long as one node knows where each other is, from the map or as a seed. Where no one does, it takes new seeds.
-A member that reaches all others stops dialling seeds that lead to none of them: those may be removed nodes.
+A node may return under a new address while the others know only the old one. It dials them; each node that learns the
+new address dials it, and passes it on to the others (`PeerStatus.moved`). So all nodes find each other as long as one
+knows where each other is, from the map or as a seed. Otherwise new seeds are needed. A member that reaches all others
+stops dialling seeds that lead to none of them, because those may be removed nodes.
 
-The leader of partition 0 logs what a node says of itself on a connection that is up now, and its own record as well.
-Nothing older counts: a node that has moved twice, or back, is where it last was. Of a node that the map does not have
-the leader goes by its hello.
+The leader of partition 0 logs its own record, and what each node reports about itself on a connection that is up now.
+Older reports are ignored, so a node that has moved twice, or back, keeps its latest address. For a node that is not in
+the map the leader uses its hello.
 """
 
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def dialled_by(state: State) -> set[str]:
     known = state.map.nodes
     addresses = _seeds_needed(state)
     addresses |= {info.peer_address for info in known.values() if info.id != state.me.id}
-    # Who leads partition 0 may have come while this node was away: it must be answered before the map can tell of it.
+    # Partition 0's leader may have joined while this node was down, and needs replies before the map names it.
     leading = state.control.senders.values() if state.control is not None else ()
     addresses |= {
         speaker.node.peer_address
@@ -62,14 +62,14 @@ def members_at(state: State, address: str) -> list[NodeInfo]:
 
 
 def _told_by_members(state: State) -> set[str]:
-    """Return where those are that came after the founding: this node has not read of them, and one of them may lead."""
+    """Return the addresses of nodes that joined after bootstrap: this node does not know them, and one may lead."""
     told = [link.seed for link in state.peers.links.values() if link.seed is not None]
     members = [seed.plan.seeds for seed in told if seed.cluster_id == state.cluster_id]
     return {address for seeds in members for address in seeds if ADDRESS.match(address)}
 
 
 def seeds_told(state: State) -> list[str]:
-    """Return the seeds that a node names to one that dialled it: a member adds those that came after the founding."""
+    """Return the seeds to send to a node that dialled this one; a member adds those that joined after bootstrap."""
     if state.map is None:
         return list(state.plan.seeds)
     return [*state.plan.seeds, *(state.map.nodes[node].peer_address for node in state.map.joined)]
@@ -93,9 +93,9 @@ def _connected(state: State) -> Iterator[NodeInfo]:
 
 
 def unlogged(state: State) -> list[NodeInfo]:
-    """Return the nodes that are otherwise than the map says, or missing there; a name that another one has is not.
+    """Return the nodes whose record in the map is outdated or missing, except those whose name is taken.
 
-    From level 2 on a new node may come under the name of one that is silent, to take over its places.
+    From feature level 2 on, a new node can take the name of an unresponsive one, and with it its partitions.
     """
     assert state.map is not None
     known = state.map.nodes
@@ -116,7 +116,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     return (
         state.map.level >= feature_levels.PLACES
         and info.id not in known
-        and state.me.id not in holders  # which has never heard itself
+        and state.me.id not in holders  # a node never hears itself, so it would count as unresponsive
         and speaker is not None
         and state.now_us - speaker.reported_us < ALIVE_US  # it may have lost its disk once more, and be gone for ever
         and len(state.silences.of(holders, state.now_us)) == len(holders)

@@ -1,1 +1,1 @@
-"""Where replicas should be: what a node tells of its own, what the controller decides, and how a group follows."""
+"""Replica placement: a node's reports, the controller's decisions, and the reconfiguration of Raft groups."""

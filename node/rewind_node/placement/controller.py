@@ -1,7 +1,7 @@
-"""The controller: what the leader of partition 0 writes into the map by itself, one entry at a time.
+"""The controller: the changes that the leader of partition 0 makes to the map on its own, one entry at a time.
 
-It has no plan in memory. Each entry follows from the map and from who answers, so another leader goes on from wherever
-this one stopped; only silences, and the time for which all has been well, are counted anew.
+It keeps no plan in memory. Each entry follows from the map and from which nodes respond, so a new leader continues
+where the last one stopped. Only the failure detector and the timer of cluster health restart.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,15 +24,15 @@ from rewind_node.state import State
 from rewind_node.trackers.failure_detector import SILENT_US, VOTE_SILENCE_US
 
 PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds where there are a thousand partitions
-RISE_AFTER_US = 600_000_000  # of all being well: time to see whether the last upgrade was a good idea
+RISE_AFTER_US = 600_000_000  # of continuous health: time to decide on a rollback of the last upgrade
 
 
 class Controller:
-    """What partition 0's leader does ten times a second."""
+    """The work of partition 0's leader, done ten times a second."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._term = 0  # in which this node controls, 0 while it does not
+        self._term = 0  # the term in which this node is the controller, otherwise 0
         self._plan_us = 0
         self._planned_index = 0
         self._well_since_us = 0
@@ -48,14 +48,14 @@ class Controller:
             self._term = control.led_term
             self._well_since_us = self._plan_us = state.now_us
             state.silences.begin(state.now_us)
-        control.learn_nodes(unlogged(state))  # not before silences are counted anew: a name goes by them
+        control.learn_nodes(unlogged(state))  # after the failure detector's reset, on which name takeover depends
         if not control.idle or self._follow_nodes(control):
             return
         if changes := self._due():
             control.change(lambda: changes, _nobody)  # still in this turn, so that nothing is applied before
 
     def _follow_nodes(self, control: ControlPartition) -> bool:
-        """Give each node a replica of partition 0, and votes to those that answer and stay; say if one was due."""
+        """Give each node a replica of partition 0, and votes to responsive ones that stay; return whether busy."""
         state = self._state
         if not may_change(control, state.now_us):
             return True
@@ -79,7 +79,7 @@ class Controller:
         return self._settled() or self._planned()
 
     def _settled(self) -> list[Change]:
-        """Return that groups are where they should be, by the word of their leaders."""
+        """Return a `Settled` record for each group whose leader reports that it has reached its placement."""
         state = self._state
         assert state.map is not None
         moving = {partition: state.map.placement(partition).index for partition in state.map.moving}
@@ -99,7 +99,7 @@ class Controller:
         return next_changes(current_situation(state))
 
     def _rise(self) -> list[Change]:
-        """Return the rise to a new level, some time after the last upgrade, if all has been well since."""
+        """Return the feature level increase, once the cluster has been healthy for a while after the last upgrade."""
         state = self._state
         assert state.map is not None
         possible = state.map.possible_level()
@@ -110,9 +110,9 @@ class Controller:
         return [FeatureLevelChange(possible)]
 
     def _is_well(self) -> bool:
-        """Return whether all nodes answer, and none has a damaged replica.
+        """Return whether all nodes are up and none has a corrupt replica.
 
-        A data partition's replica that cannot be repaired does not count: it is replaced only once the level has risen.
+        An unrepairable data replica does not count, because it is replaced only after the feature level has increased.
         """
         state = self._state
         assert state.map is not None
@@ -124,15 +124,15 @@ class Controller:
 
 
 def _nobody(_code: Code, _text: str) -> None:
-    """Tell nobody: what has not come of it is found due again."""
+    """Ignore the result, because a failed change is proposed again later."""
 
 
 def current_situation(state: State) -> Situation:
     """Return the situation of the cluster as this node knows it, for `next_changes`, `changes_for` and `obstacles`.
 
-    The leader of partition 0 decides by it. Any other node may show what follows from it: it knows the same map and the
-    same reports, but may have counted silences for longer. It is made anew at each call, in some 10 us a partition, and
-    reads neither disk nor network. There must be a map: `state.map` is none before the node belongs to a cluster.
+    The leader of partition 0 decides by it. Other nodes can display its consequences: they have the same map and
+    reports, but their failure detectors may have run for longer. Each call rebuilds it, in about 10 us per partition,
+    without I/O. `state.map` must be set, which it is once the node belongs to a cluster.
     """
     assert state.map is not None
     others = [node for node in state.map.nodes if node != state.me.id]
@@ -163,13 +163,13 @@ def current_situation(state: State) -> Situation:
 
 
 def _cuts(state: State) -> set[tuple[str, str]]:
-    """Return the pairs of nodes that are both heard here, but not by each other."""
+    """Return the pairs of nodes that this node can reach, but that cannot reach each other."""
     heard = state.peers.current_reports(state.now_us)
     return {(one, other) for one in heard for other in state.peers.cut_off_from(one) if one < other and other in heard}
 
 
 def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
-    """Yield the replicas that have the log but for its last entries, by the word of their leaders."""
+    """Yield the replicas that their leaders report as caught up, except for the last few entries."""
     assert state.map is not None
     for partition, replica in state.replicas.items():
         if replica.leading:

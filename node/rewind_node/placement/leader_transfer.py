@@ -1,17 +1,14 @@
 """Leadership transfer: the choice of a target, and the balancing of leaders over the nodes.
 
-Who leads instead of a leader that stops, rests, has no disk space or loses its vote.
+A leader transfers leadership when it shuts down, is drained, runs out of disk space or stops being a voter. A transfer
+ends its term, whether or not the target is elected. So the target must reach enough voters to win, and should reach all
+that the leader does.
 
-A hand-over ends the leader's term, whether or not its heir is elected. So an heir must hear enough voters to win, and
-should hear all that the leader does.
+The first node of a partition's placement is its preferred leader. Partitions that were never reassigned keep the
+bootstrap order, evened out over the nodes; every node computes the same result, at any feature level.
 
-Who should lead each partition, and giving the lead to them, so that each node leads as many as the next.
-
-The first node of a partition's place should lead. Where nobody has placed anything, the founding's order holds, dealt
-out evenly: each node comes to the same by itself, whatever its cluster's level.
-
-Another leader hands over once that node has been connected and caught up for a while: one just back has enough to do.
-Partition 0 goes to a voter of its own that leads fewer of the others, so that leads are even with it, too.
+Leadership returns to the preferred leader once that has been connected and caught up for a while, because a node that
+has just restarted is busy. Partition 0 goes to one of its voters that leads fewer data partitions.
 """
 
 from collections import Counter
@@ -36,12 +33,12 @@ from rewind_node.placement.replica_progress import (
 from rewind_node.placement.reporting import unheard_nodes
 from rewind_node.state import State
 
-STEADY_US = 60_000_000  # connected and caught up: then a node is back for good
-INTERVAL_US = 1_000_000  # between two hand-overs of a node: each costs its partition some 10 ms
+STEADY_US = 60_000_000  # a node that is connected and caught up for this long counts as stable
+INTERVAL_US = 1_000_000  # between two transfers by a node: each stalls its partition for about 10 ms
 
 
 def keeps_leads(state: State, node: str) -> bool:
-    """Return whether another node is up, and would not hand a lead on at once: as one that is full, or rests, does."""
+    """Return whether another node is up and would keep a leadership, which a full or inactive node would not."""
     is_active = state.map is None or state.map.state(node) is NodeState.ACTIVE
     return is_active and state.peers.is_up(node) and node not in state.peers.full
 
@@ -56,10 +53,10 @@ def _may_inherit(state: State, raft: Raft, voter: ReplicaId) -> bool:
 
 
 def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
-    """Return a voter that may inherit, is as far along as any, and hears the most replicas, or None.
+    """Return an eligible transfer target that is as caught up as any and reaches the most replicas, or None.
 
-    Who lacks the latest entries only because nobody has sent them yet will do as well. Where there are several,
-    `number` chooses: a node that counts does not leave all that it led to the same one.
+    A voter that lacks the latest entries only because they have not been sent yet counts as caught up. `number` breaks
+    ties, so that a caller that increments it spreads its leaderships over several nodes.
     """
     able = []
     for voter in sorted(answering_replicas(state, raft).intersection(raft.membership.voters)):
@@ -77,25 +74,25 @@ def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
 
 
 def rank_heirs(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[ReplicaId]:
-    """Return those that may inherit: first who has the log, then who hears the most replicas, then as wished."""
+    """Return the eligible transfer targets: caught-up ones first, then by replicas reached, then in the given order."""
     complete = complete_replicas(state, raft)
     able = [heir for heir in wished if _may_inherit(state, raft, heir)]
     return sorted(able, key=lambda heir: (heir not in complete, len(unheard_by(state, raft, heir))))
 
 
 class LeaderBalancer:
-    """Who should lead each partition, and since when each other node could."""
+    """The preferred leader of each partition, and since when each other node has been able to lead it."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._index = -1  # of the map that the order was made from
-        self._order: dict[int, tuple[str, ...]] = {}  # nodes that may lead, who should first
+        self._order: dict[int, tuple[str, ...]] = {}  # eligible nodes, the preferred leader first
         self._even = False
         self._able_us: dict[tuple[int, str], int] = {}  # by partition and node
         self._next_us = 0
 
     def work(self) -> None:
-        """Deal out leads, a step at a time, and once a second hand one over that belongs to another node."""
+        """Compute preferred leaders step by step, then transfer at most one leadership a second."""
         state = self._state
         if state.map is None or state.now_us < self._next_us:
             return
@@ -116,7 +113,7 @@ class LeaderBalancer:
             placement = cluster_map.placement(partition)
             able = tuple(node for node in placement.nodes if cluster_map.state(node) is NodeState.ACTIVE)
             if able:
-                order[partition] = able[:1] if placement.index else able  # who was placed, was placed in that order
+                order[partition] = able[:1] if placement.index else able  # an explicit placement names its leader first
         if {partition: set(nodes) for partition, nodes in order.items()} != {
             partition: set(nodes) for partition, nodes in self._order.items()
         }:
@@ -132,7 +129,7 @@ class LeaderBalancer:
         self._even = not hand_overs
 
     def _look(self) -> None:
-        """Hand over the first partition that another node should lead and has been able to for long enough."""
+        """Transfer the first partition whose preferred leader is another node that has been stable long enough."""
         state = self._state
         led = {
             partition: replica
@@ -152,10 +149,10 @@ class LeaderBalancer:
                 return
 
     def _first_of_control(self) -> str:
-        """Return who should lead partition 0, which this node does.
+        """Return the preferred leader of partition 0, which this node leads now.
 
-        It stays here while anything moves or a node is silent: a new controller would count silences anew. It goes only
-        to one that hears all nodes: another would give up those that it is cut off from.
+        Leadership stays here while replicas move or a node is unresponsive, because a new controller would reset the
+        failure detector. The target must reach all nodes, or it would replace those that it cannot reach.
         """
         state, cluster_map = self._state, self._state.map
         assert cluster_map is not None

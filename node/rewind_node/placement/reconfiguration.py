@@ -1,7 +1,7 @@
-"""What the leader of a data partition does so that its group's members become those that its place names.
+"""Reconfiguration: the membership changes by which a data partition's leader brings its group to its placement.
 
-Each step is a function of the log, the map and who is ready, so that any leader goes on from wherever the one before it
-stopped. A leader whose map is older than the place that its log obeys does nothing.
+Each step depends only on the log, the map and which replicas are ready, so a new leader continues where the last one
+stopped. A leader does nothing while its map is older than the placement that its log follows.
 """
 
 from collections.abc import Collection, Sequence
@@ -18,7 +18,7 @@ from rewind_node.state import State
 
 
 def follow_places(state: State) -> None:
-    """Take the next step in each group that is led from here and not yet where it should be."""
+    """Take the next step in each group that this node leads and that has not reached its placement."""
     state.reached.clear()
     if state.map is None or state.map.level < feature_levels.PLACES:
         return
@@ -29,9 +29,9 @@ def follow_places(state: State) -> None:
 
 
 def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> None:
-    """Take the next step at once where a joint membership is committed: while it lasts, appends need more voters.
+    """Leave joint consensus as soon as it is committed, because appends need more voters while it lasts.
 
-    `seen`: the partitions that move, each with the term and the membership at which that was last tried.
+    `seen`: the moving partitions, each with the term and the membership index of the last attempt.
     """
     for partition, tried in seen.items():
         replica = state.touched.get(partition)
@@ -54,10 +54,10 @@ def _follow_place(state: State, replica: Replica) -> None:
 
 
 def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
-    """Propose a membership; a leader whose vote it takes away hands over first, to the first heir that is able.
+    """Propose a membership. A leader that would lose its vote first transfers leadership to the best of `heirs`.
 
-    Where none is, it steps down when the change is committed. So does one that is elected again after it has handed
-    over: that would only fail once more. Returns False where the step has to wait.
+    If none is eligible, it steps down when the change commits. So does a leader that is re-elected after a transfer,
+    because another transfer would fail too. Returns False if the step has to wait.
     """
     raft = replica.raft
     if is_too_bold(state, raft, change):

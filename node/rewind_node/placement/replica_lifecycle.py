@@ -1,9 +1,8 @@
 """Replica creation and deletion on this node, and the replica IDs that it has used.
 
-The highest replica ID that a node has ever had of each partition, kept on disk for as long as the node lives.
-
-A replica's ID belongs to one log on one disk: one that began again under an ID of before would have forgotten what it
-promised. The map can be older than the disk, for it is read anew after a repair, so it does not decide this alone.
+The node stores the highest replica ID that it has ever had for each partition. An ID belongs to one log on one disk: a
+replica that started empty under an old ID would have forgotten its votes and acknowledgements. The map alone cannot
+prevent that, because it is replayed after a repair and so can be older than the disk.
 """
 
 from collections.abc import Callable
@@ -19,19 +18,19 @@ from rewind_node.state import State
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
-GRACE_US = 30_000_000  # should people find that something goes wrong, they can stop this node before its data goes
+GRACE_US = 30_000_000  # before deletion, so that an operator who sees a problem can still stop this node
 LOOK_INTERVAL_US = 1_000_000
 SLICE_BYTES = 256 * 1024  # deleted and committed at once: the pages that LMDB frees meanwhile fit one page of its list
 
 
 def keep_id(store: Store, partition: int, replica: int) -> None:
-    """Keep a replica's ID, in the commit that makes the replica or begins to delete it."""
+    """Record a replica's ID, in the commit that creates the replica or starts to delete it."""
     if replica > highest_id(store, partition):
         store.put_node_value(_key(partition), U64.pack(replica))
 
 
 def highest_id(store: Store, partition: int) -> int:
-    """Return the highest ID that was kept, 0 for none; one that cannot be read any more may have been any."""
+    """Return the highest recorded ID: 0 for none, and the maximum if the record is corrupt."""
     try:
         kept = store.node_value(_key(partition))
     except DamagedError:
@@ -55,26 +54,26 @@ def _key(partition: int) -> str:
 
 
 class ReplicaDeletion:
-    """Deleting the replicas that the cluster needs here no more.
+    """The deletion of replicas that the cluster no longer needs on this node.
 
-    A replica is out of service as soon as the map says that its group has settled without it, for nobody tells it
-    anything any more. Its data goes some time later: one replica at a time, in slices, from this one place. Until then
-    it can be taken back for the next replica of its partition, unless it was damaged.
+    A replica goes out of service as soon as the map shows that its group has converged without it, because it gets no
+    more messages. Its data is deleted later, only by this class, one replica at a time and in slices. Until then the
+    partition's next replica can reuse the data, unless it is corrupt.
     """
 
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
         self._state = state
         self._withdraw = withdraw
-        # Those out of service, and when their data goes: at once where that had begun before the last start.
+        # Replicas out of service, and when to delete them: at once if deletion began before the last start.
         self._going = dict.fromkeys(state.store.half_dropped_partitions(), state.now_us)
-        self._whole: set[int] = set()  # those of them that were sound, and of which nothing is deleted yet
-        self._stuck: set[int] = set()  # what is left of them cannot be deleted
+        self._whole: set[int] = set()  # those that are intact: not corrupt, and nothing deleted yet
+        self._stuck: set[int] = set()  # those whose remains cannot be deleted
         self._look_us = 0
 
     def make_way(self, partition: int) -> bool:
-        """Return whether anything of a partition is in the way of another replica; it goes at once if it may.
+        """Return whether old data of a partition blocks a new replica, and delete it without delay if allowed.
 
-        A sound replica that is needed no more is in nobody's way: what it has stored is left to the caller.
+        An intact replica that is no longer needed does not block: its data is left to the caller.
         """
         state = self._state
         repair = state.repairs.get(partition)
@@ -92,7 +91,7 @@ class ReplicaDeletion:
         return True
 
     def look(self) -> None:
-        """Find who has to go."""
+        """Find the replicas that are no longer needed, and schedule their deletion."""
         if self._state.now_us < self._look_us:
             return
         self._look_us = self._state.now_us + LOOK_INTERVAL_US
@@ -124,7 +123,7 @@ class ReplicaDeletion:
         return next((partition for partition, due_us in self._going.items() if due_us <= self._state.now_us), None)
 
     def delete_slice(self, partition: int) -> None:
-        """Delete some of a replica that is due; that is to be committed before the next slice."""
+        """Delete a slice of a replica that is due. The caller must commit before the next slice."""
         state = self._state
         self._whole.discard(partition)
         try:
@@ -137,9 +136,9 @@ class ReplicaDeletion:
 
 
 class ReplicaCreation:
-    """How a node comes by a new replica: a leader writes to it under an ID that this node's own map agrees with.
+    """The creation of a replica, when a leader sends to a replica ID that this node's own map confirms.
 
-    Never from the map alone: the group may still need the vote of the replica before.
+    The map alone never triggers it, because the group may still need the vote of the previous replica.
     """
 
     def __init__(self, state: State, departures: ReplicaDeletion, adopt: Callable[[int, ReplicaId], None]) -> None:
@@ -148,21 +147,21 @@ class ReplicaCreation:
         self._adopt = adopt
 
     def take_in(self, partition: int, replica: ReplicaId) -> bool:
-        """Make the replica that a message is for, which is not here; return whether it is in service now."""
+        """Create the missing replica that a message is addressed to; return whether it is in service now."""
         state = self._state
         if not self._is_meant(partition, replica) or replica <= highest_id(state.store, partition):
-            return False  # or it was here once, and has forgotten what it promised
+            return False  # an ID that was used here before would have forgotten its votes
         if self._departures.make_way(partition):
             return False
         self._adopt(partition, replica)
         return partition in state.replicas
 
     def _is_meant(self, partition: int, replica: ReplicaId) -> bool:
-        """Return whether this node was given a replica of this ID. Those of the founding were here once."""
+        """Return whether this node was assigned a new replica with this ID. IDs from bootstrap are never new."""
         state = self._state
         if state.map is None:
             return False
-        if partition == CONTROL:  # which leads to the map: this node may know nothing yet
+        if partition == CONTROL:  # the map comes from it, so this node may know nothing yet
             return replica > NODES_MAX and CONTROL not in state.replicas and CONTROL not in state.repairs
         return (
             state.map.level >= feature_levels.PLACES

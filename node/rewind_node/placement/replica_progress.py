@@ -1,4 +1,4 @@
-"""Which replicas of a group its leader can count on."""
+"""Replica progress as a leader sees it: which replicas are responsive, caught up and electable."""
 
 from collections.abc import Collection
 
@@ -15,7 +15,7 @@ HEIR_LAG_MAX = 100  # entries: what a follower that no append waits for may lack
 
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
-    """Return those that answer and have the log but for its last entries, the leader itself among them."""
+    """Return the responsive replicas that lack only the last few entries, including the leader."""
     complete = {raft.replica}
     for replica in answering_replicas(state, raft):
         progress = raft.progress(replica)
@@ -27,8 +27,8 @@ def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 def _has_log(raft: Raft, progress: Progress) -> bool:
     """Return whether a replica lacks few entries, and few bytes: a hundred entries may hold a hundred megabytes.
 
-    Appends wait for what a new voter lacks, and a leader takes none until its heir has all. So a learner must have been
-    sent all that is committed, and a voter, which may be kept in reserve, all that is not in memory any more.
+    Appends wait for a new voter to catch up, and a leader accepts none until its transfer target has. So a learner must
+    have been sent all committed entries, and a voter, which may be kept in reserve, all that are no longer cached.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
     is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - HEIR_LAG_MAX
@@ -36,7 +36,7 @@ def _has_log(raft: Raft, progress: Progress) -> bool:
 
 
 def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
-    """Return those that were heard within an election timeout, the leader itself among them."""
+    """Return the replicas that have responded within an election timeout, including the leader."""
     since_us = state.now_us - state.options.election_timeout_ms * US_PER_MS
     answering = {raft.replica}
     for replica in raft.membership.members:
@@ -47,7 +47,7 @@ def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 
 
 def unheard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
-    """Return those that answer here, but are cut off from a replica."""
+    """Return the replicas that respond to this node, but that the given replica cannot reach."""
     members = raft.membership.members
     nodes = state.peers.cut_off_from(members[replica].node)
     if not nodes:
@@ -56,7 +56,7 @@ def unheard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
 
 
 def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[ReplicaId]) -> bool:
-    """Return whether a cut keeps a replica from being elected by these voters."""
+    """Return whether a network partition keeps a replica from being elected by these voters."""
     unheard = unheard_by(state, raft, replica)
     if not unheard:
         return False
@@ -64,25 +64,25 @@ def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[
 
 
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
-    """Return voters that answer, and learners that could vote from now on; one that is just coming must have room."""
+    """Return responsive voters and caught-up learners; a voter that is being added must have disk space."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)
     full = {replica for replica in raft.membership.coming if (progress := raft.progress(replica)) and progress.full}
     return (voters - full) | complete_replicas(state, raft)
 
 
 def may_change(replica: Replica, now_us: int) -> bool:
-    """Return whether a replica leads, may propose a membership, and knows who answers."""
+    """Return whether a replica leads, can propose a membership, and knows which replicas respond."""
     raft = replica.raft
     able = replica.leading and not raft.transferring and raft.committed_in_term
     return able and raft.membership_index <= raft.commit and raft.knows_who_answers(now_us)
 
 
 def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
-    """Return whether a step into a joint membership is to wait.
+    """Return whether entering joint consensus must be delayed.
 
-    From its proposal on appends need a majority of the new voters, so that must have the log. Afterwards they are on
-    their own, so they must be able to elect one of them. One that was heard a second ago may have lost its disk since:
-    so all that are counted on must have answered the last heartbeat.
+    Once it is proposed, appends need a majority of the new voters, so that majority must be caught up. Afterwards the
+    new voters must be able to elect a leader on their own. A voter that responded a second ago may have lost its disk
+    since, so all that are counted must have answered the last heartbeat.
     """
     if not change.joint:
         return False

@@ -1,6 +1,6 @@
-"""What moving replicas costs a node: sending copies, taking them, and deleting what has gone elsewhere.
+"""The rebalancing throttle, which limits the time spent on sending, receiving and deleting replicas.
 
-All three are done in slices, within one `copy-share` of the node's time. While none is under way a turn pays nothing.
+All three run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
 """
 
 from rewind_cluster.names import CONTROL
@@ -10,18 +10,16 @@ from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
 
 BUSY_US = 500_000  # since clients last had work done: a follower may hear of appends only with each heartbeat
-QUIET_US = 10_000_000  # without any: then nobody is expected to meet a long turn
+QUIET_US = 10_000_000  # without client work: after this, a long turn is unlikely to delay anyone
 COST_US_MAX = 50_000  # of a slice: a turn that took longer was held up by something else
-SMOOTHING = 8  # turns that count for the usual one
+SMOOTHING = 8  # turns in the moving average
 
 
 class DutyCycle:
-    """A share of a node's time: after a turn with a slice of work that can wait comes a pause, while clients have work.
+    """A duty cycle: while clients are active, a pause follows each turn with a slice of background work.
 
-    What a slice costs is measured, the disk's part included, so the share means the same on any machine and for any
-    data.
-
-    When the next slice may be done: at `next_us`.
+    The cost of a slice is measured, including disk time, so the share means the same on any machine and for any data.
+    The next slice is allowed at `next_us`.
     """
 
     def __init__(self, now_us: int) -> None:
@@ -30,26 +28,26 @@ class DutyCycle:
         self._usual_us = 0  # of a turn without a slice
 
     def served(self, now_us: int) -> None:
-        """Take in that work was done for clients."""
+        """Record that work was done for clients."""
         self._served_us = now_us
 
     def is_quiet(self, now_us: int) -> bool:
-        """Return whether clients have wanted nothing for long."""
+        """Return whether clients have been idle for `QUIET_US`."""
         return now_us - self._served_us >= QUIET_US
 
     def passed(self, turn_us: int) -> None:
-        """Take in how long a turn without a slice took."""
+        """Record the duration of a turn without a slice."""
         self._usual_us += (turn_us - self._usual_us) // SMOOTHING
 
     def spent(self, began_us: int, turn_us: int, percent: int) -> None:
-        """Take in a turn with a slice: what it took beyond the usual is the slice's, and a quarter at least."""
+        """Record a turn with a slice, which is charged the time beyond the average turn, and at least a quarter."""
         if began_us - self._served_us < BUSY_US:
             cost_us = min(max(turn_us - self._usual_us, turn_us // 4), COST_US_MAX)
             self.next_us = began_us + cost_us * 100 // percent
 
 
 class RebalanceThrottle:
-    """One node's. While `under_way`, each turn has a call of `work`, and ends with one of `turn_took`."""
+    """A node's throttle. While `under_way`, each turn calls `work` and ends with `turn_took`."""
 
     def __init__(self, state: State, departures: ReplicaDeletion) -> None:
         self.under_way = False
@@ -58,12 +56,12 @@ class RebalanceThrottle:
         self._departures = departures
         self._share = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
-        self._reads = 0  # taken until the last look, with the events that were pushed
-        self._ends: dict[tuple[int, int], int] = {}  # of logs then, by partition and last term
+        self._reads = 0  # reads and pushed events, at the last poll
+        self._ends: dict[tuple[int, int], int] = {}  # last log indexes then, by partition and last term
         self._sliced = False  # in this turn
 
     def look(self) -> None:
-        """See, ten times a second, what there is to do and whether clients have work done."""
+        """Poll for pending work and for client activity; called ten times a second."""
         state = self._state
         data = [each for partition, each in state.replicas.items() if partition != CONTROL]
         if self._has_served(data):
@@ -76,7 +74,7 @@ class RebalanceThrottle:
         self.under_way = bool(self._senders or state.backlogs) or self._departures.due is not None
 
     def _has_served(self, replicas: list[Replica]) -> bool:
-        """Return whether clients have read or written since the last look; what elections and moves log is not that."""
+        """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
         reads, ends = self._reads, self._ends
         rafts = {
             (each.partition, each.raft.log.last_term): each.raft
@@ -90,7 +88,7 @@ class RebalanceThrottle:
         )
 
     def work(self) -> bool:
-        """Do a slice of each chore if it is time to; return whether the store must commit in this turn."""
+        """Do a slice of each kind of work if one is allowed; return whether the store must commit in this turn."""
         wait = self._state.now_us < self._share.next_us
         going = None if wait else self._departures.due
         if going is not None:
@@ -120,7 +118,7 @@ class RebalanceThrottle:
         return taken
 
     def turn_took(self, turn_us: int) -> None:
-        """Take in how long this turn took, and see when the next slice is due."""
+        """Record the duration of this turn, and schedule the next slice."""
         state = self._state
         assert state.map is not None
         if self._sliced:

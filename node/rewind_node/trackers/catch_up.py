@@ -11,21 +11,20 @@ from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 
-SMOOTHING = 4  # looks that count: reports and looks do not fall together
+SMOOTHING = 4  # measurements in the moving average, because reports and polls are not synchronized
 
 SAMPLES = 128  # entries read of a log, spread evenly over it
 STRIDE = 47  # a prime, from one sample to the next
-SAMPLES_BYTES_MAX = 512 * 1024  # fewer are read of a log of large ones: all partitions are looked at in one turn
+SAMPLES_BYTES_MAX = 512 * 1024  # limits the samples of large entries, because one turn samples all partitions
 
 
 class Backlog:
-    """The appends that a learner has been sent and not yet taken: so the receiver of a copy sets its pace, too.
+    """A learner's queue of received appends, by which the receiver also throttles a catch-up.
 
-    To consensus they are messages that are still on their way. What is not taken is not acknowledged, so the leader
-    stops when the window of a copy is full. It sends more only to outrun a log that grows, and as much is then taken at
-    once.
+    To Raft they are messages still in flight. Queued appends are not acknowledged, so the leader stops when its
+    catch-up window is full. It sends more only to outrun a growing log, and the excess is then processed at once.
 
-    Stands before a learner's consensus core. `ends_copy`: it holds the rest of all that is committed.
+    The queue sits in front of the learner's Raft core. `ends_copy`: it holds the last of the committed entries.
     """
 
     def __init__(self, raft: Raft, options: RaftOptions) -> None:
@@ -74,7 +73,7 @@ class Backlog:
 
 
 class Copy(NamedTuple):
-    """How much of a log is there, and how many bytes the whole has."""
+    """The progress of a catch-up: the percentage of the log that has arrived, and the log's size in bytes."""
 
     percent: int
     size: int
@@ -86,17 +85,17 @@ class _Seen(NamedTuple):
 
 
 class TransferRate:
-    """How fast replicas are copied, by what leaders tell once a second of how much is there: for the time that is left.
+    """The rate of replica catch-up, from the progress that leaders report each second, for estimates of time left.
 
-    Bytes a second of a copy, as the last ones went; 0 before the first.
+    `bytes_per_s` is the recent average of one catch-up, and 0 before the first.
     """
 
     def __init__(self) -> None:
         self.bytes_per_s = 0
-        self._seen: dict[tuple[int, str], _Seen] = {}  # by partition and node, when more of it was last there
+        self._seen: dict[tuple[int, str], _Seen] = {}  # by partition and node, when its percentage last changed
 
     def look(self, copied: Mapping[tuple[int, str], Copy], now_us: int) -> None:
-        """Take in how far each copy is that is under way. That its log grows is no progress."""
+        """Record the progress of each running catch-up. Growth of the log does not count as progress."""
         seen = {}
         for copy, (percent, size) in copied.items():
             before = self._seen.get(copy, _Seen(percent, now_us))
@@ -108,23 +107,20 @@ class TransferRate:
 
 
 class Sizes:
-    """How large the replicas of a node are: enough to see whether another node has room for them.
+    """The log sizes of a node's replicas in bytes, exact enough to decide whether another node has space for them.
 
-    What a replica has put into its log since it was loaded is counted. What it held before is estimated from some
-    entries.
-
-    Bytes of logs, by partition.
+    Bytes logged since a replica was loaded are counted. Earlier ones are estimated from a sample of entries.
     """
 
     def __init__(self) -> None:
-        self._before: dict[int, tuple[Replica, int]] = {}  # the replica in service, and what it held when it came
+        self._before: dict[int, tuple[Replica, int]] = {}  # the replica in service, and its size when it was loaded
 
     def of(self, replica: Replica) -> int:
         """Return about how many bytes a replica's log holds."""
         known, before = self._before.get(replica.partition, (None, 0))
         if known is not replica:
             before = 0
-            with suppress(DamagedError):  # the round over all logs meets it, too, and has it repaired
+            with suppress(DamagedError):  # the scrub finds the corruption too, and starts the repair
                 before = max(0, _estimate(replica) - replica.logged_bytes)
             self._before[replica.partition] = replica, before
         return before + replica.logged_bytes

@@ -1,13 +1,13 @@
-"""For how long other nodes have not answered.
+"""The failure detector: how long other nodes have been unresponsive.
 
-Who begins to lead partition 0 counts each silence anew, so that no node is given up because another controller was
-slow, or because this one was away itself.
+A new leader of partition 0 restarts all timers, so that no node is replaced because the previous controller was slow,
+or because this node was down itself.
 """
 
 from collections.abc import Iterable
 
-SILENT_US = 5_000_000  # reports missed for this long: a shorter pause is none
-VOTE_SILENCE_US = 60_000_000  # after which another may vote for one that does not answer, or after `replace-after`
+SILENT_US = 5_000_000  # without a report for this long, a node is unresponsive
+VOTE_SILENCE_US = 60_000_000  # then its vote in partition 0 can move; after `replace-after` if that is shorter
 
 
 class FailureDetector:
@@ -18,11 +18,11 @@ class FailureDetector:
         self._answered_us: dict[str, int] = {}
 
     def begin(self, now_us: int) -> None:
-        """Count every silence from here on."""
+        """Restart the timers of all nodes."""
         self._since_us = now_us
 
     def heard(self, node: str, now_us: int) -> None:
-        """Take in that a node answers."""
+        """Record that a node has responded."""
         self._answered_us[node] = now_us
 
     def forget(self, node: str) -> None:
@@ -30,7 +30,7 @@ class FailureDetector:
         self._answered_us.pop(node, None)
 
     def of(self, nodes: Iterable[str], now_us: int) -> dict[str, int]:
-        """Return for how long each of these nodes has been silent; who answers is not in it."""
+        """Return how long each of these nodes has been unresponsive, leaving out responsive ones."""
         found = {}
         for node in nodes:
             silent_us = now_us - max(self._since_us, self._answered_us.get(node, self._since_us))

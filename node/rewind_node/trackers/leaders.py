@@ -1,4 +1,4 @@
-"""Who leads what, as far as this node knows."""
+"""The leader of each partition, as far as this node knows."""
 
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,14 +14,14 @@ NOBODY = (0, "")
 
 
 class Change(NamedTuple):
-    """What is known of a partition's leader has changed: its node is an ID, or "" for nobody."""
+    """A change of a partition's known term or leader. A leader is a node ID, or "" for none."""
 
     partition: int
     term: int
     leader: str
     term_before: int
     leader_before: str
-    is_another: bool  # whether someone else leads than who led last
+    is_another: bool  # whether the leader differs from the last known one
 
 
 class Leaders:
@@ -32,7 +32,7 @@ class Leaders:
         # Term and leading replica, once the above has its node. `watch` finds nothing new while these stay the same: a
         # term has one leader, and a replica never moves.
         self.seen: dict[int, tuple[int, ReplicaId]] = {}
-        self._latest: dict[int, str] = {}  # who led last, while nobody does
+        self._latest: dict[int, str] = {}  # the last known leader, also while there is none
 
     def of(self, partition: int) -> tuple[int, str]:
         """Return term and leader of a partition."""
@@ -44,7 +44,7 @@ class Leaders:
         return elsewhere(partition, leader)
 
     def watch(self, replica: "Replica", node_of: "Callable[[Replica, ReplicaId], str]") -> Change | None:
-        """Take in what a replica knows after a turn, and return what has changed, if anything."""
+        """Record a replica's term and leader after a turn, and return the change, if any."""
         raft, partition = replica.raft, replica.partition
         leader = node_of(replica, raft.leader) if raft.leader else ""
         if leader or not raft.leader:

@@ -1,25 +1,24 @@
-"""What time it is, by this node's wall clock and those of the others.
+"""Clock skew detection, and the time as derived from the wall clocks of all nodes.
 
-Timestamps follow the leader's wall clock and never go back. So a clock that is a day ahead for a moment would stamp all
-events of a cluster a day ahead, for a day: who is ahead of most others takes their time. Only what a node takes from
-its own wall clock is bounded. Timestamps that others send are taken in whole, or an effect would be stamped before its
-cause.
+Timestamps follow the leader's wall clock and never decrease. A clock that is briefly a day ahead would therefore stamp
+all events a day ahead, for a day. So a node that is ahead of most others uses their time. Only its own wall clock is
+bounded: timestamps from others are accepted unchanged, or an effect could be stamped before its cause.
 
-A clock that is behind does no harm, since timestamps go on counting. But it must not hold up the others' time either:
-one that is behind what events carry already has no say, unless most are.
+A clock that is behind does no harm, because timestamps keep counting. But it must not hold back the others, so a clock
+that is behind existing timestamps is ignored, unless most clocks are.
 
-The others' clocks are kept as what they are ahead of our monotonic one. So a jump of our own shows at once, and a clock
-that has not been heard of for a while still counts: a leader that is cut off must not go by its own.
+Other clocks are stored as offsets from the local monotonic clock. So a local jump shows at once, and a clock without a
+recent report still counts, which keeps a partitioned leader from trusting its own.
 """
 
 from rewind_cluster.clock import microseconds
 
 AHEAD_MAX_US = 500_000  # of most others': far more than between clocks that are kept by NTP
-SIGHTINGS_MIN = 3  # in a row, once a second, before people are told: a node that stood still has old news of the others
+SIGHTINGS_MIN = 3  # consecutive checks, one a second, before a report: a paused node has stale readings
 
 
 class WallClocks:
-    """The wall clocks of a cluster's nodes, as one of them knows them, each less this node's monotonic clock."""
+    """The wall clocks of a cluster's nodes, as offsets from this node's monotonic clock."""
 
     def __init__(self, now_us: int, wall_us: int) -> None:
         self._offset_us = wall_us - now_us
@@ -28,7 +27,7 @@ class WallClocks:
         self._sightings: dict[str, int] = {}  # how often in a row a node's clock was seen ahead, "" for our own
 
     def heard(self, node_id: str, wall_us: int, now_us: int, latest: int) -> None:
-        """Take in what another node's wall clock shows; 0 from one that does not say. `latest` as in `agree`."""
+        """Record another node's wall clock, which is 0 if it reports none. `latest` as in `agree`."""
         if wall_us:
             self._others[node_id] = wall_us - now_us
             self.agree(now_us, latest)
@@ -56,12 +55,12 @@ class WallClocks:
         self._agreed_us = clocks[(len(clocks) - 1) // 2]
 
     def look(self) -> None:
-        """See whose clock is ahead; to be called once a second."""
+        """Check which clocks are ahead; to be called once a second."""
         seen = {node_id for node_id, clock in (("", self._offset_us), *self._others.items()) if self._is_ahead(clock)}
         self._sightings = {node_id: self._sightings.get(node_id, 0) + 1 for node_id in seen}
 
     def ahead_us(self, node_id: str) -> int:
-        """Return how far a node's clock, "" for our own, is ahead of most others', 0 while that is nothing to tell."""
+        """Return how far a node's clock ("" for our own) is ahead of most others, or 0 if there is no lasting skew."""
         if self._sightings.get(node_id, 0) < SIGHTINGS_MIN:
             return 0
         return (self._others[node_id] if node_id else self._offset_us) - self._agreed_us

@@ -18,12 +18,12 @@ def test_a_client_process_ends_quietly_when_nobody_talks_to_it_any_more(said: st
 def test_work_that_blocks_does_not_outlive_whoever_wanted_it() -> None:
     program = (
         "import asyncio, time\n"
-        "from rewind.bench import talking\n"
-        "talking.END_PATIENCE_S = 0.1\n"
+        "from rewind.bench import worker_channel\n"
+        "worker_channel.END_PATIENCE_S = 0.1\n"
         "async def work(lines):\n"
-        "    talking.tell_ready()\n"
+        "    worker_channel.tell_ready()\n"
         "    time.sleep(600)\n"
-        "asyncio.run(talking.serve(work))\n"
+        "asyncio.run(worker_channel.serve(work))\n"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None

@@ -1,1 +1,1 @@
-"""One partition's replica: its log applied, its state, who takes appends into it."""
+"""Partition replicas: applying the log, the applied state, and serving appends and reads."""

@@ -1,6 +1,6 @@
-"""Judging appends against the tail of a leader's log: limits, owners, versions and marks.
+"""Append validation against the tail of a leader's log: limits, partition ownership, versions and marks.
 
-Judging changes nothing. What is taken, and how a refusal is told, is for `rewind_node.partition.appender`.
+Validation changes nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
 """
 
 import msgspec
@@ -27,7 +27,7 @@ from rewind_node.partition.version_conflicts import Mismatch, stale_mark
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """A run judged against the tail: each part's first version, and the versions it would leave."""
+    """The result of validating a run: each part's first version, and the stream versions after the run."""
 
     first_versions: list[int]
     heads: dict[str, int]
@@ -39,7 +39,7 @@ class WrongPartitionError(ClusterError):
 
 
 class AppendValidator:
-    """Judges the appends of one term's leader."""
+    """The validator of a leader's appends during one term."""
 
     def __init__(self, index: EventIndex, overlay: UncommittedState, cluster_map: ClusterMap) -> None:
         self._index = index
@@ -48,7 +48,7 @@ class AppendValidator:
         self._partition = index.partition
 
     def marked(self, context: ContextInfo, single: AppendRun) -> Judged:
-        """Judge an append that sets marks. A stale one is told before a wrong version: the work has been done."""
+        """Validate an append with marks. A stale mark is reported before a wrong version, because the work is done."""
         if obstacle := level_obstacle(self._map, feature_levels.MARKS):
             raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {obstacle}")
         marks = check_marks(single.marks)
@@ -59,7 +59,7 @@ class AppendValidator:
         return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
 
     def run(self, context: ContextInfo, run: AppendRun) -> Judged:
-        """Judge a run against the tail. Raises `ClusterError` where an append is outside the rules."""
+        """Validate a run against the tail. Raises `ClusterError` if an append is invalid."""
         counts = run.counts
         total = run.event_count
         if total > APPEND_EVENTS_MAX and run.largest_append > APPEND_EVENTS_MAX:
@@ -90,16 +90,16 @@ class AppendValidator:
         return Judged(first_versions, heads, mismatch)
 
     def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
-        """Return whether each part of a run begins a stream, as it expects: the rule where much is appended.
+        """Return whether each part of a run expects a new stream and creates one, which is common under heavy load.
 
-        What is judged one by one otherwise is asked of all at once. A False says nothing.
+        This fast path checks all parts at once. False only means that they must be checked one by one.
         """
         streams = run.streams
         if any(run.expected) or len(set(streams)) < len(streams):
             return False
         if not are_plain_names(streams):
             return False
-        checksums = checksums_of(streams)  # both the owner and the index go by them
+        checksums = checksums_of(streams)  # used by both the owner check and the index
         if context.partition is None:
             if not self._map.owns_all(self._partition, checksums):
                 return False

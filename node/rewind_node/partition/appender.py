@@ -1,9 +1,8 @@
-"""Leading a data partition: taking appends into the log, and answering for them.
+"""The write path of a data partition's leader: logging appends and answering them.
 
-A leader judges each append against the tail of its log, committed or not, so that every entry in a log is valid. An
-append that is taken is answered when its entry has been committed, before it is applied. One that is refused for its
-version goes to `rewind_node.partition.version_conflicts`: a refusal must be as true as an answer. Nothing here survives
-the term.
+The leader validates each append against the tail of its log, committed or not, so that every logged entry is valid. It
+answers an accepted append once the entry is committed, before applying it. Version conflicts go to
+`rewind_node.partition.version_conflicts`, because refusals must be linearizable too. No state here outlives the term.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -42,13 +41,13 @@ from rewind_node.partition.version_conflicts import Conflict, Conflicts
 
 ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
 TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted at one leader; beyond it appends are refused as `OVERLOADED`
-CONFLICTS_MAX = 4096  # refusals under way at one leader, each with its events' fingerprints
-OPENING_MAX = 1000  # sessions asked for in one turn; each is an entry, and a client needs one
+CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
+OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
 _BODY_BYTES = attrgetter("body_bytes")
 
 
 class Appender:
-    """One term's leadership of one data partition."""
+    """The append path of one data partition's leader during one term."""
 
     def __init__(
         self,
@@ -76,17 +75,17 @@ class Appender:
         self._closed: list[Draft] = []
         self._opening: list[tuple[Client, int]] = []
         self._overlay = UncommittedState(index, tail)
-        self._judge = AppendValidator(index, self._overlay, cluster_map)
+        self._validator = AppendValidator(index, self._overlay, cluster_map)
 
     @property
     def tail_bytes(self) -> int:
         """Bytes of the log that are not committed."""
         return self._overlay.tail_bytes
 
-    # Taking appends and sessions.
+    # Accepting appends and sessions.
 
     def open_session(self, client: Client, request: int) -> None:
-        """Log a new session; who asked is answered once it is committed."""
+        """Log a new session, and answer the client once it is committed."""
         obstacle = self.obstacle()
         if len(self._opening) >= OPENING_MAX:
             obstacle = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
@@ -97,9 +96,9 @@ class Appender:
             self.gathered = True
 
     def take(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
-        """Judge the appends of a batch in order: each is taken, refused for good, or refused with all that follow.
+        """Validate a batch's appends in order: each is accepted, refused permanently, or refused with all after it.
 
-        A run is taken as a whole where nothing about it is out of the ordinary, else append by append.
+        An ordinary run is accepted as a whole, any other append by append.
         """
         burst = client.burst(self._partition, batch.session, batch.epoch)
         obstacle = self.obstacle()
@@ -132,7 +131,7 @@ class Appender:
                     return
 
     def _owner(self, session: int, tail: TailSession) -> str:
-        """Return the ID of the client that a session was opened for: the log says so at the session's number."""
+        """Return the ID of the client that owns a session, from the log entry whose index is the session's number."""
         if tail.owner is None:
             records = iterate_body(self._raft.log.entry(session).body)
             opening = next((record for record in records if record.kind == RecordKind.SESSION), None)
@@ -142,7 +141,7 @@ class Appender:
         return tail.owner
 
     def obstacle(self) -> tuple[Code, str] | None:
-        """Return why nothing can be logged now, or None; without a text where another node is to be asked."""
+        """Return why nothing can be logged now, or None. The text is empty if the client should ask another node."""
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
         uncommitted = self._overlay.tail_bytes
@@ -163,7 +162,7 @@ class Appender:
             self._outbox.refuse(burst, runs, (code, text), (Code.EPOCH, ""))
 
     def _take_whole(self, burst: Burst, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
-        """Take a run whose numbers are all new and whose appends are all as they should be; else do nothing."""
+        """Accept a run if all its sequence numbers are new and all its appends are valid; otherwise do nothing."""
         first = run.first_sequence
         if first <= tail.pending.last or first <= self.conflicts.highest.get(burst.session, 0):
             return False
@@ -172,7 +171,7 @@ class Appender:
         if run.last_sequence >= tail.low + SESSION_WINDOW or run.marks:
             return False
         try:
-            judged = self._judge.run(context, run)
+            judged = self._validator.run(context, run)
         except DamagedError:
             raise
         except ClusterError:
@@ -183,7 +182,7 @@ class Appender:
         return True
 
     def _split(self, burst: Burst, run: AppendRun) -> list[AppendRun]:
-        """Return each append of a run as a run of its own; refuse them all if their events cannot be told apart."""
+        """Split a run into one run per append, or refuse them all if their events cannot be decoded."""
         if run.append_count == 1:
             return [run]
         try:
@@ -195,7 +194,7 @@ class Appender:
     def _take_singles(
         self, burst: Burst, singles: Sequence[AppendRun], context: ContextInfo, tail: TailSession
     ) -> Sequence[AppendRun]:
-        """Take appends one by one, and return those that are left when one is beyond the session's window."""
+        """Handle appends one by one. Return the rest from the first that is beyond the session's window."""
         for place, single in enumerate(singles):
             if self._answered(burst, single, tail):
                 continue
@@ -205,7 +204,7 @@ class Appender:
         return ()
 
     def _answered(self, burst: Burst, single: AppendRun, tail: TailSession) -> bool:
-        """Answer an append that was settled before, or let it wait for the end of a copy that is under way."""
+        """Deduplicate a retry: repeat its answer, or let it wait for the attempt in flight. False if it is new."""
         sequence = single.first_sequence
         if sequence < tail.low:
             text = f"number {sequence} is below the session's low-water mark {tail.low}"
@@ -228,9 +227,9 @@ class Appender:
     def _take_single(self, burst: Burst, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
         sequence = single.first_sequence
         try:
-            judged = self._judge.marked(context, single) if single.marks else self._judge.run(context, single)
+            judged = self._validator.marked(context, single) if single.marks else self._validator.run(context, single)
         except DamagedError:
-            raise  # of this replica, not of the append
+            raise  # the replica is corrupt; the append is not at fault
         except TooLargeError as error:
             self._outbox.answer(burst, [sequence, Code.TOO_LARGE, str(error)])
         except WrongPartitionError as error:
@@ -278,7 +277,7 @@ class Appender:
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
             tail.pending.add(pending)
             self._overlay.heads[context].update(judged.heads)
-        if run.marks:  # in the entry of its events: both are committed, or neither
+        if run.marks:  # in the same entry as its events, so that both commit atomically
             self._overlay.marks(context).update(run.marks)
             if run.streams:
                 draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
@@ -302,9 +301,9 @@ class Appender:
         self._closed.append(draft)
 
     def close_turn(self, wall_us: int) -> None:
-        """Propose what this turn has gathered, and begin the read-index round that its refusals wait for."""
+        """Propose this turn's drafts, and start the read-index round that its refusals wait for."""
         if self._raft.transferring:
-            return  # what was gathered before waits until the transfer has ended, one way or the other
+            return  # the drafts wait until the leadership transfer has succeeded or failed
         for draft in self._drafts.values():
             self._close(draft)
         self._drafts.clear()
@@ -340,12 +339,12 @@ class Appender:
     # Answering.
 
     def answer_committed(self) -> None:
-        """Answer for the appends that are newly committed."""
+        """Answer the newly committed appends."""
         if self._raft.commit > self._overlay.answered:
             self._answer(self._overlay.committed(self._raft.commit))
 
     def apply(self, entry: Entry) -> Applied:
-        """Put a committed entry into the index, answer those who still waited for it, and return what it held."""
+        """Apply a committed entry to the index, answer its remaining waiters, and return its contents."""
         applied = self._index.apply(entry, self._overlay.records(entry))
         ended, opened = self._overlay.applied(entry, applied)
         if ended:
@@ -363,15 +362,15 @@ class Appender:
                 self._outbox.answer(burst, [sequence, Code.OPEN, "the session was evicted"])
 
     def reads_ready(self, number: int) -> None:
-        """Take in that read-index rounds up to `number` have succeeded."""
+        """Record that read-index rounds up to `number` have succeeded."""
         self.conflicts.round = number
 
     def answer_conflicts(self, applied: int) -> None:
-        """Answer, or log, the refusals that have waited long enough."""
-        runs = StoredRuns()  # an import that is repeated asks for one after the other
+        """Answer, or log, the refusals whose read-index round has succeeded and whose entries are applied."""
+        runs = StoredRuns()  # a repeated import reads the same records in sequence
         for conflict in self.conflicts.ready(applied):
             answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
-            self.conflicts.end(conflict)  # only now: damage that an answer meets leaves it and the rest to `resign`
+            self.conflicts.end(conflict)  # only now, so that `resign` answers it if reading finds corruption
             tail = self._overlay.session(conflict.session)
             refused = answer[1] != Code.OK
             if refused and conflict.open and tail is not None and not self._raft.transferring:
@@ -387,7 +386,7 @@ class Appender:
                 self._outbox.answer(burst, answer)
 
     def resign(self) -> None:
-        """Tell all who wait that this replica leads no more and does not know how their requests will end."""
+        """Notify all waiters that this replica no longer leads and that their requests are in doubt."""
         why = "the partition's leader has changed"
         gathered = [draft.waiters for draft in (*self._drafts.values(), *self._closed)]
         waiting = [*self._overlay.resign(), *gathered]

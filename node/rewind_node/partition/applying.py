@@ -1,12 +1,12 @@
-"""Applying committed entries: from a partition's log to what reads and retries need.
+"""The state machine: applying committed entries to the indexes that reads and retries need.
 
-The state of a data partition is a function of its log up to `applied`: streams, positions, sessions, groups, marks.
-What an entry holds of appends was judged by its leader before it was logged, so it is not judged here; but that
-versions and positions continue this replica's own is checked, and a mismatch is damage, never skipped. Operations on
-consumer groups are judged here, by every replica alike.
+The state of a data partition is a function of its log up to `applied`: streams, positions, sessions, groups, marks. The
+leader validated appends before it logged them, so applying only checks that versions and positions continue this
+replica's own. A mismatch is corruption and is never skipped. Operations on consumer groups are validated here,
+deterministically on every replica.
 
-The state is kept in memory and goes to the store in checkpoints, see `rewind_node.partition.stream_index`.
-`checkpointed` is the index that the store's rows lead to; entries after it are applied anew after a restart.
+The state is kept in memory and written to the store in checkpoints, see `rewind_node.partition.stream_index`.
+`checkpointed` is the last index that the stored rows reflect; later entries are applied again after a restart.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,21 +34,19 @@ from rewind_node.partition.sessions import SessionKey, SessionTable, done, marke
 from rewind_node.partition.stream_index import StreamIndex
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
-CHECKPOINT_ROWS = 262_144  # gathered rows of a node, all partitions together, that make checkpoints due early: some
+CHECKPOINT_ROWS = 262_144  # rows in memory, over all partitions of a node, that trigger early checkpoints: about
 # 50 MB, twice that while they are written. The more rows a checkpoint has, the more of them share a page.
-CHECKPOINT_ROWS_MIN = 4096  # of a partition, however many there are
+CHECKPOINT_ROWS_MIN = 4096  # per partition, however many partitions there are
 SLICE_ROWS = 256  # put into the store in one turn
-MERGE_PACE = 4  # rows merged for each that is applied: a row rises a level for each power of eight of checkpoints that
-# there have been, so that merging keeps up with 4,096 of them
+MERGE_PACE = 4  # rows merged per row applied: a row rises one level for each power of eight in the number of
+# checkpoints so far, so merging keeps up with 4,096 checkpoints
 
 
 class MarkTable:
-    """The tracking marks of one partition: named numbers that only rise, set by appends.
+    """The applied tracking marks of one partition: named numbers, set by appends, that only increase.
 
-    The table is a function of the log alone. It is kept in memory, and what has changed goes to the store with the
-    checkpoint. A leader judges marks before it logs them, so a record that does not raise its marks is damage.
-
-    The applied marks of one partition.
+    The table is a function of the log alone. It is kept in memory, and changes are written with each checkpoint. The
+    leader validates marks before it logs them, so a record that does not advance its marks is corruption.
     """
 
     def __init__(self, rows: Iterable[MarkRow]) -> None:
@@ -58,15 +56,15 @@ class MarkTable:
             self._values.setdefault(row.context, {})[row.name] = row.value
 
     def of(self, context: int) -> Mapping[str, int]:
-        """Return the marks of a context, to look at."""
+        """Return the marks of a context, read-only."""
         return self._values.get(context, {})
 
     def apply(self, context: int, marks: Mapping[str, int]) -> None:
-        """Take in the marks of one record, or raise `DamagedError`."""
+        """Apply the marks of one record, or raise `DamagedError`."""
         values = self._values.setdefault(context, {})
         for name, value in marks.items():
             if value <= values.get(name, 0):
-                raise DamagedError(f"the log sets mark {name!r} to {value}, and it stands at {values[name]} here")
+                raise DamagedError(f"the log sets mark {name!r} to {value}, but it is already {values[name]} here")
             values[name] = value
             self._changed.add((context, name))
 
@@ -77,7 +75,7 @@ class MarkTable:
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """What an applied entry held: its appends, and how each run of a session's numbers ended, None if evicted since.
+    """An applied entry's appends, and the outcome of each run of sequence numbers (None if its session was evicted).
 
     `groups`: how each operation on a consumer group ended.
     """
@@ -89,7 +87,7 @@ class Applied(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Checkpoint:
-    """The state at `index` on its way into the store."""
+    """The state at `index`, while it is being written to the store."""
 
     index: int
     runs: list[SessionRun]
@@ -100,7 +98,7 @@ class Checkpoint:
 
 
 class EventIndex:
-    """What a data partition's log has led to."""
+    """The applied state of a data partition."""
 
     def __init__(self, partition: int, store: Store, applied: int, partitions: int = 1) -> None:
         self.partition = partition
@@ -124,7 +122,7 @@ class EventIndex:
         return self.positions.head(context)
 
     def apply(self, entry: Entry, records: Iterable[Record] | None = None) -> Applied:
-        """Take in one committed entry and return what it held. `records`: its body's, where they are known already."""
+        """Apply one committed entry and return its contents. `records`: its body's records, if already decoded."""
         applied = Applied([], [], [])
         if entry.kind is RECORDS:
             place = 0
@@ -141,14 +139,14 @@ class EventIndex:
         return applied
 
     def _apply_run(self, entry: Entry, record: Record, place: int, applied: Applied) -> int:
-        """Apply a run of appends that follows `place` events of its entry, and return the place after it."""
+        """Apply a run of appends at event offset `place` of its entry, and return the offset after it."""
         run = unpack_run(record.payload)
         if run.place != place:
-            raise self._mismatch(entry, f"appends stand at {run.place}, after {place} events")
+            raise self._mismatch(entry, f"a run has offset {run.place}, after {place} events")
         if not place and entry.first_position != self.positions.head(entry.context) + 1:
             raise self._mismatch(entry, f"it begins at position {entry.first_position}, not after this replica's last")
         place += run.event_count
-        if place > entry.event_count:  # known before rows are packed, which have no room for more
+        if place > entry.event_count:  # checked before packing rows, whose fields could overflow
             raise self._mismatch(entry, f"it holds {place} events or more, its header says {entry.event_count}")
         self.streams.add(entry.context, run, entry.index, record.offset, record.length)
         applied.runs.append(run)
@@ -184,7 +182,7 @@ class EventIndex:
 
     @property
     def checkpoint_due(self) -> bool:
-        """Whether so much has gathered in memory that a checkpoint should begin."""
+        """Whether enough rows have accumulated in memory to start a checkpoint."""
         return self._checkpoint is None and self.streams.row_count >= self._rows_due
 
     @property
@@ -193,7 +191,7 @@ class EventIndex:
         return self._checkpoint is not None
 
     def begin_checkpoint(self) -> None:
-        """Begin to write what has been applied, unless that is under way or done."""
+        """Start a checkpoint of the applied state, unless one is in progress or nothing has changed."""
         if self._checkpoint is None and self.applied > self.checkpointed:
             self.positions.freeze()
             self.streams.freeze()
@@ -202,10 +200,10 @@ class EventIndex:
             )
 
     def keep_house(self) -> None:
-        """Write a slice of the checkpoint under way, and bring what is stored into order.
+        """Write a slice of the current checkpoint, and compact the stored segments.
 
-        Both follow the load: a replica that catches up must not gather rows faster than it writes them, nor segments
-        faster than it merges them. When there is no load, the one is done after the other.
+        Both scale with the load, because a replica that catches up must not accumulate rows faster than it writes them,
+        nor segments faster than it merges them. Without load, compaction waits for the checkpoint.
         """
         streams = self.streams
         added, streams.added = streams.added, 0
@@ -216,7 +214,7 @@ class EventIndex:
             streams.segments.tidy(max(SLICE_ROWS // 2, MERGE_PACE * added))
 
     def write_checkpoint(self, rows_max: int) -> bool:
-        """Put a slice of the checkpoint into the store; return whether it is whole and `checkpointed` has moved."""
+        """Write a slice of the checkpoint; return whether it is complete and `checkpointed` has advanced."""
         checkpoint = self._checkpoint
         if checkpoint is None or not self.streams.write(rows_max):
             return False
@@ -247,7 +245,7 @@ def unpack_control(entry: Entry) -> list[tuple[int, Sequence[Any]]]:
 def apply_to_map(cluster_map: ClusterMap, entry: Entry) -> None:
     """Bring the map up to date with a committed entry of partition 0.
 
-    One that it has taken in already comes again after a repair: the map stays as it is, for it never goes back.
+    Entries that are replayed after a repair are ignored, because the map never goes back.
     """
     if entry.index <= cluster_map.index:
         return

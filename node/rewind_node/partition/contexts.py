@@ -1,7 +1,7 @@
-"""Deleted contexts: which may be deleted, what those are told who still use one, and what is cleared away.
+"""Context deletion: validating it, refusing requests for a deleted context, and cleaning up its groups.
 
-Partition 0 alone says that a context is gone. What a data partition derives from its log never depends on that, for its
-replicas hear of it at different times: so its leader logs the end of the context's groups, as an operator would.
+Only partition 0 records a deletion. A data partition's applied state never depends on it, because the replicas learn of
+it at different times. Instead their leader logs the deletion of the context's groups, as an operator would.
 """
 
 from rewind_cluster import feature_levels
@@ -14,11 +14,11 @@ from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_node.partition.group_table import GroupTable
 
-DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; connect anew once there is another of its name")
+DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; reconnect once it has been recreated")
 
 
 def deletion(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
-    """Return the changes that delete a context, none where it is gone, or raise `InvalidArgumentError`."""
+    """Return the changes that delete a context (none if already deleted), or raise `InvalidArgumentError`."""
     if cluster_map.is_deleted(number):
         return []
     if cluster_map.context_numbers.get(name) != number:
@@ -38,7 +38,7 @@ def absence(cluster_map: ClusterMap | None, context: int) -> tuple[Code, str]:
 
 
 def ends_of_groups(cluster_map: ClusterMap, groups: GroupTable) -> bytes:
-    """Return the records that end the groups of deleted contexts, which would count against the limit for ever."""
+    """Return the records that delete the groups of deleted contexts, which would otherwise count against the limit."""
     return b"".join(
         pack_operation(Delete(context, group, state.epoch))
         for (context, group), state in groups.items()

@@ -1,6 +1,6 @@
-"""A replica of partition 0, the control group: contexts, nodes and what is intended for them, no events.
+"""A replica of partition 0, the metadata log: contexts, nodes and their desired state, but no events.
 
-Its log leads to the cluster's map, which every node holds. The map is small and rebuilt from the log at each start.
+Applying its log yields the cluster map, which every node holds. The map is small and rebuilt at each start.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,7 +29,7 @@ from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.storage.store import Store
 
 CREATING_MAX = 1000  # contexts asked for and not yet created; each takes a round trip and an fsync
-CHANGING_MAX = 100  # changes of the map that wait, operators' for the most part
+CHANGING_MAX = 100  # queued changes of the map, mostly from operators
 
 Judge = Callable[[], Sequence[Change]]
 Tell = Callable[[Code, str], None]
@@ -54,10 +54,10 @@ class ControlPartition(Replica):
         self._clock = clock
         self._outbox = outbox
         self._creating: list[tuple[Client, CreateContext]] = []
-        self._proposed_name = ""  # of the context that was proposed last, which may stand in the log
+        self._proposed_name = ""  # of the last proposed context, which may be in the log
         self._nodes: list[NodeInfo] = []  # to be logged
         self._changing: list[tuple[Judge, Tell]] = []
-        self._tell_next: Tell | None = None  # when what was proposed last is applied
+        self._pending_reply: Tell | None = None  # called when the last proposal is applied
         self._proposed_index = 0
         self.guard(self._replay)
 
@@ -76,7 +76,7 @@ class ControlPartition(Replica):
         if not self.leading or self.raft.transferring:
             return False
         if message.name in self.map.context_numbers or self.applied < self.raft.log.last_index:
-            # It may be found in this log, and have been deleted by a later leader.
+            # The context may exist in this log although a later leader has deleted it.
             self._add_read(client, message, lambda: self._queue(client, message))
         else:
             self._queue(client, message)
@@ -106,7 +106,7 @@ class ControlPartition(Replica):
         self._add_read(client, message, serve)
 
     def list(self, client: Client, message: ListContexts) -> None:
-        """Answer with all contexts in which the client has a right."""
+        """Answer with all contexts in which the client has a permission."""
 
         def serve() -> None:
             rows = [
@@ -133,24 +133,24 @@ class ControlPartition(Replica):
         self._outbox.send(client, ContextIs(request, number, context.name, context.partition))
 
     def learn_nodes(self, nodes: Sequence[NodeInfo]) -> None:
-        """Take in, at the leader, which nodes are otherwise than the map says: it logs them, one after the other."""
+        """Queue the nodes that differ from the map; the leader logs them one at a time."""
         room = max(0, NODES_MAX - len(self.map.nodes))
         new = [node for node in nodes if node.id not in self.map.nodes][:room]
         self._nodes = [node for node in nodes if node.id in self.map.nodes] + new
 
     @property
     def idle(self) -> bool:
-        """Whether this replica leads, all is applied and nobody waits: what is asked for is proposed in this turn."""
-        waits = self._creating or self._nodes or self._changing or self._tell_next
+        """Whether this replica leads with nothing unapplied or queued, so that a change is proposed in this turn."""
+        waits = self._creating or self._nodes or self._changing or self._pending_reply
         return self.leading and not self.raft.transferring and not waits and self.applied == self.raft.log.last_index
 
     def change(self, judge: Judge, tell: Tell) -> None:
-        """Change the map, in one entry, and tell what has come of it.
+        """Change the map in one entry, and report the result.
 
-        `judge` returns the changes when it is their turn, from the map with all before applied; it may return none, and
-        raise `InvalidArgumentError`. `tell` is then called once, perhaps before this returns: with `OK` when they are
-        committed and applied here, `INVALID` and why, `OVERLOADED`, `NOT_LEADER` where nothing was proposed, and `OPEN`
-        where the leader has changed meanwhile: then the map shows later whether they hold.
+        `judge` is called once all earlier changes are applied. It returns the changes, possibly none, or raises
+        `InvalidArgumentError`. `tell` is called once, possibly before this returns: with `OK` when the changes are
+        committed and applied here, `INVALID` and the reason, `OVERLOADED`, `NOT_LEADER` if nothing was proposed, or
+        `OPEN` if the leader has changed since the proposal. In that case the map shows later whether they took effect.
         """
         if not self.leading or self.raft.transferring:
             tell(Code.NOT_LEADER, "this node does not lead partition 0")
@@ -159,7 +159,7 @@ class ControlPartition(Replica):
         else:
             self._changing.append((judge, tell))
 
-    # What a replica does.
+    # The `Replica` interface.
 
     def apply_entry(self, entry: Entry) -> None:
         """Bring the map up to date."""
@@ -167,7 +167,7 @@ class ControlPartition(Replica):
 
     @property
     def checkpointed(self) -> int:
-        """The index that the stored state leads to: the map is rebuilt from the log, so whatever has been applied."""
+        """The applied index: the map is rebuilt from the log, so it needs no checkpoint."""
         return self.applied
 
     def checkpoint(self, now_us: int) -> None:
@@ -177,27 +177,27 @@ class ControlPartition(Replica):
         """Nothing is stored but the log."""
 
     def lead(self) -> None:
-        """Begin to take requests."""
+        """Start accepting requests."""
         self._proposed_index = self.raft.log.last_index
 
     def resign(self) -> None:
-        """Answer all who wait for a context; one that was proposed may yet be created."""
+        """Answer all pending requests; one that was already proposed may still be committed."""
         self._answer_existing()
         creating, self._creating = self._creating, []
         for client, message in creating:
             code = Code.OPEN if message.name == self._proposed_name else Code.NOT_LEADER
             self._outbox.send(client, Failed(message.request, code, "partition 0 changed its leader", "", 0))
-        self._tell_changed(Code.OPEN, "partition 0 changed its leader")
+        self._reply_to_change(Code.OPEN, "partition 0 changed its leader")
         changing, self._changing = self._changing, []
         for _, tell in changing:
             tell(Code.NOT_LEADER, "partition 0 changed its leader")
 
     def close_turn(self, wall_us: int) -> None:
-        """Propose one change of the map at a time: each is judged on all before it, applied."""
+        """Propose one change of the map at a time, so that each is validated after all earlier ones are applied."""
         if self.raft.transferring or self.applied < self._proposed_index:
             return
         self._answer_existing()
-        self._tell_changed(Code.OK, "")
+        self._reply_to_change(Code.OK, "")
         if self._creating:
             self._propose_context(wall_us)
         elif self._nodes:
@@ -245,12 +245,12 @@ class ControlPartition(Replica):
             return
         if changes:
             self._propose(self.map.body(*changes), wall_us)
-            self._tell_next = tell
+            self._pending_reply = tell
         else:
             tell(Code.OK, "")
 
-    def _tell_changed(self, code: Code, text: str) -> None:
-        tell, self._tell_next = self._tell_next, None
+    def _reply_to_change(self, code: Code, text: str) -> None:
+        tell, self._pending_reply = self._pending_reply, None
         if tell is not None:
             tell(code, text)
 
@@ -260,14 +260,14 @@ class ControlPartition(Replica):
         self._proposed_index = entry.index
 
     def reads_ready(self, number: int) -> None:
-        """Nothing here waits for rounds but reads."""
+        """Do nothing: only reads wait for read-index rounds here."""
 
     def settle_refusals(self) -> None:
-        """Nothing here is refused for its version."""
+        """Do nothing: partition 0 has no version conflicts."""
 
     @property
     def wants_turn(self) -> bool:
-        """Whether a proposal waits for the turn to come."""
-        waits = bool(self._creating or self._nodes or self._changing or self._tell_next)
+        """Whether a proposal is waiting for the next turn."""
+        waits = bool(self._creating or self._nodes or self._changing or self._pending_reply)
         waits = waits and self.applied >= self._proposed_index
         return waits and self.leading and not self.raft.transferring

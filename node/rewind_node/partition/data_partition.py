@@ -1,8 +1,8 @@
-"""One replica of a data partition: what its log means, and what clients may ask of it.
+"""A replica of a data partition: its state machine and the client requests that it serves.
 
-It owns the partition's index and, while it leads, an appender and a desk for consumer groups, both made anew for each
-term. Only a leader takes appends. A fresh read is served by the leader after a round of heartbeats, any other by every
-replica that has come as far as it asks for.
+It owns the partition's index and, while it leads, an `Appender` and a `GroupDesk`, both recreated each term. Only the
+leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica that has
+applied the requested position serves other reads.
 """
 
 from collections.abc import Callable, Sequence
@@ -56,9 +56,9 @@ TURN_ANSWER_BYTES_MAX = 4 * 1024 * 1024  # of chunks in one turn, all partitions
 CHUNK_EVENTS_MAX = 4096
 RANGE_COST_MAX = 1024 * 1024  # of reading and sending one range, what is filtered out included: 3 to 6 ms
 RANGE_COST_FACTOR = 4  # whole entries are verified and unpacked: that takes four times as long as parts of a stream
-CHECKPOINT_INTERVAL_US = 10_000_000  # with little to do: what a restart has to apply anew stays small
+CHECKPOINT_INTERVAL_US = 10_000_000  # under light load; bounds the entries to apply again after a restart
 NAMES_MAX = 1000  # streams in one answer
-LISTEN_US = 10_000_000  # how long a follower wants to know of commits at once after it was last read or subscribed to
+LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
 
 Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition | FindTime | GetMarks
 
@@ -95,7 +95,7 @@ class DataPartition(Replica):
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
-        # Not all partitions of a node at once.
+        # Stagger the checkpoints of a node's partitions.
         self._checkpoint_us = now_us - partition * CHECKPOINT_INTERVAL_US // (len(cluster_map.partitions) + 1)
 
     @property
@@ -105,7 +105,7 @@ class DataPartition(Replica):
 
     @property
     def answers_full(self) -> bool:
-        """Whether this turn has answered reads with as many bytes as a turn may."""
+        """Whether this turn's read responses have reached their byte limit."""
         return self._outbox.bytes >= TURN_ANSWER_BYTES_MAX
 
     @property
@@ -118,7 +118,7 @@ class DataPartition(Replica):
 
     @property
     def group_desk(self) -> GroupDesk | None:
-        """Where requests about consumer groups are taken, while this replica leads."""
+        """The handler of consumer group requests, while this replica leads."""
         return None if self.raft.transferring else self._group_desk
 
     # Appends.
@@ -131,7 +131,7 @@ class DataPartition(Replica):
         return True
 
     def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], leader: tuple[int, str]) -> None:
-        """Take a batch of appends, or refuse it naming the leader: the newest term that is known, and its node."""
+        """Handle a batch of appends, or refuse it with `leader`: the newest known term, and its leader's node."""
         if client.refused.get(self.partition, -1) >= batch.epoch:
             code, detail = Code.EPOCH, list[Any]([""])
         elif self._appender is not None and self.leading:
@@ -149,10 +149,10 @@ class DataPartition(Replica):
         burst = Burst(client, self.partition, batch.session, batch.epoch)
         self._outbox.refuse(burst, runs, (code, *detail), (code, *detail))
 
-    # What a replica does.
+    # The `Replica` interface.
 
     def apply_entry(self, entry: Entry) -> None:
-        """Put a committed entry into the index and answer those who waited for it."""
+        """Apply a committed entry to the index and answer its waiters."""
         if self._appender is None:
             self.index.apply(entry)
             return
@@ -163,7 +163,7 @@ class DataPartition(Replica):
             self._group_desk.applied(entry.index, applied.groups)
 
     def lead(self) -> None:
-        """Begin to take appends."""
+        """Start accepting appends."""
         self._appender = Appender(
             self.raft,
             self.index,
@@ -179,7 +179,7 @@ class DataPartition(Replica):
         )
 
     def resign(self) -> None:
-        """Answer all who wait for this leader."""
+        """Answer all pending requests when this replica stops leading."""
         if self._appender is not None:
             self._appender.resign()
             self._appender = None
@@ -188,14 +188,14 @@ class DataPartition(Replica):
             self._group_desk = None
 
     def answer(self) -> bool:
-        """Answer, as a leader, for what has been committed; return whether new appends were gathered."""
+        """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
         assert self._appender is not None
         if self.raft.commit > self.applied:
             self._appender.answer_committed()
         return self._appender.gathered and not self.raft.transferring
 
     def close_turn(self, wall_us: int) -> None:
-        """Propose what this turn has gathered."""
+        """Propose the records collected in this turn."""
         appender, desk = self._appender, self._group_desk
         assert appender is not None
         assert desk is not None
@@ -205,7 +205,7 @@ class DataPartition(Replica):
             desk.close_turn(partial(appender.log_records, wall_us=wall_us))
 
     def end_deleted_groups(self, wall_us: int) -> bool:
-        """Log, as a leader, the end of deleted contexts' groups; return whether there were some."""
+        """Log, as the leader, the deletion of deleted contexts' groups; return whether there were any."""
         appender = self._appender
         if appender is None or not self.leading or appender.obstacle() is not None:
             return False
@@ -214,12 +214,12 @@ class DataPartition(Replica):
         return bool(body)
 
     def reads_ready(self, number: int) -> None:
-        """Let refusals that waited for a read-index round go on."""
+        """Release the refusals that waited for a read-index round."""
         if self._appender is not None:
             self._appender.reads_ready(number)
 
     def settle_refusals(self) -> None:
-        """Answer the refusals that have waited long enough."""
+        """Answer the refusals that are ready."""
         assert self._appender is not None
         if self._appender.conflicts.open:
             self._appender.answer_conflicts(self.applied)
@@ -228,11 +228,11 @@ class DataPartition(Replica):
 
     @property
     def checkpointed(self) -> int:
-        """The index that what is stored of the state leads to."""
+        """The last index that the stored state reflects."""
         return self.index.checkpointed
 
     def checkpoint(self, now_us: int) -> None:
-        """Begin a checkpoint when one is due, and write the next slice of the one under way."""
+        """Start a checkpoint when one is due, and write the next slice of the current one."""
         due = self.index.checkpoint_due or now_us - self._checkpoint_us >= CHECKPOINT_INTERVAL_US
         if due and not self.index.checkpointing:
             self._checkpoint_us = now_us
@@ -241,11 +241,11 @@ class DataPartition(Replica):
 
     @property
     def untidy(self) -> bool:
-        """Whether what is stored should be brought into order, when there is time."""
+        """Whether the stored segments need compaction."""
         return self.index.streams.segments.untidy
 
     def finish_checkpoint(self) -> None:
-        """Write all that has been applied, so that nothing is applied anew after a restart."""
+        """Write the whole applied state, so that no entry is applied again after a restart."""
         while self.index.checkpointing or self.applied > self.checkpointed:
             self.index.begin_checkpoint()
             self.index.write_checkpoint(CHECKPOINT_ROWS)
@@ -254,11 +254,11 @@ class DataPartition(Replica):
     # Reads.
 
     def listen(self) -> None:
-        """Have commits told here at once for a while, because somebody wants to see them here."""
+        """Ask the leader for immediate commit notifications for a while, because a client reads from this replica."""
         self.raft.listen(self._now() + LISTEN_US, self._now())
 
     def read(self, client: Client, message: Read) -> None:
-        """Serve a read when it may be; the caller has made sure that a fresh one is at the leader."""
+        """Serve a read as soon as possible. The caller sends fresh reads only to the leader."""
 
         def fail(why: str) -> None:
             self._fail(client, message.request, Code.NOT_READY, why)
@@ -266,7 +266,7 @@ class DataPartition(Replica):
         at_least = message.at_least
         if isinstance(message, ReadAll):
             at_least = max(at_least, message.after or 0)
-        # What a leader has not applied after a round, nobody has: it need not wait for what may never come.
+        # A position that the leader lacks after a read-index round does not exist, so the read fails without waiting.
         fresh = message.fresh or (self.leading and at_least > self.index.position(message.context))
 
         def serve() -> None:
@@ -319,7 +319,7 @@ class DataPartition(Replica):
         position = self.index.position(message.context)
         answer = StreamIs(message.request, chunk.version, position, chunk.more, self._clock.latest)
         self._outbox.send(client, answer, pack_chunk(chunk.appends))
-        self._outbox.bytes += chunk.opened_bytes  # a small event may stand in a large record
+        self._outbox.bytes += chunk.opened_bytes  # a small event may be in a large record
 
     def _serve_all(self, client: Client, message: ReadAll) -> None:
         position = self.index.position(message.context)

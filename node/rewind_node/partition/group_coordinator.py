@@ -1,12 +1,11 @@
-"""Coordinating consumer groups: who is a member, and which partitions each should have.
+"""The consumer group coordinator: tracks members and assigns partitions to them.
 
-The leader of the partition that owns the slot of a group's name does this for the group, in memory alone. It only
-advises. That a partition is with one member at a time is the claims' business, see
-`rewind_node.partition.group_requests`; so nothing is lost with this state, nor when two nodes both think they lead for
-a moment.
+A group's coordinator is the leader of the partition that owns the slot of the group's name. Its state is in memory
+only, and its assignments are advisory: claims ensure that a partition has one owner at a time, see
+`rewind_node.partition.group_requests`. So it is safe to lose this state, or to have two coordinators for a moment.
 
-A new leader knows nobody. Until everyone had time to attend it leaves members what they say they hold and gives
-nothing away, so that a change of leaders moves no partitions.
+A new leader knows no members. Until all have had time to send a heartbeat, it lets members keep the partitions that
+they report and assigns no others, so that a leader change causes no rebalance.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -32,7 +31,7 @@ from rewind_node.partition.group_table import GroupKey
 
 @dataclass(slots=True)
 class Member:
-    """One member of a group, as it last described itself. `assigned`: what it was last told to have."""
+    """A group member, as of its last heartbeat. `assigned`: its latest assignment."""
 
     label: str
     holds: list[int]
@@ -49,7 +48,7 @@ class Coordinator:
         self._groups: dict[GroupKey, dict[bytes, Member]] = {}
 
     def attend(self, message: AttendGroup, partitions: Collection[int], now_us: int) -> AssignmentIs | Failed:
-        """Take in that a member is there, or leaves, and return what it should have of the context's `partitions`."""
+        """Record a member's heartbeat or departure, and return its assignment among the context's `partitions`."""
         holds = [partition for partition in unpack_numbers(message.holds) if partition in partitions]
         key = (message.context, message.group)
         members = self._living(key, now_us)
@@ -71,7 +70,7 @@ class Coordinator:
             shares = assign(partitions, {member: each.assigned for member, each in members.items() if member in chosen})
             for member, each in members.items():
                 each.assigned = shares.get(member, [])
-        unlike = _find_unlike(wanted, members.values())
+        unlike = _find_other_filter(wanted, members.values())
         return AssignmentIs(message.request, members[message.member].assigned, len(members), unlike)
 
     def rows(self, key: GroupKey, now_us: int) -> list[MemberRow]:
@@ -108,8 +107,8 @@ class Coordinator:
         return None
 
 
-def _find_unlike(wanted: Wanted | None, members: Iterable[Member]) -> str:
-    """Say which other member wants other events, if one does."""
+def _find_other_filter(wanted: Wanted | None, members: Iterable[Member]) -> str:
+    """Describe another member that has a different filter, if there is one."""
     for each in members:
         if None not in (wanted, each.wanted) and each.wanted != wanted:
             return f"{each.label} wants {each.wanted}"
@@ -117,7 +116,7 @@ def _find_unlike(wanted: Wanted | None, members: Iterable[Member]) -> str:
 
 
 def entitled(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
-    """Return the members that pass over nothing that another wants; all, if each does. None: it is not known."""
+    """Return the members whose filter covers all others, or all members if none does. None is an unknown filter."""
     known = {each for each in wanted.values() if each is not None}
     lists = [each.types for each in known if each.types is not None]
     types = frozenset(chain.from_iterable(lists)) if len(lists) == len(known) else None
@@ -127,21 +126,20 @@ def entitled(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
 
 
 def assign(partitions: Iterable[int], members: Mapping[bytes, Sequence[int]]) -> dict[bytes, list[int]]:
-    """Return each member's share of the partitions. `members`: what each has now, those first who joined first.
+    """Return each member's partitions. `members`: the current assignments, in the order of joining.
 
-    Every member gets as many partitions as any other, or one less. A member keeps what it has up to that share; what is
-    left over goes, in order, to those who have the least. Nothing else decides, so asking twice gives the same answer.
+    Shares differ by at most one partition. A member keeps its partitions up to its share, and the rest go, in order, to
+    the members with the fewest. The result is deterministic.
 
-    A member passes over what it does not want, for the whole group. So where members want different events, as while a
-    new version of a program replaces the old one, only those get partitions that want all that any member wants, if
-    there are such.
+    An event that a member filters out is skipped for the whole group. So if filters differ, as during a rolling
+    deployment, only the members whose filter covers all others get partitions, if there are any.
     """
     if not members:
         return {}
     left = dict.fromkeys(partitions)
     share, more = divmod(len(left), len(members))
     kept: dict[bytes, list[int]] = {}
-    # Those who have the most may keep one more than others, as many of them as the sum allows.
+    # The members with the most partitions keep one extra, as far as the remainder allows.
     for member in sorted(members, key=lambda member: -len(members[member])):
         room = share + (1 if more else 0)
         kept[member] = [partition for partition in sorted(members[member]) if partition in left][:room]
@@ -150,6 +148,6 @@ def assign(partitions: Iterable[int], members: Mapping[bytes, Sequence[int]]) ->
         if len(kept[member]) > share:
             more -= 1
     for partition in sorted(left):
-        poorest = min(members, key=lambda member: len(kept[member]))
-        kept[poorest].append(partition)
+        least_loaded = min(members, key=lambda member: len(kept[member]))
+        kept[least_loaded].append(partition)
     return {member: sorted(kept[member]) for member in members}

@@ -1,15 +1,15 @@
-"""Where the leader of a data partition takes what members and operators of consumer groups ask for.
+"""Consumer group requests from members and operators, handled by the leader of a data partition.
 
-What changes a group's state is logged, and answered when it has been applied: the state decides, on every replica
-alike. A claim that the applied state knows to be over is refused at once: an epoch never comes back. One that it does
-not know yet may stand in what is left to apply after an election, so its settlement goes through the log whatever it
-says. So does one whose claim may be about to end: the answer would renew its lease. Else a settlement that says nothing
-is a sign of life and not logged.
+The leader logs each request that changes a group's state and answers once it is applied, because the state machine
+decides the outcome on every replica. A claim that has ended in the applied state is refused at once, because epochs
+never repeat. An unknown claim may be in entries that are still unapplied after an election, so its settlement is always
+logged. So is a settlement whose claim may be about to end, because the answer would renew its lease. Any other empty
+settlement is a heartbeat and is not logged.
 
-The delays of events are kept by the wall clock that most nodes agree on, because they must outlast this leader. The
-lease goes by the monotonic clock: a claim is taken over from an owner that was silent for `GROUP_LEASE_US`, counted at
-the earliest from when this replica began to lead. It may be wrong about that. Then two members deliver the same events
-for a moment, and the epoch sees to it that one of them settles nothing.
+Redelivery delays use the wall clock that most nodes agree on, because they must outlast this leader. The lease uses the
+monotonic clock: a claim can be taken over once its owner has been unresponsive for `GROUP_LEASE_US`, counted at the
+earliest from when this replica became leader. If the owner is in fact alive, two members deliver the same events for a
+moment, and the epoch fences the old one.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -60,7 +60,7 @@ Obstacle = Callable[[], tuple[Code, str] | None]
 
 @dataclass(slots=True)
 class Waiting:
-    """Who asked for an operation that is on its way through the log."""
+    """A client's request whose operation is not applied yet."""
 
     client: Client
     message: Change
@@ -73,9 +73,9 @@ class Waiting:
 
 
 class GroupDesk:
-    """One term's leader, as far as groups are concerned.
+    """The handler of consumer group requests during one term of leadership.
 
-    `obstacle`: why nothing can be logged now, if it cannot. `inherited`: the log's last index when it began to lead.
+    `obstacle` returns why nothing can be logged now, or None. `inherited`: the last log index when leadership began.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class GroupDesk:
         self._obstacle = obstacle
         self._now_us = now_us
         self._since_us = now_us()
-        self._heard_us: dict[GroupKey, int] = {}  # when a claim was granted, or its owner last spoke
+        self._heard_us: dict[GroupKey, int] = {}  # when a claim was granted, or of its owner's last request
         self.gathered: list[Waiting] = []  # operations that wait to be logged
         self._logged: dict[int, list[Waiting]] = {}  # by entry
         self._ending: set[GroupKey] = set()  # groups of which a claim is being granted or ended
@@ -105,14 +105,14 @@ class GroupDesk:
     def _time_us(self) -> int:
         return max(0, self._now_us() + self._wall_offset_us)
 
-    # Members and operators ask.
+    # Requests that members and operators send.
 
     def attend(self, client: Client, message: AttendGroup, partitions: Collection[int]) -> None:
-        """Tell a member what it should have of the context's partitions."""
+        """Answer a member's heartbeat with its assignment among the context's partitions."""
         self._outbox.send(client, self.coordinator.attend(message, partitions, self._now_us()))
 
     def claim(self, client: Client, message: ClaimGroup) -> None:
-        """Log a claim, unless somebody else holds the partition and is alive."""
+        """Log a claim, unless another live member owns the partition."""
         key = (message.context, message.group)
         state = self._index.groups.find(*key)
         from_epoch = 0
@@ -129,7 +129,7 @@ class GroupDesk:
         self._log(client, message, claim)
 
     def settle(self, client: Client, message: SettleGroup) -> None:
-        """Log how deliveries ended; take what says nothing as a sign of life."""
+        """Log the outcomes of deliveries; treat an empty settlement as a heartbeat."""
         key = (message.context, message.group)
         settle = Settle(
             *key,
@@ -154,7 +154,7 @@ class GroupDesk:
             return
         known = state is not None and state.epoch == message.epoch
         up_to_date = self._index.applied >= self._inherited
-        if known or not up_to_date:  # its claim may be left to apply, and then the answer renews its lease
+        if known or not up_to_date:  # its claim may be unapplied, and then the answer renews its lease
             self._heard_us[key] = self._now_us()
         stands = known and up_to_date and key not in self._ending
         news = (settle.settled, settle.attempts, settle.parks, settle.replayed, settle.release, settle.waits)
@@ -172,7 +172,7 @@ class GroupDesk:
         self._log(client, message, Reset(message.context, message.group, message.checkpoint))
 
     def delete(self, client: Client, message: DeleteGroup) -> None:
-        """Log that a group is forgotten, unless a member lives."""
+        """Log the deletion of a group, unless its owner is alive."""
         key = (message.context, message.group)
         state = self._index.groups.find(*key)
         if state is not None and state.owner != NO_MEMBER and self.is_alive(key):
@@ -182,7 +182,7 @@ class GroupDesk:
             self._log(client, message, Delete(*key, 0 if state is None else state.epoch))
 
     def replay(self, client: Client, message: ReplayParked) -> None:
-        """Log that parked events are to be delivered once more, or to be forgotten."""
+        """Log a replay or discard of parked (dead-lettered) events."""
         positions = None if message.positions is None else unpack_numbers(message.positions)
         self._log(client, message, Replay(message.context, message.group, positions, message.discard))
 
@@ -192,10 +192,10 @@ class GroupDesk:
         return max(self._heard_us.get(key, 0), self._since_us)
 
     def is_alive(self, key: GroupKey) -> bool:
-        """Return whether a group's owner may be alive, for all that this leader knows."""
+        """Return whether the lease of a group's owner is still valid at this leader."""
         return self._now_us() - self._heard(key) < GROUP_LEASE_US
 
-    # Through the log.
+    # Logging operations.
 
     def _log(self, client: Client, message: Change, operation: Operation) -> None:
         key = (operation.context, operation.group)
@@ -204,7 +204,7 @@ class GroupDesk:
             obstacle = (Code.OVERLOADED, f"{WAITING_MAX} requests about groups wait to be committed; retry later")
         ends = isinstance(operation, Claim | Reset | Delete)
         if obstacle is None and ends and key in self._ending:
-            obstacle = (Code.HELD, "another claim, reset or deletion of the group is under way; ask again")
+            obstacle = (Code.HELD, "another claim, reset or deletion of the group is in progress; ask again")
         if obstacle is not None:
             self._fail(client, message, *obstacle)
             return
@@ -214,7 +214,7 @@ class GroupDesk:
         self.gathered.append(Waiting(client, message, operation))
 
     def close_turn(self, propose: Callable[[bytes], int]) -> None:
-        """Log what was gathered. `propose` puts a body into the log and returns its entry's index."""
+        """Log this turn's operations. `propose` appends a body to the log and returns its entry's index."""
         gathered, self.gathered = self.gathered, []
         body, waiting = b"", list[Waiting]()
         for each in gathered:
@@ -228,7 +228,7 @@ class GroupDesk:
             self._logged[propose(body)] = waiting
 
     def applied(self, index: int, outcomes: Sequence[Outcome]) -> None:
-        """Answer those who waited for an entry that has been applied."""
+        """Answer the requests of an entry that has been applied."""
         waiting = self._logged.pop(index, None)
         if waiting is None:
             return
@@ -239,7 +239,7 @@ class GroupDesk:
             self._answer(each.client, each.message, each.key, outcome, index)
 
     def resign(self) -> None:
-        """Tell all who wait that this replica leads no more; what stands in the log may yet be committed."""
+        """Fail all pending requests because this replica no longer leads; logged ones may still be committed."""
         logged = [each for waiting in self._logged.values() for each in waiting]
         for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.gathered)):
             for each in waiting:
@@ -284,10 +284,10 @@ class GroupDesk:
     def _fail(self, client: Client, message: Any, code: Code, text: str) -> None:
         self._outbox.send(client, Failed(message.request, code, text, "", 0))
 
-    # Operators look.
+    # Listings for operators.
 
     def list(self, client: Client, message: ListGroups) -> None:
-        """Tell of the groups of a context, or of one and its members."""
+        """Answer with the groups of a context, or with one group and its members."""
         now_us = self._now_us()
         names = self._index.groups.names(message.context) if message.group is None else [message.group]
         rows = [row for name in names if (row := self._row(message.context, name)) is not None]
@@ -314,7 +314,7 @@ class GroupDesk:
         )
 
     def list_parked(self, client: Client, message: ListParked) -> None:
-        """Tell of the parked events of a group."""
+        """Answer with the parked events of a group."""
         state = self._index.groups.find(message.context, message.group)
         if state is None:
             text = f"there is no group {message.group} in partition {message.partition}"

@@ -1,10 +1,10 @@
-"""The state of one consumer group in one partition: what is settled, what has failed, what is parked, and who holds it.
+"""The state of one consumer group in one partition: its owner, and its settled, failed and parked positions.
 
-It changes by the operations of the log alone, so every replica that has applied the same index holds the same. An
-operation takes effect as a whole, or raises `RefusedError` and changes nothing.
+Only logged operations change it, so it is the same on all replicas at the same applied index. An operation takes effect
+as a whole, or raises `RefusedError` and changes nothing.
 
-Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; what has failed is
-not settled; what is parked is settled; a delay belongs to a failed position that waits, or to a replay.
+Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; a failed position is
+not settled; a parked position is settled; a delay belongs to a failed position that awaits redelivery, or to a replay.
 
 The events of a backlog are unsettled although the checkpoint or a range covers them. That keeps the state small however
 many events of other streams are settled between them.
@@ -27,7 +27,7 @@ Range = tuple[int, int]  # first and last position
 
 
 class RefusedError(ClusterError):
-    """An operation does not take effect. `code` and the text are the answer to who asked."""
+    """An operation is refused and has no effect. `code` and the text are the answer to the client."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
@@ -42,7 +42,7 @@ class Failures(NamedTuple):
 
 
 class Parked(NamedTuple):
-    """A parked event. `replay`: 0, or once its replay was asked for 1 and the owners that have vanished since."""
+    """A parked (dead-lettered) event. `replay`: 0 without a replay request, else 1 plus the owners lost since."""
 
     attempts: int
     reason: str
@@ -56,13 +56,13 @@ class Timer(NamedTuple):
     delay_us: int
 
     def left_us(self, time_us: int) -> int:
-        """Return how much of it is left: never more than the whole, whatever has happened to the clocks."""
+        """Return the remaining delay: never more than the whole delay, even if the clocks have gone back."""
         return max(0, self.delay_us - max(0, time_us - self.started_us))
 
 
 @dataclass(slots=True)
 class GroupState:
-    """One group in one partition. `epoch` is the index of the entry that granted the newest claim, or reset it all.
+    """One group in one partition. `epoch` is the index of the entry with the newest claim or reset.
 
     `sequence` and `blocked_below` are those of the owner's newest `Waits`.
     """
@@ -100,7 +100,7 @@ class GroupState:
         return min(head - self.checkpoint - self.settled_count + passed_over, head - self.settled_through)
 
     def delays(self, time_us: int) -> list[Delay]:
-        """Return how much longer the positions wait that were given back."""
+        """Return the remaining delays of the positions that await redelivery."""
         return [Delay(position, timer.left_us(time_us)) for position, timer in sorted(self.timers.items())]
 
     def is_settled(self, position: int) -> bool:
@@ -110,9 +110,9 @@ class GroupState:
     # Claims.
 
     def claim(self, claim: Claim, index: int, head: int) -> None:
-        """Grant a claim, unless somebody holds the partition whom its leader did not mean to replace.
+        """Grant a claim, unless the partition has an owner other than the one that the leader meant to replace.
 
-        A new owner has nothing in hand: what has failed waits until it says that it delivers it again.
+        A new owner has nothing in flight, so failed positions wait until it reports that it redelivers them.
         """
         vanished = self.owner not in (NO_MEMBER, claim.member)
         if vanished and self.epoch != claim.from_epoch:
@@ -139,12 +139,12 @@ class GroupState:
         self.parked = {position: parked for position, parked in self.parked.items() if position < first}
 
     def _charge_delivery(self, head: int) -> None:
-        """Count an attempt against the event that the vanished owner may have died of, and park it in the end.
+        """Count an attempt against the event that may have crashed the lost owner, and park it at the limit.
 
-        The first count of an event is a guess. Each further one is not: only what its owner has said to deliver does
-        not wait. So owners that die before they deliver anything have no event parked.
+        Only an event's first count is a guess: after that it waits, and is counted again only if an owner has reported
+        delivering it. So owners that crash before they deliver anything cause no event to be parked.
         """
-        position = self._lowest_in_hand(head)
+        position = self._lowest_in_flight(head)
         if position is None or (position not in self.failed and len(self.failed) >= GROUP_WINDOW):
             return
         attempts = min(ATTEMPTS_MAX, self.failed.get(position, Failures(0, False)).attempts + 1)
@@ -154,8 +154,8 @@ class GroupState:
         else:
             self.failed[position] = Failures(attempts, False)
 
-    def _lowest_in_hand(self, head: int) -> int | None:
-        """Return the lowest position that needs delivery and did not wait for a later one, or None."""
+    def _lowest_in_flight(self, head: int) -> int | None:
+        """Return the lowest unsettled position that was not waiting for redelivery, or None."""
         announced = [position for position, failures in self.failed.items() if not failures.waiting]
         firsts = [each for each in _firsts(self.backlogs) if each >= self.blocked_below and each not in self.failed]
         return min((*announced, *firsts, *self._lowest_uncovered(head)), default=None)
@@ -172,7 +172,7 @@ class GroupState:
         return []
 
     def _charge_replay(self) -> None:
-        """Count a vanished owner against the lowest replay, and withdraw it in the end."""
+        """Count a lost owner against the lowest replay, and cancel that replay at the attempt limit."""
         delayed = {position for position, timer in self.timers.items() if timer.delay_us}
         position = next((each for each in self.replays if each not in delayed), None)
         if position is None:
@@ -184,10 +184,10 @@ class GroupState:
         else:
             self.parked[position] = parked._replace(replay=parked.replay + 1)
 
-    # What owners and operators say.
+    # Operations of owners and operators.
 
     def settle(self, settle: Settle, head: int) -> list[int]:
-        """Take in how deliveries ended, and return the positions for which there was no room among the parked."""
+        """Apply the outcomes of deliveries, and return the positions that `PARKED_MAX` kept from being parked."""
         if settle.epoch != self.epoch or (self.owner == NO_MEMBER and not settle.release):
             raise RefusedError(Code.FENCED, f"the claim with epoch {settle.epoch} is over; the newest is {self.epoch}")
         told = [*(span[1] for span in settle.settled), *(each.position for each in settle.attempts)]
@@ -229,7 +229,7 @@ class GroupState:
         self.timers |= {position: Timer(time_us, delay_us) for position, delay_us in waits.delays}
 
     def _drop_timers(self) -> None:
-        """Drop the timers of positions that wait no more."""
+        """Drop the timers of positions that no longer wait."""
         self.timers = {position: timer for position, timer in self.timers.items() if self._waits(position)}
 
     def _waits(self, position: int) -> bool:
@@ -238,10 +238,10 @@ class GroupState:
         return position in self.parked and self.parked[position].replay > 0
 
     def _parks_with_room(self, parks: Sequence[Park], firsts: set[int]) -> tuple[list[Park], list[int]]:
-        """Return what can be parked, and the positions for which there is no room.
+        """Return the parks that fit under `PARKED_MAX`, and the positions that do not.
 
-        A position that was acknowledged before is neither; one that is parked already, whose replay has failed, needs
-        no room. `firsts`: the first positions of backlogs.
+        An acknowledged position is in neither list. One that is already parked, whose replay has failed, always fits.
+        `firsts`: the first positions of backlogs.
         """
         taken: dict[int, Park] = {}
         unparked: list[int] = []
@@ -273,13 +273,13 @@ class GroupState:
         self.failed = {position: each for position, each in self.failed.items() if not self.is_settled(position)}
 
     def reset(self, checkpoint: int, index: int) -> None:
-        """Put the checkpoint elsewhere, end the claim, and forget what will be delivered anew."""
+        """Move the checkpoint, end the claim, and drop the state of events that will be delivered again."""
         self.checkpoint, self.owner, self.epoch = checkpoint, NO_MEMBER, index
         self.settled, self.failed, self.timers, self.backlogs = [], {}, {}, []
         self.parked = {position: parked for position, parked in self.parked.items() if position <= checkpoint}
 
     def replay(self, replay: Replay) -> int:
-        """Mark parked positions as to be delivered once more, or forget them, and return how many."""
+        """Mark parked positions for replay, or discard them, and return how many."""
         chosen = list(self.parked) if replay.positions is None else self.parked.keys() & set(replay.positions)
         for position in chosen:
             self.timers.pop(position, None)
@@ -289,7 +289,7 @@ class GroupState:
                 self.parked[position] = self.parked[position]._replace(replay=1)
         return len(chosen)
 
-    # As it is stored.
+    # Serialization.
 
     def pack(self) -> bytes:
         """Return the state's bytes."""
@@ -339,7 +339,7 @@ def _covers(checkpoint: int, spans: Sequence[Range], position: int) -> bool:
 
 
 def _union(checkpoint: int, *runs: Iterable[Range]) -> tuple[int, list[Range]]:
-    """Return the checkpoint and the ranges beyond it that all these ranges come to."""
+    """Merge the ranges, and return the resulting checkpoint and the ranges beyond it."""
     spans: list[Range] = []
     for first, last in sorted(chain.from_iterable(runs)):
         if first <= checkpoint + 1:

@@ -1,8 +1,8 @@
-"""The consumer groups of one partition: their states in memory, and on their way into the store.
+"""The consumer group states of one partition, in memory and in checkpoints.
 
 The table is a function of the log alone, like the sessions: every replica that has applied the same index holds the
-same groups and has refused the same operations, whatever its clock says. States go to the store with the checkpoint,
-a row a group.
+same groups and has refused the same operations, regardless of its clock. Each checkpoint writes one row per changed
+group.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -19,7 +19,7 @@ Heads = Callable[[int], int]  # context → its newest position
 
 
 class Outcome(NamedTuple):
-    """How an operation ended. `unparked` and `concerned` are what `SettledIs` and `GroupDone` tell."""
+    """The result of an operation. `unparked` is returned in `SettledIs`, `concerned` in `GroupDone`."""
 
     code: Code = Code.OK
     text: str = ""
@@ -38,7 +38,7 @@ class GroupTable:
         self._changed: set[GroupKey] = set()  # since the last checkpoint
 
     def items(self) -> Iterable[tuple[GroupKey, GroupState]]:
-        """Return all groups, to look at."""
+        """Return all groups, read-only."""
         return self._states.items()
 
     def find(self, context: int, group: str) -> GroupState | None:
@@ -52,7 +52,7 @@ class GroupTable:
     # Applying.
 
     def apply(self, index: int, payload: Sequence[Any], head: Heads) -> Outcome:
-        """Take in one record, and say how it ended. `head` gives a context's newest position at this place."""
+        """Apply one record and return its outcome. `head` returns a context's newest position at this log index."""
         operation = unpack_operation(payload)
         try:
             outcome = self._apply(operation, index, head(operation.context))
@@ -63,25 +63,25 @@ class GroupTable:
 
     def _apply(self, operation: Operation, index: int, head: int) -> Outcome:
         if isinstance(operation, Claim):
-            self._made(operation, operation.start, head).claim(operation, index, head)
+            self._find_or_create(operation, operation.start, head).claim(operation, index, head)
             return DONE
         if isinstance(operation, Reset):
             _check_not_beyond(operation.checkpoint, head)
-            self._made(operation, operation.checkpoint, head).reset(operation.checkpoint, index)
+            self._find_or_create(operation, operation.checkpoint, head).reset(operation.checkpoint, index)
             return DONE
         state = self._states.get((operation.context, operation.group))
         if isinstance(operation, Delete):
             return self._delete(operation, state)
         if isinstance(operation, Settle):
             if state is None:
-                raise RefusedError(Code.FENCED, f"group {operation.group} was deleted; claim anew or end")
+                raise RefusedError(Code.FENCED, f"group {operation.group} was deleted; claim it again or stop")
             return Outcome(unparked=state.settle(operation, head))
         if state is None:
             raise RefusedError(Code.GROUP_NOT_FOUND, f"there is no group {operation.group} in this partition")
         return Outcome(concerned=state.replay(operation))
 
-    def _made(self, operation: Claim | Reset, checkpoint: int, head: int) -> GroupState:
-        """Return a group's state, made if there is none."""
+    def _find_or_create(self, operation: Claim | Reset, checkpoint: int, head: int) -> GroupState:
+        """Return a group's state, creating it if necessary."""
         key = (operation.context, operation.group)
         state = self._states.get(key)
         if state is None:

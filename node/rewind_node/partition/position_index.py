@@ -1,7 +1,7 @@
-"""Where a partition's positions are in its log: a row an entry, in the store and, above it, those gathered in memory.
+"""The index from a partition's positions to its log entries: one row per entry, stored or still in memory.
 
-It goes the way of `rewind_node.partition.stream_index`: rows gather as entries are applied, and go to the store with
-the checkpoint. A context's positions have no holes, so its rows in memory all lie above those in the store.
+As in `rewind_node.partition.stream_index`, rows accumulate as entries are applied and are stored with each checkpoint.
+A context's positions have no gaps, so its rows in memory all follow those in the store.
 """
 
 from bisect import bisect_right

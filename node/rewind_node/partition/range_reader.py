@@ -3,8 +3,8 @@
 Whatever is read is verified: the whole entry, that it is the one its index row promises, and that rows and runs follow
 each other without a hole up to the newest position. A mismatch is `DamagedError`, never served and never skipped.
 
-Entries that were read lately are kept, verified and unpacked, for all readers of a node: subscribers of one partition
-want the same entries within a moment.
+A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
+read the same entries at about the same time.
 """
 
 from collections import OrderedDict
@@ -21,15 +21,15 @@ from rewind_node.partition.selection import LoggedRun, Selection
 from rewind_node.storage.store import PositionRow, Store
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # of entries kept; unpacked they are some four times as large: a second's appends
-ENTRY_COST_BYTES = 16 * 1024  # what looking at an entry costs beside its bytes: some 30 µs, as much as reading these
+ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs, expressed in bytes
 
 
 @dataclass(slots=True)
 class Limits:
-    """How far one read goes: where it reaches any of them it ends, with at least one entry looked at.
+    """The limits of one read. It ends at the first limit that it reaches, but examines at least one entry.
 
-    `bytes_max` bounds the rows, the first excepted, which has a limit of its own; `cost_max` what they cost, and what
-    is looked at in vain.
+    `bytes_max` bounds the rows, except the first, which has its own limit. `cost_max` bounds the cost of the rows and
+    of the data that is filtered out.
     """
 
     count_max: int
@@ -40,7 +40,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Range:
-    """What a read brought: the events beyond the lower of `after` and `through` up to the higher that were wanted."""
+    """The result of a read: the matching events beyond the lower of `after` and `through`, up to the higher."""
 
     after: int
     through: int
@@ -51,7 +51,7 @@ class Range:
     stuck: bool = False  # the first row is over its limit
 
     def takes(self, row: tuple[int, bytes], limits: Limits) -> bool:
-        """Add a row of so many events, unless it is one too many."""
+        """Add a row (event count, packed bytes) unless it exceeds the byte limit; return whether it was added."""
         count, packed = row
         if len(packed) > (limits.bytes_max - self.size if self.rows else limits.first_bytes_max):
             self.stuck = not self.rows
@@ -68,7 +68,7 @@ class Range:
 
 
 class RangeReader:
-    """Reads by position of all partitions of one node."""
+    """The reader by position for all partitions of one node."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -112,7 +112,7 @@ class RangeReader:
     def _entries(
         self, index: EventIndex, context: int, after: int, *, reverse: bool
     ) -> Iterator[tuple[list[LoggedRun], int]]:
-        """Yield the runs of each entry, and what it cost to read, from the one that holds the first event wanted on."""
+        """Yield each entry's runs and read cost, starting with the entry that holds the first requested event."""
         head = index.position(context)
         start = min(after, head)
         border = start if reverse else start + 1  # the next position that must come
@@ -148,7 +148,7 @@ class RangeReader:
 
 
 def _take(found: Range, runs: list[LoggedRun], selection: Selection, limits: Limits, *, reverse: bool) -> bool:
-    """Add what is wanted of an entry's runs; return False where the range has to end among them."""
+    """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in reversed(runs) if reverse else runs:
         if logged.position > found.through if reverse else logged.last_position <= found.through:
             continue

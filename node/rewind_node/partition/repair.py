@@ -1,19 +1,19 @@
-"""Repairing a damaged replica in place, from its leader.
+"""In-place repair of a corrupt replica from its leader.
 
 A replica under repair takes no part in its group: it neither votes, campaigns, acknowledges nor serves, as if its node
-were down. Its log is read from the first entry on, each verified by itself and by the chain of digests; what is damaged
-is fetched from the leader, committed entries only, and put in its place. The log's end is not moved back: what this
-replica once acknowledged it still holds. Only what follows on an entry in whose place another was committed, and is of
-too old a term to be committed ever, is cut off, as it is from any follower's log: it would be waited for in vain. Then
-its indexes are dropped, to be derived again, and it is loaded as after a restart.
+were down. The repair verifies each log entry from the first, by itself and by the chain of digests, and replaces
+corrupt ones with committed entries from the leader. The log is not shortened, so the replica keeps all that it has
+acknowledged. The exception is a suffix that conflicts with a committed entry and whose terms are too old ever to be
+committed: it is truncated, as on any follower, because the repair would wait for it forever. Finally the indexes are
+dropped, to be rebuilt, and the replica is loaded as after a restart.
 
-The log is read entry after entry, as it is by whoever serves from it. A row with a damaged key is found by no search
-and hides those behind it from such reading: the rows around it are put in order by what they say themselves.
+The log is scanned sequentially, as readers scan it. A row with a corrupt key cannot be looked up and hides later rows
+from a scan, so the rows around it are reordered by their own contents.
 
-A replica whose vote or membership is damaged or missing cannot be repaired, since it might vote twice: it stays out
-until it is replaced under a new ID. So does one whose pages do not hang together, cannot be read, or hold another
-number of entries than was counted: some may be gone that it acknowledged, and nobody knows how many. And
-`rewind_node.core.damaged_replicas` gives one up whose repairs do not help.
+A replica whose vote or membership is corrupt or missing cannot be repaired, because it might vote twice: it stays out
+of service until it is replaced under a new ID. So does one whose pages are inconsistent, unreadable, or hold a
+different number of entries than was counted, because it may have lost an unknown number of acknowledged entries.
+`rewind_node.core.damaged_replicas` also gives up on a replica whose repairs do not help.
 """
 
 from collections.abc import Sequence
@@ -27,12 +27,12 @@ from rewind_node.storage.store import ReplicaState, Store
 SLICE_BYTES = 512 * 1024  # verified in one slice: about 2 ms
 DROP_ROWS = 2000  # index rows dropped in one slice
 FETCH_ENTRIES = 256
-TAIL_ROWS_MAX = 5000  # more than a leader adds that nobody hears of, until it steps down; looked at in some 40 ms
+TAIL_ROWS_MAX = 5000  # more than an isolated leader appends before it steps down; scanned in about 40 ms
 REPLACED = "must be replaced under a new ID"
 
 
 class LogCheck:
-    """A walk along a stored log that verifies entries and their chain. `next_index` is the first not yet verified."""
+    """A scan of a stored log that verifies entries and their chain. `next_index` is the first not yet verified."""
 
     def __init__(self, store: Store, partition: int) -> None:
         self._store = store
@@ -44,7 +44,7 @@ class LogCheck:
     def walk(self, last_index: int, bytes_max: int) -> bool:
         """Verify about `bytes_max` bytes of entries up to `last_index`; return whether the walk is over.
 
-        Raises `DamagedError` at the first entry that is not what it was; `next_index` is then its index.
+        Raises `DamagedError` at the first corrupt entry; `next_index` is then its index.
         """
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
@@ -55,7 +55,7 @@ class LogCheck:
         return self.next_index > last_index
 
     def take(self, entry: Entry) -> None:
-        """Verify that an entry continues the chain, and step over it."""
+        """Verify that an entry continues the chain, and advance past it."""
         if entry.index != self.next_index or entry.previous_digest != self.digest or entry.term < self.term:
             raise DamagedError(f"entry {self.next_index} of partition {self._partition} breaks the chain of its log")
         self.next_index, self.digest, self.term = entry.index + 1, entry.digest, entry.term
@@ -74,7 +74,7 @@ class Repair:
         self._store = store
         self._check = LogCheck(store, partition)
         self._verified = False
-        self._met = 0  # where damage was met last
+        self._met = 0  # the index at which corruption was last found
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
         self._end = max(self._state.applied, self._state.membership_index) if self._state else 0
@@ -88,7 +88,7 @@ class Repair:
 
     @property
     def told(self) -> str:
-        """What is wrong and what is done about it, in one line for people."""
+        """A one-line description of the corruption and the repair, for operators."""
         return self.reason if self.hopeless else f"{self.reason}; it is repaired from its leader"
 
     @property
@@ -106,16 +106,16 @@ class Repair:
             else:
                 self._drop_indexes()
         except DamagedError as error:
-            self.give_up(f"what is stored cannot be mended: {error}")
+            self.give_up(f"its stored data cannot be repaired: {error}")
 
     def give_up(self, reason: str) -> None:
-        """Leave the replica out of service for good, for a reason."""
+        """Take the replica out of service permanently, and record the reason."""
         self.reason = f"{reason}, so it {REPLACED}"
         self.wanted = None
         self.hopeless = True
 
     def _drop_indexes(self) -> None:
-        """Drop a slice of the indexes, and put the state with each: what is stored may have been damaged since."""
+        """Drop a slice of the indexes, and rewrite the state each time, in case it has been corrupted since."""
         state = self._state
         assert state is not None
         term = max(state.term, self._check.term)
@@ -127,23 +127,23 @@ class Repair:
         try:
             end = max(self._end, self._store.farthest_index(self.partition))
             if self._check.walk(end, SLICE_BYTES):
-                self._store.last_index(self.partition)  # is certain now, or will never be
+                self._store.last_index(self.partition)  # raises unless the end of the log is now certain
                 self._verified = True
         except DamagedError:
-            self._meet_damage()
+            self._handle_corruption()
 
-    def _meet_damage(self) -> None:
-        """Put rows in order that are not; otherwise have the next entry fetched, if it is not there already."""
+    def _handle_corruption(self) -> None:
+        """Reorder misplaced rows; otherwise request the next entry from the leader, or give up if that cannot help."""
         index = self._check.next_index
         again, self._met = index == self._met, index
         if not again and self._store.reorder_entries(self.partition, index):
             return
-        if self._is_sound(index) or self._store.has_lost_rows(self.partition, index - 1):
-            self.give_up(f"the pages of its log do not hang together at entry {index}")
+        if self._is_intact(index) or self._store.has_lost_rows(self.partition, index - 1):
+            self.give_up(f"the pages of its log are inconsistent at entry {index}")
         else:
             self.wanted = index
 
-    def _is_sound(self, index: int) -> bool:
+    def _is_intact(self, index: int) -> bool:
         entry = self._stored(index)
         return entry is not None and entry.index == index and entry.previous_digest == self._check.digest
 
@@ -154,9 +154,9 @@ class Repair:
             return None
 
     def received(self, first: int, frames: Sequence[bytes]) -> None:
-        """Take committed entries of the leader: from `wanted` on, or its last one where that is not committed yet.
+        """Handle the leader's committed entries: from `wanted` on, or its last one if `wanted` is not committed yet.
 
-        They replace damaged ones here, or lengthen our log. Raises `ProtocolError` where they do not fit.
+        They replace corrupt entries or extend the log. Raises `ProtocolError` if they do not fit.
         """
         if self.wanted is None or first > self.wanted or not frames:
             return
@@ -168,37 +168,37 @@ class Repair:
             raise ProtocolError(f"the leader sent entry {entries[0].index} as {first}")
         try:
             if self._is_contradicted_by(entries[0]):
-                self._make_way(min(first, self.wanted - 1), entries)
+                self._resolve_conflict(min(first, self.wanted - 1), entries)
             elif first == self.wanted:
                 self._take(entries)
         except DamagedError as error:
-            self.give_up(f"what is stored cannot be mended: {error}")
+            self.give_up(f"its stored data cannot be repaired: {error}")
 
     def _is_contradicted_by(self, entry: Entry) -> bool:
-        """Return whether our entries before the wanted one are others than those that led to a committed entry."""
+        """Return whether the local entries before the wanted one differ from those that precede a committed entry."""
         if entry.index == self._check.next_index:
             return entry.index > 1 and entry.previous_digest != self._check.digest
         ours = self._stored(entry.index)
         return ours is not None and ours.digest != entry.digest
 
-    def _make_way(self, index: int, committed: Sequence[Entry]) -> None:
-        """Drop our entries from `index` on, where another was committed, if no leader can ever commit any of them.
+    def _resolve_conflict(self, index: int, committed: Sequence[Entry]) -> None:
+        """Truncate from `index`, where another entry was committed, if no leader can ever commit the dropped entries.
 
-        What stands behind a damaged entry need not have followed what is before it: a disk that lost a write shows old
-        entries there. But terms never fall along a log, so what has a lower term than an entry that was committed
-        before it never was. What may yet be committed is waited for.
+        The entries after a corrupt one need not continue those before it, because a disk that lost a write shows old
+        entries there. But terms never decrease along a log, so an entry with a lower term than an earlier committed
+        entry was never committed. The repair waits for entries that may still be committed.
         """
         state = self._state
         assert state is not None
         rows = self._store.rows_from(self.partition, index, TAIL_ROWS_MAX)
-        ours = [entry for data in rows if (entry := _sound(data)) is not None]
+        ours = [entry for data in rows if (entry := _decode_or_none(data)) is not None]
         digests = {entry.index: entry.digest for entry in committed}
         if index <= state.applied or any(digests.get(entry.index) == entry.digest for entry in ours):
-            self.give_up(f"entry {index} is another than was committed")
+            self.give_up(f"entry {index} differs from the committed entry")
         elif len(rows) < TAIL_ROWS_MAX and all(entry.term < committed[-1].term for entry in ours):
-            self._cut_off(index, state)
+            self._truncate(index, state)
 
-    def _cut_off(self, index: int, state: ReplicaState) -> None:
+    def _truncate(self, index: int, state: ReplicaState) -> None:
         self._store.drop_rows_from(self.partition, index)
         if state.membership_index >= index:
             state = _with_former_membership(state)
@@ -227,9 +227,9 @@ class Repair:
         self._put_membership(entry)
 
     def _put_membership(self, entry: Entry) -> None:
-        """Keep the memberships in the state those of the log: what is put into it may be one, or replace one.
+        """Keep the stored memberships consistent with the log: a repaired entry can add or replace a membership.
 
-        The state goes into the same commit as the entry, and a crash before the repair is done cannot part them.
+        The state is committed together with the entry, so a crash during the repair cannot separate them.
         """
         state = self._state
         assert state is not None
@@ -253,7 +253,7 @@ class Repair:
         self._store.put_replica_state(self.partition, state)
 
 
-def _sound(data: bytes) -> Entry | None:
+def _decode_or_none(data: bytes) -> Entry | None:
     try:
         return Entry.decode(data)
     except DamagedError:

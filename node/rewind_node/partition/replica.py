@@ -1,11 +1,11 @@
-"""One replica of a partition: its consensus core, its log on disk, and how both go through a turn of the node's loop.
+"""A partition's replica: its Raft core, its log on disk, and their steps in each turn of the node's event loop.
 
-A turn takes a replica through these steps: `step`, `tick` and the requests of clients; `follow_role` and, at a leader,
-`answer`, for what has been committed; `flush`, which says what may be sent before the disk; `persist`, which puts what
-the turn owes into the store and applies what has been committed; when the store has committed, `persisted`, which says
-what had to wait for that; and `end_turn`. A step with nothing to do is not entered: after each wait the caches are
-cold, and what an append takes is decided by how many functions stand between one message and the next. What the log
-means is for the subclasses to say.
+A turn calls, in order: `step`, `tick` and the handlers of client requests; `follow_role` and, at a leader, `answer` for
+committed appends; `flush`, which returns the messages that can be sent before the fsync; `persist`, which writes the
+turn's changes to the store and applies committed entries; after the store has committed, `persisted`, which returns the
+messages that had to wait for that; and `end_turn`. Steps with nothing to do are skipped, because CPU caches are cold
+after each wait, so append latency depends on the number of functions between one message and the next. Subclasses
+implement the state machine.
 """
 
 from abc import ABC, abstractmethod
@@ -23,22 +23,22 @@ from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
 from rewind_node.storage.store import ReplicaState, Store
 
-APPLY_ENTRIES_MIN = 32  # that a follower gathers where nobody waits: with cold caches one costs as much as ten
+APPLY_ENTRIES_MIN = 32  # a follower's batch if no reader waits: with cold caches, one entry costs as much as ten
 APPLY_BYTES_MIN = 256 * 1024  # or fewer, of this size
 APPLY_BYTES_MAX = 4 * 1024 * 1024  # of entries applied in one turn: a replica that catches up must not stall the others
 READS_MAX = 10_000  # waiting at one replica; beyond it reads are refused as `OVERLOADED`
-BEHIND_ENTRIES_MAX = 10_000  # to apply at an elected replica: half a second, in which another would lead since long
+BEHIND_ENTRIES_MAX = 10_000  # unapplied at a new leader: half a second's work, much longer than a leadership transfer
 TAIL_SLICE_BYTES = 4 * 1024 * 1024
 REPAIR_BYTES_MAX = 1024 * 1024
 REPAIR_ENTRIES_MAX = 512
-SENDERS_MAX = MEMBERS_MAX  # replicas that may speak before the membership here names them; more are made up
+SENDERS_MAX = MEMBERS_MAX  # senders that the local membership does not list yet; more cannot be genuine
 
 P = ParamSpec("P")
 
 
 @dataclass(slots=True)
 class PendingRead:
-    """A read that waits: for a read-index round (0: for none), then for the index that it told, and to be `ready`."""
+    """A read that waits for a read-index round (0: none), then for that round's index, and until it is `ready`."""
 
     round: int
     deadline_us: int
@@ -49,7 +49,7 @@ class PendingRead:
 
 
 class Replica(ABC):
-    """What every partition's replica does, whatever its log means."""
+    """The base class of all replicas, independent of the state machine."""
 
     def __init__(
         self, partition: int, store: Store, options: RaftOptions, pick: Callable[[int, int], int], now_us: int
@@ -61,21 +61,21 @@ class Replica(ABC):
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # in which this replica leads and takes requests, as `follow_role` left it; 0 for none
-        self.handed_over = 0, 0  # its last hand-over before it loses its vote: the membership's index, and the term
-        self.owed: list[Output] = []  # what waits for the disk
-        self._must_commit = False  # something in it has to be made durable
-        self._state_changed = False  # so that it has to be put into the store anew
-        self._stored_mark = state.applied  # as the stored state has it
+        self.handed_over = 0, 0  # membership index and term of its last leadership transfer before losing its vote
+        self.owed: list[Output] = []  # Raft outputs that wait for the store to commit
+        self._must_commit = False  # `owed` contains writes that must be made durable
+        self._state_changed = False  # the replica state must be written to the store again
+        self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
         self._reads_left = False  # more of them can be served, in the next turn
-        self._applies_late = False  # as a follower with entries to acknowledge, to which nobody listens
+        self._applies_late = False  # as a follower with entries to acknowledge and no readers
         self.logged_bytes = 0  # since this replica was loaded
         self.reads_taken = 0  # likewise
-        self._applied_bytes = 0  # what of them there was when entries were last applied
-        self._stepped_aside = False
+        self._applied_bytes = 0  # `logged_bytes` when entries were last applied
+        self._has_transferred = False
         self.senders: dict[ReplicaId, str] = {}  # nodes of members that the membership here does not name yet
 
-    # What subclasses say.
+    # The interface for subclasses.
 
     @abstractmethod
     def apply_entry(self, entry: Entry) -> None:
@@ -83,23 +83,23 @@ class Replica(ABC):
 
     @abstractmethod
     def lead(self) -> None:
-        """Begin to lead: everything committed has been applied, and what the log holds beyond is short."""
+        """Start leading. All committed entries are applied, and the uncommitted tail is short."""
 
     @abstractmethod
     def resign(self) -> None:
-        """End leading: answer everybody who waits."""
+        """Stop leading, and answer all pending requests."""
 
     @abstractmethod
     def close_turn(self, wall_us: int) -> None:
-        """Propose what this turn has gathered."""
+        """Propose the records collected in this turn."""
 
     @abstractmethod
     def reads_ready(self, number: int) -> None:
-        """Take in that the read-index rounds up to `number` have succeeded."""
+        """Record that the read-index rounds up to `number` have succeeded."""
 
     @property
     def answers_full(self) -> bool:
-        """Whether this turn has answered reads with as many bytes as a turn may."""
+        """Whether this turn's read responses have reached their byte limit."""
         return False
 
     @property
@@ -109,21 +109,21 @@ class Replica(ABC):
 
     @abstractmethod
     def settle_refusals(self) -> None:
-        """Do what waited at a leader for the log to be applied so far."""
+        """Answer, as the leader, the refusals that waited for entries to be applied."""
 
     @property
     @abstractmethod
     def checkpointed(self) -> int:
-        """The index that the state as it is stored leads to, at most `applied`."""
+        """The last index that the stored state reflects, at most `applied`."""
 
     @property
     def untidy(self) -> bool:
-        """Whether what is stored should be brought into order, when there is time."""
+        """Whether the stored state needs compaction."""
         return False
 
     @abstractmethod
     def checkpoint(self, now_us: int) -> None:
-        """Bring the stored state closer to the applied one, or into order, by a slice at most."""
+        """Do at most one slice of checkpointing and compaction."""
 
     @abstractmethod
     def finish_checkpoint(self) -> None:
@@ -133,11 +133,11 @@ class Replica(ABC):
 
     @property
     def leading(self) -> bool:
-        """Whether this replica leads and may take requests."""
+        """Whether this replica leads and can accept requests."""
         return self.led_term != 0 and self.led_term == self.raft.led_term
 
     def follow_role(self) -> None:
-        """Begin or end leading, as the consensus core says."""
+        """Start or stop leading, following the Raft core's role."""
         due_term = self.raft.led_term
         if self.led_term == due_term:
             return
@@ -151,22 +151,23 @@ class Replica(ABC):
 
     @property
     def _may_lead(self) -> bool:
-        """Whether what is committed has been applied, and the tail of the log beyond it is short.
+        """Whether all committed entries are applied, and the log's tail beyond them is short.
 
-        A tail that a follower has in memory is what its leader had under way. Who was started or repaired since may
-        hold much more, of which it does not know yet that it is committed; an entry of its own term tells.
+        A follower's tail in memory holds only the entries that its leader had in flight. A restarted or repaired
+        replica may hold many more that it does not yet know to be committed; it finds out by committing an entry of its
+        own term.
         """
         tail_in_memory = self.raft.log.first_cached <= self.applied + 1
         return self.applied >= self.raft.commit and (tail_in_memory or self.raft.committed_in_term)
 
-    def _step_aside(self, now_us: int) -> None:
-        """Hand over, if elected with much to apply: another voter may be able to lead at once.
+    def _transfer_if_behind(self, now_us: int) -> None:
+        """Transfer leadership if elected with much to apply, because another voter may be able to lead at once.
 
-        It is done once: replicas that all have much to apply must not pass it round.
+        This happens only once, so that replicas that are all behind do not pass leadership around.
         """
         is_behind = self.raft.committed_in_term and self.raft.commit - self.applied > BEHIND_ENTRIES_MAX
-        if is_behind and not self._stepped_aside:
-            self._stepped_aside = self.raft.transfer(None, now_us)
+        if is_behind and not self._has_transferred:
+            self._has_transferred = self.raft.transfer(None, now_us)
 
     def heard(self, sender: ReplicaId, node: str) -> None:
         """Note the node of a replica that the membership here does not name yet, so that it can be answered."""
@@ -178,11 +179,11 @@ class Replica(ABC):
         self.senders[sender] = node
 
     def answer(self) -> bool:
-        """Answer, as a leader, for what has been committed; return whether new appends were gathered."""
+        """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
         return False
 
     def flush(self, wall_us: int) -> list[Envelope]:
-        """Close the turn's gathering and return what may leave before the disk."""
+        """Propose this turn's records, and return the messages that can be sent before the fsync."""
         if self.led_term:
             self.close_turn(wall_us)
         return self._take()
@@ -203,7 +204,7 @@ class Replica(ABC):
         return output.early
 
     def persist(self, now_us: int) -> bool:
-        """Put what the turn owes into the store, apply what is committed; return whether it must be durable now."""
+        """Write the turn's changes and apply committed entries; return whether the store must commit now."""
         must_commit, self._must_commit = self._must_commit, False
         if must_commit:
             self._put_log()
@@ -216,10 +217,10 @@ class Replica(ABC):
         return must_commit
 
     def end_turn(self, now_us: int) -> int:
-        """Do what a follower has put off, because its acknowledgement was waited for and this was not.
+        """Apply the entries that a follower deferred in order to acknowledge sooner.
 
-        Few entries are left until there are more, or a turn has none to acknowledge. Returns when this replica next
-        needs a turn, whatever arrives: the clock's time in microseconds, 0 for at once.
+        A small batch is deferred until it grows, or until a turn has nothing to acknowledge. Returns when this replica
+        next needs a turn even if nothing arrives: the clock's time in microseconds, or 0 for at once.
         """
         if (
             self._applies_late
@@ -243,7 +244,7 @@ class Replica(ABC):
         return self.raft.deadline_us
 
     def _advance(self, now_us: int) -> None:
-        """Apply what is committed, and do what waits for that or has time."""
+        """Apply committed entries, do the work that waited for them, and advance the checkpoint."""
         self._applied_bytes = self.logged_bytes
         try:
             if self.applied < self.raft.commit and self.damage is None:
@@ -252,16 +253,16 @@ class Replica(ABC):
                 self.settle_refusals()
             elif self.raft.led_term:
                 self.follow_role()
-                self._step_aside(now_us)
+                self._transfer_if_behind(now_us)
             if self.damage is None:
                 self.checkpoint(now_us)
         except DamagedError as error:
             self.quarantine(str(error))
-        if self._stored_mark != self.checkpointed:
+        if self._stored_applied != self.checkpointed:
             self._state_changed = True
 
     def _withhold(self) -> None:
-        """Let nothing leave that waits for what is owed to be durable: it could not be stored."""
+        """Drop the messages that wait for this turn's writes, because the writes failed."""
         self.owed.clear()
         self._state_changed = False
 
@@ -280,7 +281,7 @@ class Replica(ABC):
             self._withhold()
 
     def persisted(self) -> list[Envelope]:
-        """Return what may leave now that the store has committed what was put."""
+        """Return the messages that can be sent now that the store has committed."""
         owed, self.owed = self.owed, []
         envelopes: list[Envelope] = []
         for output in owed:
@@ -291,7 +292,7 @@ class Replica(ABC):
         return envelopes
 
     def put_state(self) -> None:
-        """Put term, vote, membership and the mark of the last checkpoint into the store."""
+        """Write term, vote, membership and the index of the last checkpoint to the store."""
         raft = self.raft
         previous = raft.previous_membership
         state = ReplicaState(
@@ -305,7 +306,7 @@ class Replica(ABC):
             previous_index=raft.previous_index,
         )
         self.store.put_replica_state(self.partition, state)
-        self._stored_mark, self._state_changed = state.applied, False
+        self._stored_applied, self._state_changed = state.applied, False
 
     # Applying.
 
@@ -319,9 +320,9 @@ class Replica(ABC):
                 size += len(entry.data)
 
     def guard(self, action: Callable[P, object], *arguments: P.args, **options: P.kwargs) -> bool:
-        """Run `action`; damage that it meets puts the replica under quarantine. Return whether it went well.
+        """Run `action`, and quarantine the replica if it finds corruption. Return whether it succeeded.
 
-        Whoever calls this outside a turn's steps touches the replica then, for its node looks at those it has touched.
+        A caller outside a turn's steps must then touch the replica, because the node only checks touched replicas.
         """
         try:
             action(*arguments, **options)
@@ -331,16 +332,16 @@ class Replica(ABC):
         return True
 
     def quarantine(self, why: str) -> None:
-        """Take this replica out of voting, leading and serving: a byte of it is not what it was.
+        """Stop this replica from voting, leading and serving, because it is corrupt.
 
-        The node then repairs what is stored, see `rewind_node.partition.repair`, and loads the replica anew.
+        The node then repairs the stored data, see `rewind_node.partition.repair`, and reloads the replica.
         """
         if self.damage is None:
             self.damage = why
         self.close(f"this replica is under repair: {why}")
 
     def close(self, why: str) -> None:
-        """Promise and serve nothing more."""
+        """Stop taking part in Raft, and fail all pending requests."""
         self.raft.quarantine()
         self.follow_role()
         reads, self._reads = self._reads, []
@@ -366,7 +367,7 @@ class Replica(ABC):
     # Reads.
 
     def add_read(self, read: PendingRead, *, fresh: bool) -> bool:
-        """Let a read wait; a fresh one for a read-index round that begins after it. Return False if too many do."""
+        """Queue a read; a fresh one waits for a read-index round that starts after it. False if the queue is full."""
         if len(self._reads) >= READS_MAX:
             return False
         if fresh:
@@ -391,7 +392,7 @@ class Replica(ABC):
                     read.index = index
 
     def _serve_reads(self, now_us: int) -> bool:
-        """Serve the reads that may be, as many as fit into a turn, and return whether others may be in the next one."""
+        """Serve the ready reads that fit into this turn, and return whether some are left for the next."""
         if self.damage is not None:
             self.quarantine(self.damage)
             return False
@@ -410,7 +411,7 @@ class Replica(ABC):
         return False
 
     def _serve_read(self, read: PendingRead, now_us: int) -> bool:
-        """Serve a read or fail it, and return whether it is done with."""
+        """Serve a read or fail it, and return whether it is finished."""
         if read.index is not None and read.index <= self.applied and read.ready():
             read.serve()
         elif now_us > read.deadline_us:

@@ -1,7 +1,7 @@
-"""What a reader wants of a context's events: all, those of some types, those of streams whose names begin alike.
+"""Event filters for reads by position: by event type and by stream name prefix.
 
-A run of which everything is wanted is sent as it is stored. Of others the columns are cut; `data` is never looked into,
-and a run in which nothing is wanted is not even unpacked beyond its types.
+A run that matches entirely is sent as it is stored. From other runs the matching events are cut out of the columns.
+`data` is never parsed, and a run without matches is not unpacked beyond its types.
 """
 
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ from rewind_cluster.records import RecordBatch
 
 @dataclass(slots=True)
 class LoggedRun:
-    """A run as it stands in the log: its first event's position and timestamp, and its events, packed."""
+    """A run as stored in the log: its first event's position and timestamp, and its packed events."""
 
     position: int
     timestamp: int
@@ -50,7 +50,7 @@ class Selection:
 
     @classmethod
     def check(cls, types: list[Any] | None, prefix: str) -> "Selection":
-        """Return what a client asks for, or raise `InvalidArgumentError` or `TooLargeError`."""
+        """Return a client's filter, validated, or raise `InvalidArgumentError` or `TooLargeError`."""
         if prefix:
             check_stream_name(prefix)
         if types is not None and len(types) > TYPES_MAX:
@@ -58,7 +58,7 @@ class Selection:
         return cls(None if types is None else frozenset(map(check_type_name, types)), prefix)
 
     def pick(self, logged: LoggedRun, first: int, last: int) -> tuple[int, bytes] | None:
-        """Return what is wanted of a run within positions `first` to `last`: how many events, and their row, packed."""
+        """Return the count and packed row of a run's matching events within positions `first` to `last`, or None."""
         count = size_of(logged.run.counts, len(logged.run.streams))
         within = range(max(0, first - logged.position), min(count, last - logged.position + 1))
         offsets = self._offsets(logged, count, within)
@@ -85,7 +85,7 @@ class Selection:
 
 
 def _spread(values: list[Any], run: RecordBatch) -> list[Any]:
-    """Return a value of each part as one of each event."""
+    """Expand one value per part into one value per event."""
     if run.counts is None:
         return values
     return list(chain.from_iterable(map(repeat, values, run.counts)))

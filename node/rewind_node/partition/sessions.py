@@ -1,7 +1,7 @@
-"""The sessions of one partition: which numbered appends have taken effect, and what was answered.
+"""The client sessions of one partition, which deduplicate appends by sequence number and remember their answers.
 
 The table is a function of the log alone: every replica that has applied the same index holds the same sessions,
-low-water marks and answers, whatever its clock says. It is kept in memory and, run by run, in the store.
+low-water marks and answers, regardless of its clock. It is kept in memory and, run by run, in the store.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
 """
@@ -23,7 +23,7 @@ _OK = int(Code.OK)
 
 
 class HasNumbers(Protocol):
-    """Anything that is about a run of a session's numbers."""
+    """A range of a session's sequence numbers."""
 
     @property
     def first_sequence(self) -> int:
@@ -40,9 +40,9 @@ R = TypeVar("R", bound=HasNumbers)
 
 
 class Numbered(Generic[R]):
-    """Runs of one session's numbers that do not overlap, to be found by any of their numbers.
+    """Non-overlapping runs of one session's sequence numbers, searchable by any number.
 
-    `last` is the highest number there ever was.
+    `last` is the highest number ever added.
     """
 
     __slots__ = ("_by_first", "_firsts", "last")
@@ -56,7 +56,7 @@ class Numbered(Generic[R]):
         return bool(self._firsts)
 
     def add(self, run: R) -> None:
-        """Take in a run: nearly always one beyond all others."""
+        """Add a run, which nearly always follows all others."""
         first, last = run.first_sequence, run.last_sequence
         if first not in self._by_first:
             insort(self._firsts, first)
@@ -78,7 +78,7 @@ class Numbered(Generic[R]):
 
 
 class Session:
-    """One session. `runs` are how its appends ended, in log order; `last` is the highest number that was settled."""
+    """One session. `runs`: the outcomes of its appends, in log order. `last`: the highest settled sequence number."""
 
     __slots__ = ("_numbers", "last", "low", "runs")
 
@@ -108,7 +108,7 @@ class Session:
         return self._numbers.find(sequence)
 
     def answer(self, sequence: int) -> Answer | None:
-        """Return what was answered under a number, if it is remembered."""
+        """Return the answer for a sequence number, if it is remembered."""
         run = self.find(sequence)
         return None if run is None else answer_of(run, sequence, sequence)
 
@@ -134,7 +134,7 @@ class SessionTable:
         return self._sessions.get(number)
 
     def opened(self, index: int) -> None:
-        """Take in a record that opened a session, and evict the least recently used beyond `SESSIONS_MAX`."""
+        """Apply a record that opens a session, and evict the least recently used beyond `SESSIONS_MAX`."""
         session = self._sessions[index] = Session()
         opening = self._put[index, 0] = SessionRun(index, 0, 0, index, 0, session.low, [])
         session.add(opening)
@@ -146,7 +146,7 @@ class SessionTable:
     def settle(self, run: SessionRun) -> SessionRun | None:
         """Record how a run of a session's appends ended and return it, or None if the session has been evicted.
 
-        Appends of an evicted session keep their events and lose their answers: no number is taken again.
+        Appends of an evicted session keep their events and lose their answers; its numbers are never accepted again.
         """
         number, low = run.session, run.low
         session = self._sessions.get(number)
@@ -174,7 +174,7 @@ class SessionTable:
 
 
 def done(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
-    """Return how a run of appends ends by the entry that holds it, in the record at `offset`, being committed."""
+    """Return the outcome of a committed run of appends, which is in the record at `offset` of `entry`."""
     session, first_sequence, low, place, streams, versions, counts, parts = run
     last_versions = versions if counts is None else run.last_versions
     answer = [_OK, last_versions, entry.first_position + place, entry.timestamp + place, counts, parts]
@@ -182,7 +182,7 @@ def done(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
 
 
 def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
-    """Return how an append of marks alone ends: as one of no part."""
+    """Return the outcome of an append that only sets marks: that of an append without parts."""
     answer = [_OK, [], 0, entry.timestamp, None, [0]]
     return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
 
@@ -190,7 +190,7 @@ def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
 def wrong_version(
     stream: str, expected: int, actual: int, of_mark: bool, duplicate_id: str = "", *, logged: bool
 ) -> list[Any]:
-    """Return how an append ended that was refused. `logged`: under its number, for every copy."""
+    """Return the outcome of a refused append. `logged`: the refusal is in the log, so it holds for every retry."""
     answer = [int(Code.STALE_MARK if of_mark else Code.WRONG_VERSION), stream, expected, actual, logged]
     return [*answer, duplicate_id] if duplicate_id else answer
 

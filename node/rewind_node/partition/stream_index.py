@@ -1,11 +1,11 @@
-"""Where a partition's streams are in its log: stored segments and, over them, what was applied since the checkpoint.
+"""The index from a partition's streams to its log: stored segments, plus the rows applied since the checkpoint.
 
-Rows gather in memory as entries are applied, and go to the store a checkpoint at a time, in the order of their keys, a
-slice a turn, see `rewind_node.storage.segment_tree`. A crash loses only what the log tells again: the mark of the
-checkpoint is written with its last row, and what was applied after the mark is applied anew.
+Rows accumulate in memory as entries are applied. A checkpoint writes them to the store in key order, one slice per
+turn, see `rewind_node.storage.segment_tree`. A crash loses only rows that the log can rebuild: the checkpoint's applied
+index is written with its last row, and later entries are applied again.
 
-Rows are packed at once, as the store keeps them. Most runs are of streams that begin, with one event each: all of their
-rows are the same bytes. So an append costs next to nothing here, and a checkpoint moves many rows with one call.
+Rows are packed at once, in their stored format. Most runs create streams with one event each, so all their rows are the
+same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.
 """
 
 from bisect import bisect_left, bisect_right
@@ -26,21 +26,21 @@ BUCKET_NAMES = 2048  # on average; sorting as many takes less than a millisecond
 SAMPLES_A_BUCKET = 8  # so that few buckets are much larger than the average, whatever the names
 
 VERSION_MAX = (1 << 64) - 1
-ROWS_AT_ONCE = 256  # handed on with one call
-DEALT_FOR_A_ROW = 8  # names dealt out in the time that writing a row takes
+ROWS_AT_ONCE = 256  # passed to the segment writer in one call
+DEALT_FOR_A_ROW = 8  # names distributed to buckets in the time that writing one row takes
 
 
 Held = bytes | list[bytes]  # a stream's row, packed, or its rows where there are several
 Table = dict[str, Held]  # by stream
 Slice = tuple[Sequence[bytes], Sequence[bytes]]  # the streams of some rows, and the rows
 _NOTHING: Table = {}
-_CONTINUING = ROW.pack(2, 0, 0, 0, 0)  # packed rows from here on do not begin their stream
+_CONTINUING = ROW.pack(2, 0, 0, 0, 0)  # packed rows that sort at or after this one do not begin their stream
 
 
 class SampleSort:
-    """Different names on their way into order. Those given must not change until all of them are taken.
+    """An incremental sort of distinct names. The collection must not change until all names have been consumed.
 
-    Sorting what is large a slice at a time: a sample says where to cut, names are dealt into buckets, each is sorted.
+    A sample determines the bucket boundaries, the names are distributed to the buckets, and each bucket is sorted.
 
     A checkpoint sorts up to a quarter of a million names, which at once would stall a turn for a tenth of a second.
     Theory: Frazer and McKellar, "Samplesort: A Sampling Approach to Minimal Storage Tree Sorting", 1970.
@@ -54,14 +54,14 @@ class SampleSort:
         self.dealt = False
 
     def deal(self, count_max: int) -> int:
-        """Deal up to so many names and return how many it were; fewer were the last, and `dealt` says so."""
+        """Distribute up to `count_max` names and return how many. Fewer means that all are done, and sets `dealt`."""
         names = list(islice(self._rest, count_max))
         _deal(names, self._bounds, self._buckets)
         self.dealt = len(names) < count_max
         return len(names)
 
     def in_order(self) -> Iterator[str]:
-        """Return the names in order, to be taken when all are dealt. Each bucket is sorted when its turn comes."""
+        """Return the names in order; consume them only once `dealt` is set. Each bucket is sorted lazily."""
         return chain.from_iterable(map(sorted, self._buckets))
 
 
@@ -73,7 +73,7 @@ def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None
 
 @dataclass(slots=True)
 class _Writing:
-    """A context's rows on their way into the store."""
+    """A context's rows while they are being written to the store."""
 
     context: int
     sorting: SampleSort
@@ -83,9 +83,9 @@ class _Writing:
 
 
 def _new_table() -> Table:
-    """Return a dictionary that keeps the hashes of its keys, as one does that has ever had another key than a text.
+    """Return a dictionary that stores its keys' hashes, as CPython's do once they have had a key that is no string.
 
-    Without them each collision, and each time that it grows, fetches names from all over the memory.
+    Without the hashes, each collision and each resize reads names from all over memory.
     """
     table: dict[Any, Held] = {None: b""}
     del table[None]
@@ -142,7 +142,7 @@ def _last_version(row: bytes) -> int:
     return first_version + event_count - 1
 
 
-def _misfit(stream: str, version: int, row: bytes) -> DamagedError:
+def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
     first_version, _, entry_index, _, _ = ROW.unpack(row)
     return DamagedError(
         f"stream {stream!r} continues at version {first_version} in entry {entry_index}, this replica's is at {version}"
@@ -155,7 +155,7 @@ class StreamIndex:
     def __init__(self, partition: int, store: Store, applied: int) -> None:
         self.row_count = 0  # rows in memory that no checkpoint has begun to write
         self._row_counts: dict[int, int] = {}  # the same by context
-        self.added = 0  # rows since the index was asked last
+        self.added = 0  # rows added since this counter was last reset
         self.segments = StreamSegments(partition, store.engine, applied)
         self._fresh: dict[int, Table] = {}  # by context
         self._frozen: dict[int, Table] = {}
@@ -165,10 +165,10 @@ class StreamIndex:
     def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
 
-        Raises `DamagedError` where one does not continue its stream's rows in memory. Whether the first of them
-        continues those in the store is checked when it is written there: that costs a lookup a stream, not an append.
-        That a stream which begins is not there already is checked where its rows meet, when segments are merged: most
-        streams begin, and to look for each among all that are stored would cost more than to write it.
+        Raises `DamagedError` if a row does not continue its stream's rows in memory. The first row in memory is checked
+        against the store when it is written, which costs one lookup per stream, not per append. That a new stream does
+        not exist already is checked when segments are merged, because most streams are new, and looking each one up
+        would cost more than writing it.
         """
         fresh = self._fresh.get(context)
         if fresh is None:
@@ -184,7 +184,7 @@ class StreamIndex:
             held = fresh.get(stream)
             version = _last_version(_rows(held or frozen[stream])[-1])
             if version + 1 != _first_version(row):
-                raise _misfit(stream, version, row)
+                raise _version_mismatch(stream, version, row)
             if isinstance(held, list):
                 held.append(row)
             else:
@@ -306,10 +306,10 @@ class StreamIndex:
             before = self.segments.row_at(context, stream, first_version - 1)
             version = 0 if before is None else before.last_version
             if version + 1 != first_version:
-                raise _misfit(stream, version, row)
+                raise _version_mismatch(stream, version, row)
 
     def thaw(self, applied: int) -> None:
-        """End the checkpoint: its rows are all in the store and count. `applied`: the mark that they lead to."""
+        """Finish the checkpoint and publish its rows, which are all stored. `applied`: the index that they reflect."""
         self.segments.publish([(writing.context, writing.writer) for writing in self._writing], applied)
         self._frozen = {}
         self._writing = []

@@ -22,7 +22,7 @@ from rewind_node.partition.applying import EventIndex
 from rewind_node.storage.store import Store, StreamRow
 
 OPEN_RUNS_MAX = 8
-FINGERPRINT_BYTES = ID_BYTES + 16  # a refusal under way keeps these, not the events
+FINGERPRINT_BYTES = ID_BYTES + 16  # a pending refusal keeps these, not the events
 
 
 class Chunk(NamedTuple):
@@ -66,12 +66,12 @@ class StoredRun:
 
 @shortcut(ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX)
 def read_part(data: bytes, offset: int, length: int, stream: str, first_version: int, event_count: int) -> ChunkRow:
-    """Return one part of a record in an entry, verified. The native twin builds no objects for the other parts."""
+    """Return one part of a record in an entry, verified. The native version builds no objects for the other parts."""
     return StoredRun(data, offset, length).part(stream, first_version, event_count)
 
 
 class StoredRuns:
-    """The records that were opened last in one piece of work: what is read next is often in one of them.
+    """A cache of the records that one operation opened last, because the next read is often in one of them.
 
     Of most records one part is read. So a record is unpacked and kept only when a second part is asked for.
     """
@@ -103,7 +103,7 @@ class Part(NamedTuple):
 
 
 class DuplicateIdError(ClusterError):
-    """An event of an append stands where the append expects it, with the same ID and another type or other data."""
+    """An event's ID is already stored at the version that its append expects, with a different type or data."""
 
     def __init__(self, event_id: bytes) -> None:
         super().__init__(event_id)
@@ -147,7 +147,7 @@ class StreamReader:
     def _rows(
         self, context: int, stream: str, start: int, head: int, *, reverse: bool
     ) -> Iterator[tuple[StreamRow, int]]:
-        """Yield a stream's index rows, each with the number of events beyond it. A hole or an overlap is damage."""
+        """Yield a stream's index rows, each with the number of events beyond it. A gap or an overlap is corruption."""
         if reverse and start < 1:
             return
         version = min(start, head) if reverse else start + 1  # of the next event
@@ -164,7 +164,7 @@ class StreamReader:
             raise _hole(stream, version)
 
     def earlier_answer(self, context: int, parts: Sequence[Part], runs: StoredRuns) -> list[Any] | None:
-        """Return how an append ended whose events already stand where it expects them, or None.
+        """Return the original result of an append whose events are already stored at the expected versions, or None.
 
         Raises `DuplicateIdError` where the first event that differs has the same ID.
         """

@@ -1,9 +1,9 @@
 """The uncommitted tail of a leader's log, laid over the applied state.
 
-An append is judged against versions, positions and sessions as they will be once all that is in the log has been
-committed. The overlay is built from the log when a replica begins to lead, grows with each entry that it proposes, and
-shrinks with each that is applied. A leader never truncates its own log, so the overlay dies with the term and is never
-cut back. What a turn gathers for an entry stands in a `Draft` until the turn closes.
+Appends are validated against the versions, positions and sessions that result once the whole log is committed. This
+overlay is built from the log when a replica becomes leader, grows with each proposed entry, and shrinks with each
+applied one. A leader never truncates its own log, so the overlay is never rolled back; it is dropped with the term. A
+`Draft` collects the records for an entry until the turn closes.
 """
 
 from collections import defaultdict
@@ -31,8 +31,8 @@ from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.sessions import SESSIONS_MAX, Numbered, done
 from rewind_node.storage.store import SessionRun
 
-Waiter = tuple[Burst, int, int]  # who is to be answered for appends: their batch, and the first and last number
-Ended = tuple[Waiter, SessionRun | None]  # and how they ended, or None where their session was evicted
+Waiter = tuple[Burst, int, int]  # appends that await an answer: their batch, and the first and last sequence number
+Ended = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if its session was evicted
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -45,18 +45,18 @@ class Pending(msgspec.Struct, eq=False):
 
 
 class Waiters(msgspec.Struct, eq=False):
-    """What an entry of the tail will settle, in the order of its records, and who is to be told when it has."""
+    """The sequence numbers that an uncommitted entry will settle, in record order, and the clients to answer."""
 
     pending: list[Pending] = []
-    sessions: list[tuple[Client, int]] = []  # who asked for a session, in which request
+    sessions: list[tuple[Client, int]] = []  # the client and request of each session to open
     records: list[Record] = []  # the entry's, where this leader has made them
 
 
 class TailSession:
     """A session as the tail leaves it: its low-water mark, and the numbers that are pending.
 
-    `pending.last` is the highest number that has been seen, settled ones included: those up to `last`. `owner` is the
-    ID of the client that it was opened for, "" for any, and None until somebody had to know.
+    `pending.last` is the highest number seen, including the settled ones up to `last`. `owner` is the ID of the client
+    that the session was opened for, "" for any, and None until it is first needed.
     """
 
     __slots__ = ("low", "owner", "pending")
@@ -79,7 +79,7 @@ class UncommittedState:
         self._index = index
         self.heads: defaultdict[int, dict[str, int]] = defaultdict(dict)
         self.positions: dict[int, int] = {}
-        self.answered = index.applied  # up to this entry, appends have been answered that were committed
+        self.answered = index.applied  # committed appends have been answered up to this entry
         self._sessions: dict[int, TailSession] = {}
         self._marks: dict[int, dict[str, int]] = {}  # all of each context that was asked for
         self._opened: set[int] = set()  # sessions that the tail opens
@@ -114,12 +114,12 @@ class UncommittedState:
     def _restore_numbers(self, waiters: Waiters, low: int, pending: Pending) -> None:
         waiters.pending.append(pending)
         tail = self.session(pending.session)
-        if tail is not None:  # else evicted since: its appends stand, its numbers are refused from now on
+        if tail is not None:  # else evicted since: its appends remain, and its numbers are refused from now on
             tail.low = max(tail.low, low)
             tail.pending.add(pending)
 
     def enter(self, entry: Entry, waiters: Waiters) -> None:
-        """Take in an entry that now stands in the log."""
+        """Track an entry that has been appended to the log."""
         self._waiters[entry.index] = (waiters, entry)
         self.tail_bytes += len(entry.data)
 
@@ -134,7 +134,7 @@ class UncommittedState:
         return self._index.position(context) if position is None else position
 
     def marks(self, context: int) -> dict[str, int]:
-        """Return a context's marks as the tail leaves them. Who logs a mark sets it there."""
+        """Return a context's marks as the tail leaves them. A caller that logs a mark must update the result."""
         if context not in self._marks:
             self._marks[context] = dict(self._index.marks.of(context))
         return self._marks[context]
@@ -151,10 +151,10 @@ class UncommittedState:
         return tail
 
     def committed(self, index: int) -> list[Ended]:
-        """Return who waited for appends that are newly committed, all up to entry `index`, and how they ended.
+        """Return the waiters and outcomes of the newly committed appends, up to entry `index`.
 
-        That is known before they are applied. Who asks for them again until then is told when they are, and so are
-        those who wait for anything else.
+        The outcomes are known before the entries are applied. Retries that arrive in between, and all other waiters,
+        are answered when the entry is applied.
         """
         ended: list[Ended] = []
         for number in range(self.answered + 1, index + 1):
@@ -172,9 +172,9 @@ class UncommittedState:
         return ended
 
     def applied(self, entry: Entry, applied: Applied) -> tuple[list[Ended], list[tuple[Client, int]]]:
-        """Forget what an entry did to the tail, now that it has been applied.
+        """Remove an applied entry's effects from the tail.
 
-        Returns who still waited for appends and how they ended, and who for a session.
+        Returns the remaining waiters for appends with their outcomes, and the waiters for sessions.
         """
         if entry.index in self._waiters:
             waiters, _ = self._waiters.pop(entry.index)
@@ -197,7 +197,7 @@ class UncommittedState:
         return ended, waiters.sessions
 
     def resign(self) -> list[Waiters]:
-        """Return all who wait, now that this replica leads no more."""
+        """Return all waiters, because this replica no longer leads."""
         return [waiters for waiters, _ in self._waiters.values()]
 
 
@@ -210,7 +210,7 @@ def _forget_heads(heads: dict[str, int], streams: Sequence[str], versions: Seque
 
 
 class Draft(msgspec.Struct, eq=False):
-    """The entry of one context that this turn's appends are gathered in."""
+    """The entry that collects one context's appends during this turn."""
 
     context: int
     first_position: int

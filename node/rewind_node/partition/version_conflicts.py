@@ -1,12 +1,13 @@
-"""Refusing an append for its version or for a mark, and being right about it.
+"""Version conflicts and stale marks: linearizable refusals, and deduplication by event ID.
 
-A leader that finds another version than expected may have judged on a tail that will vanish, or may lead no more
+A leader that finds an unexpected version may have validated against a tail that is never committed, or may be deposed
 without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
-round begun after the request has succeeded. Then, where the events after `expected` already have the IDs, types and
-data of the request's, the first answer is given instead. The same ID with other content is refused, and named.
+round begun after the request has succeeded. If the events after `expected` then have the request's IDs, types and data,
+the leader returns the original result instead. The same ID with other content is refused, and named.
 
-A request of which an earlier copy is unanswered could be refused here and taken there. Such a refusal is first logged
-under the request's number, so that no copy of it can ever take effect. Meanwhile copies of the request join it.
+If an earlier attempt of the request is unanswered, one attempt could be refused and another accepted. Such a refusal is
+first logged under the request's sequence number, so that no attempt can take effect. Retries that arrive in the
+meantime wait for the same answer.
 """
 
 from collections.abc import Mapping
@@ -33,9 +34,9 @@ class Mismatch(NamedTuple):
 
 
 def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
-    """Return the first of the `wanted` that would not rise, if any. Raises `TooLargeError` where too many are new."""
+    """Return the first of `wanted` that would not advance, if any. Raises `TooLargeError` if too many are new."""
     if len(marks) + sum(name not in marks for name in wanted) > MARKS_MAX:
-        raise TooLargeError(f"{MARKS_MAX} marks are the limit of a context in one partition; use those that there are")
+        raise TooLargeError(f"{MARKS_MAX} marks are the limit of a context in one partition; reuse existing marks")
     for name, value in wanted.items():
         if value <= marks.get(name, 0):
             return Mismatch(name, value, marks[name], of_mark=True)
@@ -44,7 +45,7 @@ def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch 
 
 @dataclass(slots=True)
 class Conflict:
-    """A request on its way to being refused. `round` and `after` say what it waits for once the turn is closed."""
+    """A pending refusal. Once the turn closes, it waits for read-index round `round` and for log index `after`."""
 
     context: int
     session: int
@@ -59,17 +60,17 @@ class Conflict:
     after: int = 0
 
     def join(self, waiter: Waiter, *, is_open: bool) -> None:
-        """Let another copy of the request wait for the same answer."""
+        """Let a retry of the request wait for the same answer."""
         self.waiters.append(waiter)
         self.open = self.open or is_open
 
     @property
     def refusal(self) -> Refusal:
-        """The record that refuses every copy of the request."""
+        """The record that refuses every attempt of the request."""
         return Refusal(self.session, self.sequence, self.low, *self.mismatch)
 
     def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
-        """Return the first answer, where the events stand already and `marks` are as far, or the refusal."""
+        """Return the original result if the events are already stored and `marks` have advanced, else the refusal."""
         may_stand = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
         try:
             earlier = reader.earlier_answer(self.context, self.parts, runs) if may_stand else None
@@ -79,10 +80,10 @@ class Conflict:
 
 
 class Conflicts:
-    """All requests of one partition that are on their way to being refused, by session and number.
+    """The pending refusals of one partition, by session and sequence number.
 
-    Usually there are none. So its leader, who asks at every step, looks for itself: `highest` holds for each session a
-    number beyond which no append of it is judged, and `fresh` what was begun since the last `close_turn`.
+    Usually there are none, so the leader, which checks at every step, reads the fields directly: `highest` holds each
+    session's upper bound on numbers with a pending refusal, and `fresh` those added since the last `close_turn`.
     """
 
     def __init__(self) -> None:
@@ -92,7 +93,7 @@ class Conflicts:
         self.round = 0  # the newest read-index round that has succeeded
 
     def add(self, conflict: Conflict) -> None:
-        """Take in a request that is to be refused."""
+        """Add a request that is to be refused."""
         self.open[conflict.session, conflict.sequence] = conflict
         self.highest[conflict.session] = max(conflict.sequence, self.highest.get(conflict.session, 0))
         self.fresh.append(conflict)
@@ -104,7 +105,7 @@ class Conflicts:
         self.fresh = []
 
     def ready(self, applied: int) -> list[Conflict]:
-        """Return the conflicts that have waited long enough."""
+        """Return the conflicts whose read-index round has succeeded and whose entries are applied."""
         return [j for j in self.open.values() if 0 < j.round <= self.round and j.after <= applied]
 
     def end(self, conflict: Conflict) -> None:
@@ -114,5 +115,5 @@ class Conflicts:
             self.highest.clear()
 
     def resign(self) -> list[Waiter]:
-        """Return all who wait, now that this replica leads no more."""
+        """Return all waiters, because this replica no longer leads."""
         return [waiter for conflict in self.open.values() for waiter in conflict.waiters]

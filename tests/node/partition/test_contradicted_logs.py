@@ -1,4 +1,4 @@
-"""Damage in what a deposed leader wrote and nobody else has: what was committed in its place mends it."""
+"""Corruption in a deposed leader's uncommitted entries is repaired from the entries committed in their place."""
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
@@ -21,9 +21,7 @@ MEMBERS = Membership({ReplicaId(1): Member("n1", voter=True)})
 
 @pytest.mark.parametrize("fetched", [1, 3, 256])
 @pytest.mark.parametrize("committed", [0, 3, 20], ids="{} since".format)
-def test_a_damaged_entry_behind_others_that_were_never_committed_is_repaired(
-    cluster, named, monkeypatch, fetched, committed
-):
+def test_a_corrupt_entry_after_uncommitted_ones_is_repaired(cluster, named, monkeypatch, fetched, committed):
     monkeypatch.setattr(repair, "FETCH_ENTRIES", fetched)
     monkeypatch.setattr(damaged_replicas, "FETCH_ENTRIES", fetched)
     client = cluster.client()
@@ -87,7 +85,7 @@ def follow(entry, *terms):
 
 
 @pytest.mark.parametrize("place", [2, 3, 4])
-def test_a_membership_among_what_is_cut_off_gives_way_to_the_former_one(place):
+def test_truncating_a_membership_restores_the_previous_one(place):
     later = MEMBERS.add_learner(ReplicaId(1001), "n4").pack()
     kinds = [EntryKind.NOOP] * 4
     kinds[place - 1] = EntryKind.MEMBERSHIP
@@ -106,7 +104,7 @@ def test_a_membership_among_what_is_cut_off_gives_way_to_the_former_one(place):
     assert (after.membership, after.membership_index) == (MEMBERS.pack(), 0)
 
 
-def test_nothing_is_cut_off_while_the_leader_has_committed_what_is_here():
+def test_nothing_is_truncated_while_the_leaders_committed_entries_match():
     entries = chain(*[EntryKind.NOOP] * 4)
     store, begun = under_repair(entries)
 
@@ -116,17 +114,17 @@ def test_nothing_is_cut_off_while_the_leader_has_committed_what_is_here():
     assert store.farthest_index(0) == 4
 
 
-def test_a_replica_that_applied_another_entry_than_was_committed_must_be_replaced():
+def test_a_replica_that_applied_a_conflicting_entry_must_be_replaced():
     entries = chain(*[EntryKind.NOOP] * 4)
     store, begun = under_repair(entries, applied=2)
 
     begun.received(2, [another(entries[1]).data])
 
-    assert begun.told == "entry 2 is another than was committed, so it must be replaced under a new ID"
+    assert begun.told == "entry 2 differs from the committed entry, so it must be replaced under a new ID"
     assert store.farthest_index(0) == 4
 
 
-def test_what_may_yet_be_committed_is_not_cut_off():
+def test_entries_that_may_still_be_committed_are_not_truncated():
     entries = chain(EntryKind.NOOP)
     ours = follow(entries[0], 3, 3, 3)
     store, begun = under_repair([*entries, *ours])
@@ -137,7 +135,7 @@ def test_what_may_yet_be_committed_is_not_cut_off():
     assert store.farthest_index(0) == 4
 
 
-def test_a_tail_of_a_higher_term_than_what_was_committed_in_its_place_is_cut_off_by_what_was_committed_later():
+def test_a_conflicting_tail_of_a_higher_term_is_truncated_once_a_later_term_commits():
     entries = chain(EntryKind.NOOP)
     store, begun = under_repair([*entries, *follow(entries[0], 3, 3, 3)])
     committed = follow(entries[0], 2, 2, 2, 4)
@@ -150,7 +148,7 @@ def test_a_tail_of_a_higher_term_than_what_was_committed_in_its_place_is_cut_off
     assert store.last_index(0) == 2, "all but the first of them, of which nothing was told"
 
 
-def test_acknowledged_entries_behind_older_ones_that_a_disk_shows_again_are_not_cut_off():
+def test_acknowledged_entries_after_a_lost_write_are_not_truncated():
     entries = chain(*[EntryKind.NOOP] * 6)
     newer = follow(entries[2], *[2] * 6)
     store, begun = under_repair([*entries[:3], *newer])
@@ -167,7 +165,7 @@ def test_acknowledged_entries_behind_older_ones_that_a_disk_shows_again_are_not_
     assert store.farthest_index(0) == 9
 
 
-def test_an_entry_that_is_another_than_it_was_sent_as_is_not_taken():
+def test_an_entry_sent_under_the_wrong_index_is_rejected():
     entries = chain(*[EntryKind.NOOP] * 4)
     _, begun = under_repair(entries)
 
@@ -177,7 +175,7 @@ def test_an_entry_that_is_another_than_it_was_sent_as_is_not_taken():
     assert begun.wanted == 4
 
 
-def test_an_entry_that_was_damaged_since_it_was_verified_is_not_taken_for_another():
+def test_an_entry_corrupted_after_verification_is_not_mistaken_for_a_conflict():
     entries = chain(*[EntryKind.NOOP] * 4)
     store, begun = under_repair(entries)
     store.engine.put("log:0", [((2).to_bytes(8), b"no entry")])
@@ -188,7 +186,7 @@ def test_an_entry_that_was_damaged_since_it_was_verified_is_not_taken_for_anothe
     assert store.farthest_index(0) == 4
 
 
-def test_rows_that_a_damaged_key_hides_are_cut_off_with_the_others(tmp_path):
+def test_rows_hidden_by_a_corrupt_key_are_truncated_with_the_others(tmp_path):
     store, _ = under_repair(chain(*[EntryKind.NOOP] * 900))
     key, value = (850).to_bytes(8), store.entry(0, 850)
     store.engine.put("log:0", [((10).to_bytes(8), b"no entry")])

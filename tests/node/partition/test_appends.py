@@ -1,4 +1,4 @@
-"""Appends through a whole cluster of node cores: promises 1 to 4 of exactly once, and what may be refused when."""
+"""Appends through a cluster of node cores: exactly-once guarantees 1 to 4, and when appends are refused."""
 
 from appends_by_hand import AppendPart, AppendRequest
 
@@ -36,7 +36,7 @@ def test_a_refusal_names_the_actual_version(cluster, named):
     assert answer == [Code.WRONG_VERSION, "order-1", 1, 2, False]
 
 
-def test_an_append_whose_events_stand_already_gets_the_first_answer_from_any_session(cluster, named):
+def test_an_append_whose_events_are_already_stored_gets_the_first_answer_from_any_session(cluster, named):
     first = cluster.client("one").append("order-1", named("a", "b"), 0)
 
     again = cluster.client("two").append("order-1", named("a", "b"), 0)
@@ -44,7 +44,7 @@ def test_an_append_whose_events_stand_already_gets_the_first_answer_from_any_ses
     assert again == first
 
 
-def test_a_refused_copy_is_never_taken_later(cluster, named):
+def test_a_refused_append_is_never_accepted_on_retry(cluster, named):
     client = cluster.client()
     refused = client.append("order-1", named("c"), 1, sequence=1, is_open=True)
     client.append("order-1", named("a"), 0, sequence=2)
@@ -196,7 +196,7 @@ def test_a_stream_of_another_partition_is_refused(cluster, named):
     assert client.answer(mine, 1)[0] == Code.WRONG_PARTITION
 
 
-def test_what_was_not_committed_by_a_cut_off_leader_is_answered_as_open_and_executed_once(cluster, named, places_of):
+def test_an_isolated_leaders_uncommitted_append_is_answered_as_open_and_executed_once(cluster, named, places_of):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0, sequence=1)

@@ -1,4 +1,4 @@
-"""What damage met at awkward moments must not do to a cluster, nor to a vote."""
+"""Corruption found at awkward moments must not harm the cluster or lose a vote."""
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
@@ -40,7 +40,7 @@ def restart_all(cluster, client):
 
 @pytest.fixture
 def restarted(cluster, named):
-    """Return a client and the partition of a stream with one event, which all nodes, started anew, read from disk."""
+    """Return a client and the partition of a stream with one event, which all nodes read from disk after a restart."""
     client = cluster.client()
     client.append("order-1", named("a"), 0, sequence=1)
     cluster.turns(12_000)  # a checkpoint
@@ -51,7 +51,7 @@ def restarted(cluster, named):
 # Votes.
 
 
-def test_a_vote_of_partition_0_that_is_damaged_is_never_replaced_by_an_empty_one(cluster):
+def test_a_corrupt_vote_of_partition_0_is_never_replaced_by_an_empty_one(cluster):
     victim = next(host for host in cluster.hosts if host is not cluster.leader(0))
     victim.crash()
     flip(victim, "raft", (0).to_bytes(2))
@@ -109,7 +109,7 @@ def test_a_replica_of_partition_0_under_repair_keeps_term_and_vote(cluster):
     assert victim.state.control.raft.membership.voters == leader.state.control.raft.membership.voters
 
 
-def test_a_vote_that_is_damaged_while_its_replica_is_under_repair_is_kept_as_it_was_read(cluster, monkeypatch):
+def test_a_vote_corrupted_during_a_repair_is_kept_as_it_was_read(cluster, monkeypatch):
     monkeypatch.setattr(repair, "DROP_ROWS", 1)  # several slices
     client = cluster.client()
     leader = cluster.leader(0)
@@ -131,7 +131,7 @@ def test_a_vote_that_is_damaged_while_its_replica_is_under_repair_is_kept_as_it_
     assert (after.replica, after.term, after.vote) == (before.replica, before.term, before.vote)
 
 
-def test_a_replica_whose_last_key_is_damaged_has_forgotten_nothing_that_it_acknowledged(cluster, named, tmp_path):
+def test_a_replica_whose_last_key_is_corrupt_keeps_all_that_it_acknowledged(cluster, named, tmp_path):
     victim = cluster.hosts[2]
     client = cluster.client()
     client.append("order-1", named("a"), 0)
@@ -163,7 +163,7 @@ def test_a_replica_whose_last_key_is_damaged_has_forgotten_nothing_that_it_ackno
 # Damage at awkward moments.
 
 
-def test_damage_that_an_append_meets_quarantines_the_replica_and_the_append_stays_open(
+def test_corruption_found_by_an_append_quarantines_the_replica_and_leaves_the_append_in_doubt(
     cluster, restarted, named, places_of
 ):
     client, partition = restarted
@@ -180,7 +180,7 @@ def test_damage_that_an_append_meets_quarantines_the_replica_and_the_append_stay
     assert places_of(retried) == [[2, 2]]
 
 
-def test_damage_of_a_streams_row_is_no_fault_of_the_append_that_meets_it(cluster, restarted, named):
+def test_a_corrupt_stream_row_is_not_blamed_on_the_append_that_finds_it(cluster, restarted, named):
     client, partition = restarted
     leader = cluster.leader(partition)
     flip(leader, "streams", next(key for key, _ in leader.engine.scan("streams", b"", b"\xff" * 300)))
@@ -192,7 +192,7 @@ def test_damage_of_a_streams_row_is_no_fault_of_the_append_that_meets_it(cluster
     assert partition in leader.state.repairs
 
 
-def test_every_append_that_waits_to_be_refused_is_answered_when_one_of_them_meets_damage(cluster, restarted, named):
+def test_every_pending_refusal_is_answered_when_one_of_them_finds_corruption(cluster, restarted, named):
     client, partition = restarted
     leader = cluster.leader(partition)
     log = leader.state.replicas[partition].raft.log
@@ -208,7 +208,7 @@ def test_every_append_that_waits_to_be_refused_is_answered_when_one_of_them_meet
 
 
 def about_to_meet_damage(cluster, named):
-    """Return a node whose next checkpoint will meet a damaged row, and the partition whose it is."""
+    """Return a node whose next checkpoint will find a corrupt row, and the row's partition."""
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0, sequence=1)
@@ -221,7 +221,7 @@ def about_to_meet_damage(cluster, named):
     return victim, partition
 
 
-def test_a_node_that_meets_damage_while_it_stores_its_last_checkpoint_stops_all_the_same(cluster, named):
+def test_a_node_that_finds_corruption_in_its_last_checkpoint_still_stops(cluster, named):
     victim, partition = about_to_meet_damage(cluster, named)
 
     victim.core.finish()
@@ -230,7 +230,7 @@ def test_a_node_that_meets_damage_while_it_stores_its_last_checkpoint_stops_all_
     assert all(replica.damage is None for number, replica in victim.state.replicas.items() if number != partition)
 
 
-def test_a_node_stops_although_a_replica_has_met_damage_in_a_checkpoint_before(cluster, named):
+def test_a_node_stops_although_an_earlier_checkpoint_found_corruption(cluster, named):
     victim, partition = about_to_meet_damage(cluster, named)
     replica = victim.state.replicas[partition]
     replica.guard(replica.finish_checkpoint)
@@ -240,7 +240,7 @@ def test_a_node_stops_although_a_replica_has_met_damage_in_a_checkpoint_before(c
     assert replica.damage is not None
 
 
-def test_damage_met_while_news_for_a_subscription_is_looked_for_ends_it_and_not_the_node(cluster, restarted):
+def test_corruption_found_by_a_subscription_ends_the_subscription_and_not_the_node(cluster, restarted):
     client, partition = restarted
     leader = cluster.await_leader(partition)
     host = next(host for host in cluster.hosts if host is not leader)
@@ -254,7 +254,7 @@ def test_damage_met_while_news_for_a_subscription_is_looked_for_ends_it_and_not_
     cluster.until(lambda: partition in host.state.replicas and host.state.replicas[partition].index.position(1) == 1)
 
 
-def test_damage_met_while_a_read_waits_fails_the_read_and_not_the_node(cluster, restarted):
+def test_corruption_found_while_a_read_waits_fails_the_read_and_not_the_node(cluster, restarted):
     client, partition = restarted
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
     flip(host, "positions", next(key for key, _ in host.engine.scan("positions", b"", b"\xff" * 20)))
@@ -265,7 +265,7 @@ def test_damage_met_while_a_read_waits_fails_the_read_and_not_the_node(cluster, 
     assert partition in host.state.repairs
 
 
-def test_every_read_that_waits_is_answered_when_one_of_them_meets_damage(cluster, restarted):
+def test_every_pending_read_is_answered_when_one_of_them_finds_corruption(cluster, restarted):
     client, partition = restarted
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
     flip(host, "streams", next(key for key, _ in host.engine.scan("streams", b"", b"\xff" * 300)))
@@ -277,7 +277,7 @@ def test_every_read_that_waits_is_answered_when_one_of_them_meets_damage(cluster
     assert all(isinstance(answer, Failed) for answer in answers)
 
 
-def test_a_leader_that_finds_its_own_log_damaged_while_it_helps_another_goes_on_living(cluster, named):
+def test_a_leader_that_finds_its_log_corrupt_while_serving_a_repair_keeps_running(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     for number in range(5):
@@ -296,7 +296,7 @@ def test_a_leader_that_finds_its_own_log_damaged_while_it_helps_another_goes_on_
 
 
 def forbid(monkeypatch, victim, partition, method):
-    """Let a host meet a damaged page whenever it calls a method of its store for a partition."""
+    """Make a host find a corrupt page whenever it calls a method of its store for a partition."""
     sound = getattr(Store, method)
 
     def meet_damage(store, number, *others):
@@ -352,7 +352,7 @@ def test_a_follower_that_cannot_store_its_vote_does_not_give_it_and_its_node_goe
     assert victim.state.store.replica_state(partition) == stored
 
 
-def test_a_replica_that_is_damaged_after_each_repair_is_given_up(cluster, named, monkeypatch):
+def test_a_replica_that_is_corrupt_after_each_repair_is_given_up(cluster, named, monkeypatch):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)
@@ -382,7 +382,7 @@ def test_a_replica_that_is_damaged_after_each_repair_is_given_up(cluster, named,
     assert "repairs have not mended" in told
 
 
-def test_damage_now_and_then_is_repaired_however_often_it_comes(cluster, named):
+def test_occasional_corruption_is_repaired_every_time(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)
@@ -398,7 +398,7 @@ def test_damage_now_and_then_is_repaired_however_often_it_comes(cluster, named):
     assert partition in victim.state.replicas
 
 
-def test_a_repair_that_meets_more_damage_on_its_way_ends_no_other_replica_of_the_node(cluster, named, monkeypatch):
+def test_a_repair_that_finds_more_corruption_stops_no_other_replica_of_the_node(cluster, named, monkeypatch):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     for number in range(3):
@@ -426,7 +426,7 @@ def test_a_repair_that_meets_more_damage_on_its_way_ends_no_other_replica_of_the
 
 
 @pytest.mark.parametrize("known_index", [0, 4])
-def test_memberships_that_a_repair_brings_or_takes_survive_a_crash_in_its_midst_together_with_their_entries(
+def test_membership_changes_of_a_repair_survive_a_crash_together_with_their_entries(
     known_index,
 ):
     first = Membership({ReplicaId(1): Member("n1", voter=True)})
@@ -457,7 +457,7 @@ def test_memberships_that_a_repair_brings_or_takes_survive_a_crash_in_its_midst_
 
 
 @pytest.mark.parametrize("known_index", [0, 3])
-def test_a_repair_that_brings_or_takes_a_membership_changes_the_stored_one(known_index):
+def test_a_repair_that_adds_or_removes_a_membership_changes_the_stored_one(known_index):
     first = Membership({ReplicaId(1): Member("n1", voter=True)})
     second = first.add_learner(ReplicaId(1001), "n4")
     store = Store(MemoryEngine())

@@ -1,4 +1,4 @@
-"""Disks that fill up and bytes that are not what they were."""
+"""Full disks and corrupt data."""
 
 import pytest
 from damage_by_hand import flip
@@ -11,7 +11,7 @@ def stored(host, partition):
     return [data for _, data in host.engine.scan(f"log:{partition}", b"", b"\xff" * 9)]
 
 
-def test_a_leader_whose_disk_is_full_hands_over_and_appends_go_on(cluster, named):
+def test_a_leader_whose_disk_is_full_transfers_leadership_and_appends_continue(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)
@@ -81,7 +81,7 @@ def test_when_followers_disks_are_full_the_leader_refuses_before_it_writes(clust
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_damaged_entry_is_not_served_and_is_repaired_from_a_peer(cluster, named, role):
+def test_a_corrupt_entry_is_not_served_and_is_repaired_from_a_peer(cluster, named, role):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     for number in range(5):
@@ -106,7 +106,7 @@ def test_a_damaged_entry_is_not_served_and_is_repaired_from_a_peer(cluster, name
     assert client.read("order-1", host=victim, fresh=False) == [f"e{number}" for number in range(5)]
 
 
-def test_a_replica_whose_vote_is_damaged_never_votes_again(cluster, named):
+def test_a_replica_whose_vote_is_corrupt_never_votes_again(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)
@@ -124,7 +124,7 @@ def test_a_replica_whose_vote_is_damaged_never_votes_again(cluster, named):
     assert any("must be replaced" in line for line in status(victim.state)["reasons"])
 
 
-def test_damaged_index_rows_are_derived_again(cluster, named):
+def test_corrupt_index_rows_are_rebuilt(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a", "b"), 0)

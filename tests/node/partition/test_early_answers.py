@@ -90,7 +90,7 @@ def test_a_retry_between_answer_and_applying_gets_the_first_answer(
     assert client.read("order-1") == ["a"]
 
 
-def test_damage_met_while_applying_leaves_nobody_with_two_answers_or_none(
+def test_every_append_gets_exactly_one_answer_when_applying_finds_corruption(
     cluster, client, partition, replica, named, monkeypatch
 ):
     def damaged(*_):

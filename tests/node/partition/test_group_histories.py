@@ -1,7 +1,7 @@
-"""Members of a group under misfortune: hosts crash, links are cut, answers are lost, and members go on regardless.
+"""Group members under faults: hosts crash, links are cut, answers are lost, and members continue.
 
-What is checked is what members rely on. An acknowledged settlement stays, an epoch is one claim's, and once a claim was
-granted nothing that is said later under an older epoch is taken. In the end all replicas hold the same.
+The test checks the guarantees that members rely on: an acknowledged settlement stays, an epoch belongs to one claim,
+and once a claim is granted no later request under an older epoch is accepted. In the end all replicas agree.
 """
 
 import random
@@ -40,7 +40,7 @@ class History:
 
 
 class Restless:
-    """A member that claims, settles and releases at whim; one request at a time, sent again when unanswered."""
+    """A member that claims, settles and releases at random; one request at a time, retried when unanswered."""
 
     def __init__(self, cluster, partition, number, history):
         self.cluster, self.partition, self.history = cluster, partition, history
@@ -51,7 +51,7 @@ class Restless:
         self.again = 0
 
     def step(self, chance):
-        """Take in answers, then ask or ask again."""
+        """Handle answers, then send or retry a request."""
         now = self.cluster.now_us // 1000
         received, self.client.received[:] = list(self.client.received), []
         for _, answer, _ in received:
@@ -109,7 +109,7 @@ def hand_over(cluster):
 
 
 def misfortune(cluster, chance):
-    """Crash or stop a host, start one, cut or heal, hand over: at most one host is down at a time."""
+    """Crash, stop or start a host, cut or heal links, or transfer leadership. At most one host is down at a time."""
     down = [host for host in cluster.hosts if host.node is None]
     match chance.choice(["crash", "stop", "cut", "heal", "heal", "transfer", "start", "start", "start"]), bool(down):
         case "crash", False:
@@ -127,7 +127,7 @@ def misfortune(cluster, chance):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_whatever_befalls_a_group_what_was_acknowledged_stays_and_no_older_claim_is_heard(make_cluster, seed):
+def test_acknowledgements_survive_faults_and_older_claims_are_fenced(make_cluster, seed):
     cluster = make_cluster(3, seed=seed).start()
     chance = random.Random(seed)
     partition = cluster.partition_of(STREAM)

@@ -1,4 +1,4 @@
-"""Who of a group should have what: the coordinator's advice, and the arithmetic behind it."""
+"""Partition assignment in consumer groups: the coordinator and its algorithm."""
 
 import random
 
@@ -45,7 +45,7 @@ def members(cluster, coordinator):
 
 
 def attend_all(members, coordinator, rounds=2):
-    """Let members attend in turn, holding at once what they are told to have; return what each has."""
+    """Send each member's heartbeat in turn, adopting assignments at once; return each member's partitions."""
     for _ in range(rounds):
         for member in members:
             member.holds = member.attend(coordinator, getattr(member, "holds", ()))
@@ -62,7 +62,7 @@ def test_the_first_member_has_all_and_later_ones_their_share(members, coordinato
     assert sorted(map(len, shared)) == [1, 2, 2]
 
 
-def test_who_leaves_or_falls_silent_is_replaced_and_nobody_else_moves(cluster, members, coordinator):
+def test_a_member_that_leaves_or_expires_is_replaced_and_no_other_partition_moves(cluster, members, coordinator):
     before = attend_all(members, coordinator)
     members[2].attend(coordinator, leaving=True)
     left = attend_all(members[:2], coordinator)
@@ -75,7 +75,7 @@ def test_who_leaves_or_falls_silent_is_replaced_and_nobody_else_moves(cluster, m
     assert alone == [[1, 2, 3, 4, 5]]
 
 
-def test_a_new_coordinator_moves_nothing_until_all_had_time_to_attend(cluster, members, coordinator):
+def test_a_new_coordinator_moves_nothing_until_all_members_had_time_to_send_a_heartbeat(cluster, members, coordinator):
     before = attend_all(members, coordinator)
     cluster.await_leader(coordinator).crash()
     cluster.await_leader(coordinator)
@@ -92,7 +92,7 @@ def test_a_new_coordinator_moves_nothing_until_all_had_time_to_attend(cluster, m
     assert sorted(map(len, later)) == [1, 1, 2]  # one went to who joined
 
 
-def test_members_and_what_they_have_can_be_seen(cluster, members, coordinator):
+def test_members_and_their_partitions_are_listed(cluster, members, coordinator):
     attend_all(members[:1], coordinator)
     operator = Operator(cluster.client("operator"), coordinator)
 
@@ -130,7 +130,7 @@ def test_an_ordered_context_has_one_partition_to_share(cluster, members):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_shares_are_whole_balanced_and_stay_where_they_are(seed):
+def test_assignments_are_complete_balanced_and_sticky(seed):
     chance = random.Random(seed)
     partitions = list(range(1, chance.randint(1, 20) + 1))
     has = {}
@@ -182,7 +182,7 @@ def test_members_and_groups_beyond_the_limits_are_refused_until_others_are_gone(
     assert isinstance(coordinator.attend(ask(1, "more"), (1, 2), later), AssignmentIs)
 
 
-def test_what_a_member_says_it_holds_is_believed_of_its_contexts_partitions_only():
+def test_a_members_reported_partitions_count_only_within_its_context():
     answer = Coordinator(0).attend(ask(1, holds=[2, 3, 9, 70_000]), (1, 2, 3), 10)
 
     assert answer.partitions == [2, 3]
@@ -209,7 +209,7 @@ LATER_US = COORDINATOR_PATIENCE_US
         ([[None, "a"], [["Ordered"], ""]], [1, 2]),
     ],
 )
-def test_partitions_go_to_members_that_pass_over_nothing_another_wants(wanted, entitled):
+def test_partitions_go_to_members_whose_filter_covers_all_others(wanted, entitled):
     coordinator = Coordinator(0)
     for _ in range(2):
         has = {
@@ -221,7 +221,7 @@ def test_partitions_go_to_members_that_pass_over_nothing_another_wants(wanted, e
     assert sorted(partition for each in has.values() for partition in each) == [1, 2, 3]
 
 
-def test_members_that_want_different_events_are_told_of_each_other_until_one_is_gone():
+def test_members_with_different_filters_are_warned_until_one_is_gone():
     coordinator = Coordinator(0)
     coordinator.attend(ask(1, wanted=OLD), (1, 2), LATER_US)
 
@@ -240,11 +240,11 @@ def test_members_that_want_different_events_are_told_of_each_other_until_one_is_
     assert (silent.unlike, alone.unlike) == ("", "")
 
 
-def test_rows_of_members_from_a_node_that_does_not_tell_what_they_want_are_read():
+def test_member_rows_without_a_filter_field_are_read():
     assert unpack_rows_of(MemberRow, [[b"m", "m1", [1], [1, 2]]]) == [(b"m", "m1", [1], [1, 2], "")]
 
 
-def test_a_long_filter_is_shown_in_some_words():
+def test_a_long_filter_is_abbreviated():
     wanted = Wanted(frozenset(f"Type{number}" for number in range(200)), "")
 
     assert len(str(wanted)) == WANTED_CHARACTERS_MAX

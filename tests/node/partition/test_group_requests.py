@@ -1,4 +1,4 @@
-"""What a node refuses of requests about groups: the wrong place, the wrong time, what is over a limit, and garbage."""
+"""Refused group requests: wrong node or partition, past the deadline, over a limit, or malformed."""
 
 from functools import partial
 from typing import Any
@@ -118,7 +118,7 @@ def anyone(cluster, coordinator):
 
 
 @pytest.mark.parametrize(("kind", "fields"), REQUESTS)
-def test_who_does_not_lead_names_the_leader(cluster, coordinator, anyone, kind, fields):
+def test_a_follower_names_the_leader(cluster, coordinator, anyone, kind, fields):
     leader = cluster.await_leader(coordinator)
     follower = next(host for host in cluster.hosts if host is not leader)
 
@@ -129,7 +129,7 @@ def test_who_does_not_lead_names_the_leader(cluster, coordinator, anyone, kind, 
 
 
 @pytest.mark.parametrize(("kind", "fields"), REQUESTS)
-def test_what_arrives_too_late_or_about_nothing_is_refused(cluster, coordinator, anyone, kind, fields):
+def test_late_requests_and_those_for_unknown_targets_are_refused(cluster, coordinator, anyone, kind, fields):
     leader = cluster.await_leader(coordinator)
     client = anyone.client
     client.hello(leader)
@@ -158,7 +158,7 @@ def test_a_partition_that_has_no_part_in_an_ordered_context_says_so(cluster, any
 
 
 @pytest.mark.parametrize(("kind", "fields", "code"), OUTSIDE)
-def test_what_is_outside_the_rules_gets_its_code_and_changes_nothing(anyone, kind, fields, code):
+def test_an_invalid_request_gets_its_code_and_changes_nothing(anyone, kind, fields, code):
     told = anyone.ask(kind, *fields)
 
     assert told is code
@@ -167,7 +167,7 @@ def test_what_is_outside_the_rules_gets_its_code_and_changes_nothing(anyone, kin
 
 
 @pytest.mark.parametrize(("kind", "fields"), MALFORMED)
-def test_what_does_not_follow_the_protocol_ends_the_connection_and_not_the_node(
+def test_a_protocol_violation_closes_the_connection_and_does_not_stop_the_node(
     cluster, coordinator, anyone, kind, fields
 ):
     leader = cluster.await_leader(coordinator)
@@ -185,7 +185,7 @@ def test_what_does_not_follow_the_protocol_ends_the_connection_and_not_the_node(
     assert msgpack.unpackb(header)[0] >= 60
 
 
-def test_answers_of_nodes_are_never_taken_from_clients(cluster, coordinator, anyone):
+def test_response_messages_are_never_accepted_from_clients(cluster, coordinator, anyone):
     leader = cluster.await_leader(coordinator)
     anyone.client.hello(leader)
 

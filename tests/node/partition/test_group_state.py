@@ -1,4 +1,4 @@
-"""A group's state by itself: what is settled, charged, parked and replayed, and what limits say."""
+"""A group's state in isolation: settling, counting attempts, parking, replaying, and limits."""
 
 import random
 
@@ -69,7 +69,7 @@ def claimed(log):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_settled_positions_are_those_that_were_told_in_whatever_order(seed):
+def test_settled_positions_are_those_reported_in_any_order(seed):
     log = Log(head=60)
     log.claim()
     chance = random.Random(seed)
@@ -88,7 +88,7 @@ def test_settled_positions_are_those_that_were_told_in_whatever_order(seed):
         assert all(one[1] + 1 < two[0] for one, two in zip(state.settled, state.settled[1:], strict=False))
 
 
-def test_the_owner_that_vanishes_is_charged_to_the_lowest_position_it_may_have_died_of(claimed):
+def test_a_lost_owner_counts_against_the_lowest_position_that_may_have_crashed_it(claimed):
     claimed.settle((1, 2), (4, 4), attempts=[(3, 1, True)])
 
     claimed.claim(OTHER)
@@ -96,7 +96,7 @@ def test_the_owner_that_vanishes_is_charged_to_the_lowest_position_it_may_have_d
     assert claimed.state.failed == {3: Failures(1, True), 5: Failures(1, True)}
 
 
-def test_an_event_that_ends_every_consumer_is_parked_in_the_end_and_holds_nothing_up(claimed):
+def test_an_event_that_crashes_every_consumer_is_eventually_parked_and_blocks_nothing(claimed):
     claimed.settle((1, 6))
     for number, member in enumerate((OTHER, ONE, OTHER)):
         if number:
@@ -119,7 +119,7 @@ def test_consumers_that_die_before_they_deliver_anything_have_nothing_parked(cla
     assert state.failed == dict.fromkeys(range(1, GROUP_WINDOW + 1), Failures(1, True))
 
 
-def test_owners_that_release_or_claim_again_are_charged_to_nobody(claimed):
+def test_owners_that_release_or_claim_again_count_against_no_event(claimed):
     claimed.claim(ONE)
     claimed.settle(release=True)
     claimed.claim(OTHER)
@@ -127,7 +127,7 @@ def test_owners_that_release_or_claim_again_are_charged_to_nobody(claimed):
     assert claimed.state.failed == {}
 
 
-def test_an_owner_that_vanishes_with_nothing_in_hand_is_charged_to_nobody():
+def test_a_lost_owner_with_nothing_in_flight_counts_against_no_event():
     log = Log(head=5)
     log.claim()
     log.settle((1, 3), (5, 5), attempts=[(4, 2, True)])
@@ -137,7 +137,7 @@ def test_an_owner_that_vanishes_with_nothing_in_hand_is_charged_to_nobody():
     assert log.state.failed == {4: Failures(2, True)}
 
 
-def test_a_replay_that_ends_every_consumer_is_withdrawn_in_the_end(claimed):
+def test_a_replay_that_crashes_every_consumer_is_eventually_cancelled(claimed):
     claimed.settle((1, HEAD - 1), parks=[(HEAD, 2, "no")])
     claimed.apply(Replay(1, "g", None, False))
     asked = []
@@ -149,7 +149,7 @@ def test_a_replay_that_ends_every_consumer_is_withdrawn_in_the_end(claimed):
     assert "replay" in claimed.state.parked[HEAD].reason
 
 
-def test_what_is_settled_has_no_failures_and_no_late_ones(claimed):
+def test_settled_positions_keep_no_failures_and_ignore_late_ones(claimed):
     claimed.settle(attempts=[(1, 1, True), (2, 1, True)])
     claimed.settle((1, 1))
     claimed.settle(attempts=[(1, 2, True)])
@@ -165,7 +165,7 @@ def test_an_old_count_of_failures_does_not_replace_a_newer_one(claimed):
     assert claimed.state.failed == {1: Failures(2, False), 2: Failures(ATTEMPTS_MAX, True)}
 
 
-def test_a_parked_position_is_settled_and_parked_anew_when_its_replay_fails(claimed):
+def test_a_parked_position_is_settled_and_parked_again_when_its_replay_fails(claimed):
     claimed.settle((2, 2), parks=[(1, 3, "first")])
     claimed.apply(Replay(1, "g", [1], False))
     replays = claimed.state.replays
@@ -185,7 +185,7 @@ def test_an_acknowledged_replay_is_parked_no_more_and_an_acknowledged_event_is_n
     assert claimed.state.parked == {}
 
 
-def test_where_there_is_no_room_among_the_parked_the_position_stays_unsettled(claimed):
+def test_at_the_parking_limit_the_position_stays_unsettled(claimed):
     for first in range(1, PARKED_MAX, 20):
         claimed.settle(parks=[(position, 1, "no") for position in range(first, first + 20)])
 
@@ -197,7 +197,7 @@ def test_where_there_is_no_room_among_the_parked_the_position_stays_unsettled(cl
     assert claimed.state.parked[PARKED_MAX].reason == "anew"
 
 
-def test_where_there_is_no_room_among_the_parked_an_event_that_ends_consumers_goes_on_being_delivered(claimed):
+def test_at_the_parking_limit_an_event_that_crashes_consumers_is_still_delivered(claimed):
     for first in range(1, PARKED_MAX, 20):
         claimed.settle(parks=[(position, 1, "no") for position in range(first, first + 20)])
     for number, member in enumerate((OTHER, ONE, OTHER, ONE)):
@@ -275,7 +275,7 @@ def test_a_released_claim_settles_no_more_but_may_be_released_again(claimed):
     assert claimed.state.checkpoint == 2
 
 
-def test_a_reset_fences_and_forgets_what_will_be_delivered_anew(claimed):
+def test_a_reset_fences_and_drops_the_state_of_events_to_redeliver(claimed):
     epoch = claimed.state.epoch
     claimed.settle((1, 5), (8, 9), attempts=[(7, 1, True)], parks=[(3, 1, "early"), (9, 1, "late")])
 
@@ -294,7 +294,7 @@ def test_a_reset_makes_a_group_that_begins_there(log):
     assert log.state.checkpoint == 77
 
 
-def test_a_deleted_group_is_fenced_and_begins_anew(claimed):
+def test_a_deleted_group_is_fenced_and_can_be_recreated(claimed):
     epoch = claimed.state.epoch
     deleted = claimed.apply(Delete(1, "g", epoch))
 
@@ -342,7 +342,7 @@ def test_a_stored_state_comes_back_as_it_was(claimed):
 # Delays and backlogs.
 
 
-def test_a_late_copy_of_a_settlement_does_not_shorten_a_backlog(log):
+def test_a_late_duplicate_of_a_settlement_does_not_shorten_a_backlog(log):
     log.claim()
     early = Waits(1, 0, [], [Backlog("a", 1, 5, 1, exact=True)])
     log.settle((1, 20), waits=Waits(2, 0, [], [Backlog("a", 1, 10, 1, exact=True)]))

@@ -73,7 +73,7 @@ def test_settled_ranges_join_the_checkpoint_when_what_is_between_is_settled(memb
     assert [answer.checkpoint for answer in answers] == [0, 0, 4, 9]
 
 
-def test_a_partition_is_with_one_member_at_a_time(member, other):
+def test_a_partition_has_one_owner_at_a_time(member, other):
     member.claim()
 
     assert other.claim() is Code.HELD
@@ -90,7 +90,7 @@ def test_a_released_claim_is_granted_at_once_with_what_was_settled(member, other
     assert second.epoch > first.epoch
 
 
-def test_what_a_fenced_member_says_changes_nothing(member, other, operator):
+def test_a_fenced_members_requests_change_nothing(member, other, operator):
     member.claim()
     member.settle(release=True)
     other.claim()
@@ -102,7 +102,7 @@ def test_what_a_fenced_member_says_changes_nothing(member, other, operator):
     assert isinstance(other.settle((1, 2)), SettledIs)
 
 
-def test_a_silent_member_is_replaced_after_its_lease_and_fenced(cluster, member, other):
+def test_an_unresponsive_member_is_replaced_after_its_lease_and_fenced(cluster, member, other):
     member.claim()
     member.keep_alive(2 * LEASE_TURNS)
 
@@ -176,7 +176,7 @@ def test_a_claim_and_what_was_settled_outlive_their_leader(cluster, partition, m
     assert (claim.checkpoint, claim.settled, claim.attempts) == (5, [[7, 8]], [])
 
 
-def test_a_settlement_whose_answer_was_lost_can_be_said_again_to_the_next_leader(cluster, partition, member, operator):
+def test_a_settlement_whose_answer_was_lost_can_be_retried_at_the_next_leader(cluster, partition, member, operator):
     member.claim()
     leader = cluster.await_leader(partition)
     fields = (GROUP, member.epoch, [[1, 3]], [], [[4, 5, "no"]], [], False)
@@ -190,7 +190,7 @@ def test_a_settlement_whose_answer_was_lost_can_be_said_again_to_the_next_leader
     assert operator.parked() == [(4, 5, "no", False)]
 
 
-def test_a_leader_that_is_cut_off_answers_who_waits_and_settles_nothing(cluster, partition, member, operator):
+def test_an_isolated_leader_answers_pending_requests_and_settles_nothing(cluster, partition, member, operator):
     member.claim()
     leader = cluster.await_leader(partition)
     for host in cluster.hosts:
@@ -263,7 +263,7 @@ def test_a_deleted_group_stays_deleted_after_a_restart(cluster, partition, membe
     assert all(not list(host.state.store.groups(partition)) for host in cluster.hosts)
 
 
-def test_a_replica_under_repair_derives_its_groups_anew(cluster, partition, member):
+def test_a_replica_under_repair_rebuilds_its_groups(cluster, partition, member):
     member.claim()
     member.settle((1, 2), parks=[[5, 1, "why"]])
     cluster.until(lambda: len(states(cluster, partition)) == 1)
@@ -302,7 +302,7 @@ def test_operators_see_park_replay_and_discard(member, operator):
     assert operator.row()[3:] == (4, EVENTS, 2, 0, 1, 0)
 
 
-def test_a_reset_ends_the_claim_and_a_member_that_claims_anew_begins_there(member, operator):
+def test_a_reset_ends_the_claim_and_the_next_claim_begins_there(member, operator):
     member.claim()
     member.settle((1, 20))
 
@@ -325,7 +325,7 @@ def test_a_group_is_deleted_when_its_members_are_gone_and_not_before(cluster, me
     assert operator.replay() is Code.GROUP_NOT_FOUND
 
 
-def test_a_sign_of_life_costs_no_entry(cluster, partition, member):
+def test_a_heartbeat_costs_no_entry(cluster, partition, member):
     member.claim()
     log = cluster.await_leader(partition).state.replicas[partition].raft.log
     before = log.last_index
@@ -346,7 +346,7 @@ def test_appends_and_groups_share_a_log_across_a_change_of_leaders(cluster, part
     assert member.settle((6, EVENTS + 5)).checkpoint == EVENTS + 5
 
 
-def test_a_full_disk_refuses_what_must_be_logged_and_hears_signs_of_life(cluster, member):
+def test_a_full_disk_refuses_logged_operations_and_accepts_heartbeats(cluster, member):
     member.claim()
     for host in cluster.hosts:
         host.full = True
@@ -362,7 +362,7 @@ def test_a_full_disk_refuses_what_must_be_logged_and_hears_signs_of_life(cluster
     assert member.settle((1, 1)).checkpoint == 1
 
 
-def test_leaders_measure_what_groups_lag_and_have_parked(cluster, partition, member):
+def test_leaders_measure_group_lag_and_parked_events(cluster, partition, member):
     member.claim()
     member.settle((1, 2), (9, 9), parks=[[5, 1, "why"]])
     leader = cluster.await_leader(partition)
@@ -381,7 +381,7 @@ def test_leaders_measure_what_groups_lag_and_have_parked(cluster, partition, mem
     assert all(not metrics.group_lag_events for metrics in followers)
 
 
-def test_what_meets_a_leader_that_hands_over_is_refused_or_taken_and_never_lost_in_silence(cluster, partition, member):
+def test_a_request_during_a_leadership_transfer_is_refused_or_accepted_and_never_lost(cluster, partition, member):
     member.claim()
     leader = cluster.await_leader(partition)
     replica = leader.state.replicas[partition]
@@ -403,7 +403,7 @@ def test_what_meets_a_leader_that_hands_over_is_refused_or_taken_and_never_lost_
     assert member.settle((1, 3)).checkpoint == 3
 
 
-def test_damage_that_measuring_meets_quarantines_the_replica_and_not_the_node(cluster, partition, member):
+def test_corruption_found_while_measuring_quarantines_the_replica_and_not_the_node(cluster, partition, member):
     member.claim()
     cluster.turns(11_000)
     for host in cluster.hosts:
@@ -427,7 +427,7 @@ def settlement(epoch, *settled):
 
 
 @pytest.mark.parametrize("applied", [0, 5])
-def test_a_claim_that_is_not_applied_yet_after_an_election_is_not_taken_for_over(applied):
+def test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended(applied):
     index, outbox, client = EventIndex(1, Store(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
     if applied:
         record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
@@ -460,7 +460,7 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
     assert len(outbox.take(0)) == answers
 
 
-def test_a_settlement_of_a_claim_that_is_not_applied_yet_is_a_sign_of_life():
+def test_a_settlement_of_an_unapplied_claim_counts_as_a_heartbeat():
     index, client = EventIndex(1, Store(MemoryEngine()), 0), Client(b"route", "test", 0)
     now_us = 0
     desk = GroupDesk(index, Outbox({}), lambda: None, lambda: now_us, 7)

@@ -46,7 +46,7 @@ class Load:
 
 
 @pytest.mark.parametrize("rows_a_turn", [1, SLICE_ROWS, 4 * SLICE_ROWS, 3 * CHECKPOINT_ROWS_MIN])
-def test_rows_do_not_gather_faster_than_they_are_written(rows_a_turn: int) -> None:
+def test_rows_do_not_accumulate_faster_than_they_are_written(rows_a_turn: int) -> None:
     load = Load()
 
     while load.rows < max(12 * CHECKPOINT_ROWS_MIN, 12 * rows_a_turn):
@@ -78,7 +78,7 @@ def test_segments_stay_few_under_a_load_that_never_ends(rows_a_turn: int) -> Non
     assert most <= 2 * MERGED_AT_ONCE
 
 
-def test_merging_goes_on_until_all_is_in_order_when_the_load_ends() -> None:
+def test_compaction_finishes_when_the_load_ends() -> None:
     load = Load()
     for _ in range(20):
         load.turn(2 * CHECKPOINT_ROWS_MIN)

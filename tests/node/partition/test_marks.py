@@ -80,7 +80,7 @@ def test_a_mark_is_set_once_whenever_its_leader_dies(cluster, parts, turns):
     assert client.read("s") == ["a"] * len(parts)
 
 
-def test_a_new_leader_judges_by_marks_that_it_has_not_applied(cluster):
+def test_a_new_leader_validates_against_marks_that_it_has_not_applied(cluster):
     client, old = cluster.client(), cluster.leader(1)
     others = [host for host in cluster.hosts if host is not old]
     send(client, old, 1, [marked(1, {"m": 5})])
@@ -101,7 +101,7 @@ def test_a_new_leader_judges_by_marks_that_it_has_not_applied(cluster):
     assert answers(client, 1) == {2: Code.STALE_MARK}
 
 
-def test_a_logged_refusal_names_the_mark_to_each_copy(cluster):
+def test_a_logged_refusal_names_the_mark_to_each_retry(cluster):
     client = cluster.client()
     append(client, marked(1, {"m": 5}), marked(2, {"m": 4}, opens=b"\1"))
     cluster.leader(1).crash()
@@ -137,7 +137,7 @@ def test_marks_come_back_from_checkpoint_and_log(cluster, fate):
     assert marks_at(host) == {"kept": 1, "m": 6}
 
 
-def test_marks_outside_the_rules_are_refused(cluster, monkeypatch):
+def test_invalid_marks_are_refused(cluster, monkeypatch):
     monkeypatch.setattr(version_conflicts, "MARKS_MAX", 2)
     invalid = [{"": 1}, {"a\0": 1}, {"m": 0}, {"m": MARK_VALUE_MAX + 1}]
     too_large = [{"m" * 256: 1}, dict.fromkeys(map(str, range(APPEND_MARKS_MAX + 1)), 1), {"c": 1}]

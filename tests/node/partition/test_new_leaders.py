@@ -1,4 +1,4 @@
-"""When an elected replica begins to take requests: at once, unless it has yet to apply what it holds."""
+"""A new leader accepts requests at once, unless it still has entries to apply."""
 
 import pytest
 
@@ -46,13 +46,13 @@ def test_a_replica_that_was_started_with_much_to_apply_takes_requests_when_it_ha
 
 @pytest.fixture
 def slow_to_apply(monkeypatch):
-    """Let replicas apply an entry a turn, and call five left to apply much."""
+    """Make replicas apply one entry per turn, and count five unapplied entries as far behind."""
     monkeypatch.setattr(replica_module, "APPLY_BYTES_MAX", 1)
     monkeypatch.setattr(replica_module, "BEHIND_ENTRIES_MAX", 5)
 
 
 def written(cluster, named, count):
-    """Append so often to a stream, and return its partition."""
+    """Append to a stream repeatedly, and return its partition."""
     client = cluster.client()
     for number in range(count):
         client.append("order-1", named(f"e{number}"), number)
@@ -60,7 +60,7 @@ def written(cluster, named, count):
 
 
 @pytest.mark.usefixtures("slow_to_apply")
-def test_a_replica_that_is_elected_with_much_to_apply_hands_over(cluster, named):
+def test_a_replica_elected_with_much_to_apply_transfers_leadership(cluster, named):
     partition = written(cluster, named, 100)
     old = cluster.leader(partition)
     behind = next(host for host in cluster.hosts if host is not old)
@@ -94,7 +94,7 @@ def test_replicas_that_all_have_much_to_apply_do_not_pass_leadership_round(clust
 
 
 def test_a_node_knows_of_every_replica_when_it_needs_its_next_turn(cluster, named):
-    """It asks each of them after its own turns only: nothing but a turn may change what it is told."""
+    """The node asks a replica only after that replica's turns, so nothing else may change the answer."""
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0, sequence=1)
@@ -158,7 +158,7 @@ def test_a_node_that_stops_leaves_its_leaderships_to_all_others(make_cluster):
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_a_node_that_stops_hands_over_to_a_follower_that_answers(cluster, named, place):
+def test_a_node_that_stops_transfers_leadership_to_a_responsive_follower(cluster, named, place):
     partition = written(cluster, named, 1)
     leader = cluster.leader(partition)
     hung = [host for host in cluster.hosts if host is not leader][place]

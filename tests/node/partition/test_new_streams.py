@@ -1,4 +1,4 @@
-"""Runs that begin new streams are judged all at once; whatever is in one, the answers are as if one by one."""
+"""Runs that create streams are validated all at once, with the same answers as when validated one by one."""
 
 from collections import Counter
 
@@ -25,7 +25,7 @@ def begin(names, expected=0):
 
 @pytest.fixture
 def judged(monkeypatch):
-    """Return a counter of how runs were judged: at once (True) or one by one (False)."""
+    """Return a counter of how runs were validated: at once (True) or one by one (False)."""
     told = Counter()
     at_once = AppendValidator._are_new
 
@@ -66,7 +66,7 @@ def both_ways(make_cluster, monkeypatch):
     return play_both
 
 
-def test_new_streams_are_judged_at_once(cluster, judged, both_ways):
+def test_new_streams_are_validated_at_once(cluster, judged, both_ways):
     names = owned(cluster, 50)
 
     shipped, one_by_one = both_ways([begin(names)])
@@ -100,7 +100,7 @@ def test_a_stream_of_the_applied_log_is_not_new(cluster, both_ways):
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_a_stream_of_another_partition_is_refused_wherever_it_stands(cluster, both_ways, place):
+def test_a_stream_of_another_partition_is_refused_anywhere_in_a_run(cluster, both_ways, place):
     names = owned(cluster, 2)
     names.insert(place, owned(cluster, 1, partition=2)[0])
 
@@ -119,7 +119,7 @@ def test_a_stream_of_another_partition_is_refused_wherever_it_stands(cluster, bo
         ("x" * (STREAM_BYTES_MAX + 1), Code.TOO_LARGE),
     ],
 )
-def test_a_name_outside_the_rules_is_refused_alone(cluster, both_ways, name, code):
+def test_an_invalid_name_is_refused_alone(cluster, both_ways, name, code):
     good, other = owned(cluster, 2)
     endings = ("", *map(str, range(100)))
     bad = next(name + ending for ending in endings if cluster.partition_of(name + ending) == PARTITION)
@@ -140,7 +140,7 @@ def test_a_stream_with_a_tag_lives_where_its_tag_says(cluster, both_ways):
     assert shipped == one_by_one == {1: [[1, 1]], 2: [[1, 2]], 3: Code.WRONG_PARTITION}
 
 
-def test_who_does_not_ask_for_a_new_stream_is_judged_by_what_he_asks_for(cluster, both_ways):
+def test_an_append_that_expects_no_new_stream_is_validated_by_its_expected_version(cluster, both_ways):
     names = owned(cluster, 3)
     appends = [*begin(names[:1]), *begin(names[1:2], expected=-1), *begin(names[2:], expected=4)]
 
@@ -149,7 +149,7 @@ def test_who_does_not_ask_for_a_new_stream_is_judged_by_what_he_asks_for(cluster
     assert shipped == one_by_one == {1: [[1, 1]], 2: [[1, 2]], 3: Code.WRONG_VERSION}
 
 
-def test_an_ordered_context_takes_any_stream_where_it_lives_and_none_elsewhere(cluster, judged):
+def test_an_ordered_context_accepts_any_stream_in_its_partition_and_none_elsewhere(cluster, judged):
     client = cluster.client()
     client.hello(cluster.leader(0))
     created, _ = client.ask(cluster.leader(0), CreateContext, "ledger", True, client.deadline_us)

@@ -1,4 +1,4 @@
-"""What a deposed leader answers to those who wait: OPEN for what stands in its log, NOT_LEADER for other requests."""
+"""A deposed leader's answers: OPEN (in doubt) for requests in its log, NOT_LEADER for the others."""
 
 import pytest
 from groups_by_hand import CONTEXT, GROUP
@@ -24,7 +24,7 @@ def log_of(host, partition):
 
 
 def let_propose(cluster, leader, partition):
-    """Let a leader log what it was sent and tell its followers, of whom it hears no more; return the entry."""
+    """Make a leader log and replicate its requests without hearing from its followers; return the entry."""
     log = log_of(leader, partition)
     before = log.last_index
     give_up_us = cluster.now_us + 10_000_000
@@ -39,7 +39,7 @@ def let_propose(cluster, leader, partition):
 
 
 def hand_over(host, partition):
-    """Let a leader begin to hand over in its next turn, after what it was sent before."""
+    """Make a leader start a leadership transfer in its next turn, after the requests already sent to it."""
     host.inbox.append(lambda node: node.state.replicas[partition].raft.transfer(None, node.state.now_us))
 
 
@@ -48,7 +48,7 @@ def answer_to(client, number=NUMBER):
 
 
 @pytest.mark.parametrize(("partition", "kind", "fields"), [*REQUESTS, (1, OpenSession, (1,))])
-def test_what_stands_in_a_deposed_leaders_log_is_open(cluster, partition, kind, fields):
+def test_a_request_in_a_deposed_leaders_log_is_in_doubt(cluster, partition, kind, fields):
     leader = cluster.await_leader(partition)
     client = cluster.client()
     client.hello(leader)
@@ -64,7 +64,7 @@ def test_what_stands_in_a_deposed_leaders_log_is_open(cluster, partition, kind, 
 
 
 @pytest.mark.parametrize(("partition", "kind", "fields"), REQUESTS)
-def test_what_a_leader_has_not_put_into_its_log_before_it_hands_over_is_refused(cluster, partition, kind, fields):
+def test_a_request_not_logged_before_a_leadership_transfer_is_refused(cluster, partition, kind, fields):
     leader = cluster.await_leader(partition)
     client = cluster.client()
     client.hello(leader)
@@ -92,7 +92,7 @@ def test_a_context_that_waits_for_another_to_be_created_is_refused_when_their_le
     assert answer_to(client, NUMBER + 1).code == Code.NOT_LEADER
 
 
-def test_a_context_that_was_created_while_its_leader_hands_over_is_told(cluster):
+def test_a_context_created_during_a_leadership_transfer_is_returned(cluster):
     leader = cluster.await_leader(0)
     client = cluster.client()
     client.hello(leader)

@@ -1,4 +1,4 @@
-"""Where positions are in the log: the same rows from memory, from the store, and in the middle of a checkpoint."""
+"""The position index returns the same rows from memory, from the store, and during a checkpoint."""
 
 import pytest
 
@@ -11,7 +11,7 @@ OTHER = [PositionRow(1, 100, 11)]
 
 
 def gathered(stored, frozen):
-    """Return an index of whose rows the first are in the store and the next in a checkpoint that is being written."""
+    """Return an index whose first rows are in the store and whose next are in a checkpoint being written."""
     index = PositionIndex(1, Store(MemoryEngine()))
     for row in OTHER:
         index.add(2, row)
@@ -41,7 +41,7 @@ def test_rows_are_found_wherever_they_are(stored, frozen):
     assert list(index.rows(3, 0, reverse=False)) == []
 
 
-def test_an_index_that_is_loaded_anew_finds_what_was_stored():
+def test_a_reloaded_index_finds_the_stored_rows():
     engine = MemoryEngine()
     index = PositionIndex(1, Store(engine))
     for row in ROWS:

@@ -1,4 +1,4 @@
-"""Ranges read from a log: an index that leads elsewhere is damage, and so is a run out of its place."""
+"""Ranges read from a log: an index row that points elsewhere is corruption, and so is a run at the wrong offset."""
 
 import pytest
 
@@ -43,7 +43,7 @@ def read(entries, rows, after=0, *, reverse=False):
     return RangeReader(store).read(index, CONTEXT, after, Selection(), LIMITS, reverse=reverse)
 
 
-def test_a_sound_log_is_read_to_its_end():
+def test_an_intact_log_is_read_to_its_end():
     found = read([entry_of(1, 1), entry_of(2, 3)], [PositionRow(1, 2, 1), PositionRow(3, 2, 2)])
 
     assert (found.after, found.through, found.events, len(found.rows)) == (0, 4, 4, 4)
@@ -64,12 +64,12 @@ def test_a_sound_log_is_read_to_its_end():
         ([entry_of(1, 3)], [PositionRow(3, 2, 1)]),  # the beginning is missing
     ],
 )
-def test_an_index_that_does_not_fit_the_log_is_damage(entries, rows, reverse):
+def test_an_index_that_does_not_match_the_log_is_corruption(entries, rows, reverse):
     with pytest.raises(DamagedError):
         read(entries, rows, after=rows[-1].last_position if reverse else 0, reverse=reverse)
 
 
-def test_a_damaged_entry_is_never_served():
+def test_a_corrupt_entry_is_never_served():
     entry = entry_of(1, 1)
     store = Store(MemoryEngine())
     store.create_partition(1)
@@ -82,7 +82,7 @@ def test_a_damaged_entry_is_never_served():
         RangeReader(store).read(index, CONTEXT, 0, Selection(), LIMITS, reverse=False)
 
 
-def test_the_memory_of_entries_read_lately_is_bounded():
+def test_the_cache_of_recent_entries_is_bounded():
     store = Store(MemoryEngine())
     store.create_partition(1)
     index = EventIndex(1, store, 0)

@@ -65,7 +65,7 @@ def test_every_part_of_a_context_is_read_forwards_and_backwards(cluster, client,
             assert plain(backward) == expected[:after][::-1]
 
 
-def test_filters_take_what_they_name_and_nothing_else(cluster, client, partition):
+def test_filters_select_only_what_they_name(cluster, client, partition):
     expected = fill(client, partition)
     leader = cluster.await_leader(partition)
 
@@ -124,7 +124,7 @@ def test_an_empty_context_has_nothing_to_read_and_position_0(cluster, client, pa
     assert position == PositionIs(position.request, 0, position.clock)
 
 
-def test_a_reader_beyond_the_newest_event_is_told_so_by_the_leader_and_waits_elsewhere(cluster, client, partition):
+def test_a_read_beyond_the_newest_event_fails_at_the_leader_and_waits_elsewhere(cluster, client, partition):
     expected = fill(client, partition, 2)
     leader = cluster.await_leader(partition)
     follower = next(host for host in cluster.hosts if host is not leader)
@@ -145,7 +145,7 @@ def test_a_reader_beyond_the_newest_event_is_told_so_by_the_leader_and_waits_els
     assert (answer.after, answer.through) == (beyond, beyond + 1)
 
 
-def test_positions_are_told_fresh_by_the_leader_and_by_any_replica_that_has_come_far_enough(cluster, client, partition):
+def test_positions_are_served_fresh_by_the_leader_and_by_any_replica_that_has_caught_up(cluster, client, partition):
     expected = fill(client, partition, 4)
     leader = cluster.await_leader(partition)
     follower = next(host for host in cluster.hosts if host is not leader)
@@ -171,7 +171,7 @@ def test_positions_are_told_fresh_by_the_leader_and_by_any_replica_that_has_come
         (None, "a" * 256, Code.TOO_LARGE),
     ],
 )
-def test_filters_outside_the_rules_are_refused(cluster, client, partition, types, prefix, code):
+def test_invalid_filters_are_refused(cluster, client, partition, types, prefix, code):
     leader = cluster.await_leader(partition)
 
     answer, _ = client.ask(
@@ -194,7 +194,7 @@ def test_a_read_that_filters_everything_out_comes_back_with_progress_and_no_rows
     assert frames == [b"\x90"]
 
 
-def test_partitions_are_never_taken_for_one_another(cluster, client, partition):
+def test_partitions_are_never_confused(cluster, client, partition):
     other = 3 - partition
     stream = next(f"s{n}" for n in range(100) if cluster.partition_of(f"s{n}") == other)
     for number in range(5):
@@ -211,7 +211,7 @@ def test_partitions_are_never_taken_for_one_another(cluster, client, partition):
     assert [event.data for event in there] == [f"there {number}" for number in range(5)]
 
 
-def test_damage_that_a_reader_meets_is_never_served(cluster, client, partition):
+def test_corrupt_data_is_never_served(cluster, client, partition):
     fill(client, partition, 3)
     leader = cluster.await_leader(partition)
     victim = next(host for host in cluster.hosts if host is not leader)
@@ -230,7 +230,7 @@ def test_damage_that_a_reader_meets_is_never_served(cluster, client, partition):
     assert partition in victim.state.repairs
 
 
-def test_a_row_of_positions_that_is_gone_is_damage_and_no_hole_in_what_is_read(cluster, client, partition):
+def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluster, client, partition):
     expected = fill(client, partition, 6)
     cluster.turns(12_000)
     leader = cluster.await_leader(partition)

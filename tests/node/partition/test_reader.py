@@ -1,4 +1,4 @@
-"""A reader believes no index: rows that a damaged page hides, doubles or moves are damage, never a shorter stream."""
+"""The reader verifies the index: missing, duplicate or misplaced rows are corruption, never a shorter stream."""
 
 import pytest
 from runs_by_hand import answers, run_of, send
@@ -64,7 +64,7 @@ def test_a_whole_index_is_read_from_anywhere_both_ways(replica, hide):
 
 @pytest.mark.parametrize("lost", HOLES)
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_lost_row_is_damage(replica, hide, lost, reverse):
+def test_a_lost_row_is_corruption(replica, hide, lost, reverse):
     hide(HOLES[lost])
 
     with pytest.raises(DamagedError, match="hole"):
@@ -73,7 +73,7 @@ def test_a_lost_row_is_damage(replica, hide, lost, reverse):
 
 @pytest.mark.parametrize("change", OVERLAPS)
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_row_that_does_not_join_its_neighbours_is_damage(replica, hide, change, reverse):
+def test_a_row_that_does_not_join_its_neighbours_is_corruption(replica, hide, change, reverse):
     hide(OVERLAPS[change])
 
     with pytest.raises(DamagedError, match=r"hole|another append"):

@@ -5,7 +5,7 @@ import pytest
 from rewind_cluster.client_messages import Code, Failed, GetVersion, Hello, VersionIs
 
 
-def test_a_leader_that_was_cut_off_answers_no_read(cluster, named):
+def test_an_isolated_leader_answers_no_read(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)
@@ -75,7 +75,7 @@ def test_any_replica_serves_what_it_has_and_waits_for_what_is_asked(cluster, nam
     assert answer.version == 2
 
 
-def test_a_replica_that_nobody_has_read_is_told_at_once_what_a_read_waits_for(cluster, named):
+def test_an_unread_replica_learns_at_once_of_the_commit_that_a_read_waits_for(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0)

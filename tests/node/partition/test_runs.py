@@ -1,4 +1,4 @@
-"""Runs of appends: whatever is out of the ordinary in one, each append ends as it would have alone."""
+"""Runs of appends: even in an unusual run, each append has the outcome that it would have had alone."""
 
 import pytest
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ def test_a_run_may_go_on_from_its_own_appends(cluster, client, partition):
     assert client.read(STREAM) == ["a", "b", "c", "d", "e"]
 
 
-def test_one_that_is_refused_in_a_run_costs_the_others_nothing(cluster, client, partition):
+def test_a_refused_append_does_not_affect_the_rest_of_its_run(cluster, client, partition):
     run = run_of(1, [one(0, "a"), one(7, "b"), one(1, "c")])
 
     send(client, cluster.leader(partition), partition, [run])
@@ -47,7 +47,7 @@ def test_one_that_is_refused_in_a_run_costs_the_others_nothing(cluster, client, 
     assert client.read(STREAM) == ["a", "c"]
 
 
-def test_one_that_is_outside_the_rules_costs_the_others_nothing(cluster, client, partition):
+def test_an_invalid_append_does_not_affect_the_rest_of_its_run(cluster, client, partition):
     run = run_of(1, [one(0, "a"), one(0, "b", "{run}\n"), one(1, "c")])
 
     send(client, cluster.leader(partition), partition, [run])
@@ -55,7 +55,7 @@ def test_one_that_is_outside_the_rules_costs_the_others_nothing(cluster, client,
     assert answers(client, 3) == {1: [[1, 1]], 2: Code.INVALID, 3: [[2, 2]]}
 
 
-def test_events_that_cannot_be_told_apart_cost_all_of_their_run(cluster, client, partition):
+def test_undecodable_events_fail_their_whole_run(cluster, client, partition):
     leader = cluster.leader(partition)
     broken = replace(run_of(1, [one(0, "a"), one(1, "b")]), events=b"\x93")
 
@@ -96,7 +96,7 @@ def test_any_part_of_a_run_that_is_sent_again_has_the_first_answers(cluster, cli
     assert client.read(STREAM) == ["a", "b", "c", "d"]
 
 
-def test_a_copy_of_a_run_that_is_not_committed_waits_for_it(cluster, client, partition):
+def test_a_retry_of_an_uncommitted_run_waits_for_it(cluster, client, partition):
     leader = cluster.leader(partition)
     others = [host for host in cluster.hosts if host is not leader]
     for other in others:
@@ -113,7 +113,7 @@ def test_a_copy_of_a_run_that_is_not_committed_waits_for_it(cluster, client, par
     assert client.read(STREAM) == ["a", "b", "c"]
 
 
-def test_what_lies_beyond_the_window_is_refused_with_all_that_follows(cluster, client, partition):
+def test_an_append_beyond_the_window_is_refused_with_all_that_follow(cluster, client, partition):
     appends = [one(-1, f"e{number}") for number in range(SESSION_WINDOW + 2)]
 
     send(client, cluster.leader(partition), partition, [run_of(1, appends)])
@@ -124,7 +124,7 @@ def test_what_lies_beyond_the_window_is_refused_with_all_that_follows(cluster, c
     assert told[SESSION_WINDOW + 2] == Code.EPOCH
 
 
-def test_a_follower_that_takes_over_knows_what_a_run_has_led_to(cluster, client, partition):
+def test_a_new_leader_knows_the_effects_of_an_earlier_run(cluster, client, partition):
     leader = cluster.leader(partition)
     send(client, leader, partition, [run_of(1, [one(0, "a"), one(1, "b")])])
     first = answers(client, 2)

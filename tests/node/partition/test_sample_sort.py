@@ -1,4 +1,4 @@
-"""Sorting in slices: the same order as at once, whatever the names, and never much of it in one step."""
+"""Incremental sorting gives the same order as a full sort for any names, in small steps."""
 
 import random
 from collections.abc import Callable
@@ -41,7 +41,7 @@ def test_no_bucket_is_much_larger_than_the_others(kind: str) -> None:
     assert max(map(len, sorting._buckets)) <= 4 * BUCKET_NAMES
 
 
-def test_a_slice_deals_no_more_than_it_may() -> None:
+def test_a_slice_distributes_no_more_names_than_its_limit() -> None:
     sorting = SampleSort([f"{number}" for number in range(100)])
 
     assert (sorting.deal(60), sorting.dealt) == (60, False)

@@ -33,7 +33,7 @@ def test_an_append_under_another_clients_number_is_refused_and_the_owners_is_wri
     assert owner.read("order-1") == ["first", "second"]
 
 
-def test_a_new_leader_and_a_restarted_one_know_whose_a_session_is(cluster, partition, named):
+def test_a_new_leader_and_a_restarted_one_know_a_sessions_owner(cluster, partition, named):
     owner, other = cluster.client("owner"), cluster.client("other")
     owner.append("order-1", named("first"))
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_a_session_goes_on_when_its_client_comes_by_another_connection(cluster, 
     assert owner.append("order-1", named("second"))[0] == Code.OK
 
 
-def test_clients_that_name_no_id_share_their_sessions_as_ever(cluster, partition, named):
+def test_clients_without_an_id_still_share_their_sessions(cluster, partition, named):
     """Clients of version 0.1.0 do not name any."""
     owner, other = cluster.client("one"), cluster.client("another")
     leader = cluster.await_leader(partition)

@@ -1,4 +1,4 @@
-"""What a replica stores of itself beside its log: term, vote, memberships."""
+"""The replica state stored beside the log: term, vote and memberships."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ def start(store: Store) -> ControlPartition:
 
 
 def take(replica: ControlPartition, term: int, *entries: Entry) -> None:
-    """Let a replica take a leader's entries, in one turn."""
+    """Make a replica handle a leader's entries in one turn."""
     before = entries[0].index - 1
     append = Append(term, before, replica.raft.log.term_at(before) or 0, 0, entries)
     replica.raft.step(Envelope(CONTROL, LEADER, OWN, append), 0)

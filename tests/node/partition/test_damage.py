@@ -160,7 +160,7 @@ def test_a_replica_whose_last_key_is_corrupt_keeps_all_that_it_acknowledged(clus
     assert found[: len(rows)] == rows
 
 
-# Damage at awkward moments.
+# Corruption at awkward moments.
 
 
 def test_corruption_found_by_an_append_quarantines_the_replica_and_leaves_the_append_in_doubt(

@@ -22,7 +22,7 @@ MEMBERS = 3
 
 
 class History:
-    """What was granted and acknowledged, and when, in milliseconds of simulated time."""
+    """The granted claims and acknowledged settlements, with their times in milliseconds of simulated time."""
 
     def __init__(self):
         self.granted = {}  # epoch → member, and when its answer came
@@ -39,7 +39,7 @@ class History:
             self.settled.update(range(first, last + 1))
 
 
-class Restless:
+class RandomMember:
     """A member that claims, settles and releases at random; one request at a time, retried when unanswered."""
 
     def __init__(self, cluster, partition, number, history):
@@ -108,7 +108,7 @@ def hand_over(cluster):
                 replica.raft.transfer(None, cluster.now_us)
 
 
-def misfortune(cluster, chance):
+def inject_fault(cluster, chance):
     """Crash, stop or start a host, cut or heal links, or transfer leadership. At most one host is down at a time."""
     down = [host for host in cluster.hosts if host.node is None]
     match chance.choice(["crash", "stop", "cut", "heal", "heal", "transfer", "start", "start", "start"]), bool(down):
@@ -133,11 +133,11 @@ def test_acknowledgements_survive_faults_and_older_claims_are_fenced(make_cluste
     partition = cluster.partition_of(STREAM)
     append_parts(cluster.client(), partition, [(STREAM, [("Happened", f"event {n}") for n in range(EVENTS)])])
     history = History()
-    members = [Restless(cluster, partition, number, history) for number in range(1, MEMBERS + 1)]
+    members = [RandomMember(cluster, partition, number, history) for number in range(1, MEMBERS + 1)]
 
     for step in range(STEPS):
         if step % 16 == 15:
-            misfortune(cluster, chance)
+            inject_fault(cluster, chance)
         for member in members:
             member.step(chance)
         cluster.turns(STEP_TURNS)

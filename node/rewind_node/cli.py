@@ -100,9 +100,9 @@ def run(**flags: object) -> int:
 @command_line.command()
 @click.argument("file", type=_WrittenPath(dir_okay=False, path_type=Path))
 @click.option("--add", is_flag=True, help="Rotation, step 1: add a new secret.")
-@click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Once more takes that back.")
+@click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Run it again to undo.")
 @click.option("--drop", is_flag=True, help="Step 3: delete the old secret.")
-@click.option("--cancel", is_flag=True, help="Take --add back: delete the new secret.")
+@click.option("--cancel", is_flag=True, help="Undo --add: delete the new secret.")
 def key(file: Path, **flags: bool) -> None:
     """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation."""
     from rewind_node.keys import key_file  # noqa: PLC0415 - see the module's docstring

@@ -29,7 +29,7 @@ from rewind_node.trackers.in_sync import InSyncReplicas
 from rewind_node.trackers.leaders import Leaders
 from rewind_node.trackers.wall_clocks import WallClocks
 
-NO_SEED_YET = "no seed has founded a cluster yet"
+NO_SEED_YET = "no seed has bootstrapped a cluster yet"
 
 Pick = Callable[[int, int], int]
 

@@ -40,7 +40,7 @@ __all__ = ["MemoryCluster"]
 PARTITIONS = cast("int", DEFAULTS["partitions"])
 ANY_PORT = "127.0.0.1:0"
 POLL_US = 10_000  # the longest delay in noticing that the cluster is closed, or a failure is over
-FOUNDING_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
+BOOTSTRAP_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
 
 
 class _Failure(Enum):
@@ -64,7 +64,7 @@ class MemoryCluster:
         if type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX:
             raise ValueError(f"partitions must be a number from 1 to {PARTITIONS_MAX}, not {partitions!r}")
         self._transport = _FailingTransport()
-        self._node = _found(self._transport, partitions)
+        self._node = _bootstrap(self._transport, partitions)
         self._turning = threading.Lock()  # failures begin and end between two turns
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="rewind-node", daemon=True)
@@ -124,7 +124,7 @@ class MemoryCluster:
             transport.close()
 
 
-def _found(transport: Transport, partitions: int) -> Node:
+def _bootstrap(transport: Transport, partitions: int) -> Node:
     """Return a node that leads a new cluster. Its first seconds are fast-forwarded on clocks that were set back."""
     engine = MemoryEngine()
     bring_to_format(engine)
@@ -142,12 +142,12 @@ def _found(transport: Transport, partitions: int) -> Node:
         pick=random.SystemRandom().randint,
         new_id=lambda: uuid4().hex,
         log=structlog.wrap_logger(None, wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)),
-        now_us=now_us - FOUNDING_US,
-        wall_us=time_us - FOUNDING_US,
+        now_us=now_us - BOOTSTRAP_US,
+        wall_us=time_us - BOOTSTRAP_US,
         version=VERSION,
     )
     node.accept_founding(BootstrapRecord(uuid4().hex, partitions, 1, (me,)).pack())
-    for ago_us in range(FOUNDING_US, 0, -MAINTENANCE_INTERVAL_US):
+    for ago_us in range(BOOTSTRAP_US, 0, -MAINTENANCE_INTERVAL_US):
         turn(node, transport, set(), store, now_us - ago_us, time_us - ago_us, monotonic_us)
     return node
 

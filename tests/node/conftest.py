@@ -93,7 +93,7 @@ class Host:
 
     @property
     def state(self) -> State:
-        """What the node knows."""
+        """The node's state."""
         return self.core.state
 
     def start(self, **plan: Any) -> None:
@@ -146,14 +146,14 @@ class Host:
 
 
 class Wires:
-    """What carries one host's messages: those of one turn arrive in the next."""
+    """One host's simulated transport: the messages of one turn arrive in the next."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._cluster = host.cluster
 
     def receive_links(self, *_: Any) -> None:
-        """Let happen whatever has happened to the host since its last turn."""
+        """Deliver the host's events since its last turn."""
         inbox, self._host.inbox = self._host.inbox, []
         for deliver in inbox:
             deliver(self._host.core)
@@ -162,17 +162,17 @@ class Wires:
         """Do nothing: all has been delivered."""
 
     def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
-        """Take messages to where they are delivered in the next turn."""
+        """Queue messages for delivery in the next turn."""
         for address, frames in messages:
             self._cluster.send_link(self._host, address, frames)
 
     def send_peers(self, messages: Iterable[tuple[bytes, Frames]]) -> None:
-        """Take answers to where they are delivered in the next turn."""
+        """Queue replies for delivery in the next turn."""
         for route, frames in messages:
             self._cluster.send_peer(self._host, route, frames)
 
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
-        """Give clients what is theirs, and tell of those that are gone."""
+        """Deliver messages to clients, and report those that have disconnected."""
         for route, frames in messages:
             if route in self._cluster.clients:
                 received = self._cluster.clients[route].received
@@ -251,11 +251,11 @@ class Cluster:
         return frozenset((one.name + one.peer_address, other.name + other.peer_address)) not in self.cuts
 
     def cut(self, one: Host, other: Host) -> None:
-        """Let nothing pass between two hosts any more, without telling either."""
+        """Partition two hosts from each other, without notifying either."""
         self.cuts.add(frozenset((one.name + one.peer_address, other.name + other.peer_address)))
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Heal all network partitions."""
         self.cuts.clear()
 
     def _connect(self) -> None:
@@ -275,11 +275,11 @@ class Cluster:
                 host.inbox.append(lambda node, address=address: node.link_up(address))
 
     def drop_links(self, gone: Host) -> None:
-        """Tell everyone that their connections to a host have dropped."""
+        """Notify everyone that their connections to a host have dropped."""
         self._drop_links(lambda dialler, address: gone in (dialler, self.host_at(address)))
 
     def lose(self, *addresses: str) -> None:
-        """Let nobody reach these addresses any more, and tell those that were connected."""
+        """Make these addresses unreachable, and notify those that were connected."""
         self.lost_addresses.update(addresses)
         self._drop_links(lambda _, address: address in addresses)
 
@@ -336,7 +336,7 @@ class Cluster:
 
 
 class TestClient:
-    """A client in the raw: one connection to every host, and nothing it would refuse to send."""
+    """A raw protocol client: one connection to every host, and nothing it would refuse to send."""
 
     __test__ = False
 
@@ -514,7 +514,7 @@ def make_cluster(quiet_logs: None) -> type[Cluster]:  # noqa: ARG001 - before an
 
 @pytest.fixture
 def cluster(quiet_logs: None) -> Cluster:  # noqa: ARG001 - the same
-    """Return a cluster of three hosts with two partitions, founded, each partition with a leader."""
+    """Return a cluster of three hosts with two partitions, bootstrapped, each partition with a leader."""
     return Cluster(3).start()
 
 

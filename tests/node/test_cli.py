@@ -79,7 +79,7 @@ def test_what_serve_returns_is_the_exit_code(serve_with: Callable[[Serve], None]
         (KeyboardInterrupt(), 130),
     ],
 )
-def test_each_reason_to_end_has_its_code_and_at_most_one_line(
+def test_each_exit_reason_has_its_code_and_at_most_one_line(
     error: Exception, code: int, serve_with: Callable[[Serve], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
     serve_with(raising(error))
@@ -172,7 +172,7 @@ def test_a_tilde_behind_an_equals_sign_is_the_user_s_home(
     assert "begins with a variable" in capsys.readouterr().err
 
 
-def test_a_reader_that_has_seen_enough_ends_a_program_quietly() -> None:
+def test_a_closed_output_pipe_ends_the_program_quietly() -> None:
     program = [sys.executable, "-m", "rewind_node", "--help"]
     reading, writing = os.pipe()
     os.close(reading)
@@ -183,7 +183,7 @@ def test_a_reader_that_has_seen_enough_ends_a_program_quietly() -> None:
     assert ended.stderr == b""
 
 
-def test_who_has_installed_the_client_alone_is_told_what_a_node_needs(tmp_path: Path) -> None:
+def test_a_client_only_installation_names_what_a_node_needs(tmp_path: Path) -> None:
     (tmp_path / "rewind_node").symlink_to(Path(cli.__file__).parent)  # and nothing beside it: no other library
 
     ended = subprocess.run(

@@ -42,7 +42,7 @@ def test_the_fixture_of_the_manual_gives_each_test_an_empty_store() -> None:
     assert versions == [1, 1]
 
 
-def test_it_is_whole_before_its_thread_has_had_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_is_ready_before_its_thread_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemoryCluster, "_run", lambda self: self._transport.close())
 
     with MemoryCluster() as memory:
@@ -68,7 +68,7 @@ def test_two_clusters_know_nothing_of_each_other(store: rewind.Store) -> None:
         assert (store.version("order-0"), asyncio.run(version(other.url))) == (1, 0)
 
 
-def test_it_leaves_no_thread_no_socket_and_no_word(capfd: pytest.CaptureFixture[str]) -> None:
+def test_it_leaves_no_thread_no_socket_and_no_output(capfd: pytest.CaptureFixture[str]) -> None:
     threads, sockets = set(threading.enumerate()), set(psutil.Process().net_connections())
 
     with MemoryCluster() as memory, memory.storage_full():

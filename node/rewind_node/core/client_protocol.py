@@ -168,9 +168,9 @@ class ClientProtocol:
         """Drop the states of connections that are closed or have been silent for too long."""
         latest_us = self._state.now_us - SILENT_US
         for client in [client for client in self._clients.values() if client.heard_us < latest_us]:
-            self._ask_after(client)
+            self._probe(client)
 
-    def _ask_after(self, client: Client) -> None:
+    def _probe(self, client: Client) -> None:
         """Probe a silent client. If it has disconnected, the send fails and `gone` drops its state.
 
         If it is still connected, it learns that this node is alive, and keeps the connection.
@@ -340,7 +340,7 @@ class ClientProtocol:
         if control is None:
             tell(Code.NOT_LEADER, "ask the leader of partition 0")
         elif control.leading and control.map.first_changes():
-            tell(Code.NOT_READY, "the cluster is being founded")
+            tell(Code.NOT_READY, "the cluster is bootstrapping")
         else:
             self._state.touch(control)
             control.change(lambda: deletion(control.map, message.name, message.number), tell)

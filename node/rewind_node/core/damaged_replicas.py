@@ -62,7 +62,7 @@ class DamagedReplicas:
             history.repairs = 0
         history.repairs += 1
         if history.repairs > REPAIRS_MAX and not repair.hopeless:
-            repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not mended")
+            repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not fixed")
         self._state.log.error("a replica is damaged and under quarantine", partition=partition, reason=repair.told)
 
     def dismiss(self, partition: int) -> None:

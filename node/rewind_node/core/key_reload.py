@@ -38,7 +38,7 @@ class KeyReloader:
             for node in state.map.nodes.values()
             if node.level < feature_levels.KEYS and node.id != state.me.id
         ]:
-            raise UsageError(f"{', '.join(old)} cannot encrypt yet: say --insecure beside --key until all are upgraded")
+            raise UsageError(f"{', '.join(old)} cannot encrypt yet: use --insecure with --key until all are upgraded")
 
     def follow(self) -> None:
         """Apply changes of users and keys, before any further message is handled."""
@@ -62,7 +62,7 @@ class KeyReloader:
             before, self._rebuffs = self._rebuffs, rebuff_lines(state)
             for line in self._rebuffs:
                 if line not in before:
-                    state.log.warning("cannot get in at another node", reason=line)
+                    state.log.warning("the handshake with another node failed", reason=line)
         if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
             return
         self.follow()

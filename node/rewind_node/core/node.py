@@ -99,7 +99,7 @@ class Node:
             keyring=keyring or Keyring(),
         )
         self._new_id = new_id
-        self._founder = Bootstrapper(me, plan)
+        self._bootstrapper = Bootstrapper(me, plan)
         self._started_us = now_us
         self._maintenance_us = now_us
         self._report_us = now_us
@@ -117,16 +117,16 @@ class Node:
         self._controller = Controller(self.state)
         self._leads = LeaderBalancer(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions)
-        self._warden = KeyReloader(self.state, self.client_protocol)
+        self._key_reloader = KeyReloader(self.state, self.client_protocol)
         packed = store.node_value(FOUNDING_KEY)
         if packed is not None:
             self._enter_cluster(check_record(packed))
-            self._warden.check_start()
+            self._key_reloader.check_start()
             if self.state.founding is not None and contradiction(plan, self.state.founding):
-                text = "--partitions has no effect: the cluster has another number for good; leave the option out"
+                text = "--partitions has no effect: the cluster's number differs and is fixed; leave the option out"
                 log.warning(text, given=plan.partitions, partitions=self.state.founding.partitions)
         elif store.partitions() or store.stateless_partitions():
-            raise DamagedError("there are replicas but no founding record: it is lost; replace this node")
+            raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
         self._want_links()
 
     # The cluster.
@@ -251,14 +251,14 @@ class Node:
         self.subscriptions.maintain()
         self.peer_protocol.other_clusters.maintain()
         if state.founding is None:
-            self._try_founding()
+            self._try_bootstrap()
         else:
             self.replicas.campaign_first()
             self.replicas.damaged.work()
         if state.control is not None:
             state.touch(state.control)
         self._controller.work()
-        self._warden.work()
+        self._key_reloader.work()
         follow_places(state)
         self._leads.work()
         self.departures.look()
@@ -292,19 +292,19 @@ class Node:
             if isinstance(replica, DataPartition) and replica.end_deleted_groups(state.wall_us):
                 state.touch(replica)
 
-    def _try_founding(self) -> None:
+    def _try_bootstrap(self) -> None:
         state = self.state
         own, seeds = state.peers.own_addresses(), state.peers.seeds()
-        obstacles = self.peer_protocol.joining.obstacles() or self._founder.obstacles(own, seeds)
+        obstacles = self.peer_protocol.joining.obstacles() or self._bootstrapper.obstacles(own, seeds)
         if not obstacles and own:
-            obstacles = self._founder.restraint(state.now_us - self._started_us)
+            obstacles = self._bootstrapper.restraint(state.now_us - self._started_us)
         if obstacles != self._obstacles:
             self._obstacles = obstacles
             state.obstacles = list(obstacles) or [NO_SEED_YET]
             for line, is_mistake in obstacles.items():
-                (state.log.warning if is_mistake else state.log.info)("waiting to found a cluster", reason=line)
-        if not obstacles and self._founder.may_found(own, seeds):
-            founding = self._founder.found(seeds, self._new_id)
+                (state.log.warning if is_mistake else state.log.info)("waiting to bootstrap a cluster", reason=line)
+        if not obstacles and self._bootstrapper.may_found(own, seeds):
+            founding = self._bootstrapper.found(seeds, self._new_id)
             self.accept_founding(founding.pack())
 
     def answer(self) -> bool:
@@ -394,7 +394,7 @@ class Node:
         assert cluster_map is not None
         self._map_index = cluster_map.index
         self._moving = dict.fromkeys(cluster_map.moving, (0, 0))
-        self._warden.follow()
+        self._key_reloader.follow()
         if cluster_map.removed:
             self.peer_protocol.turn_out()
         if cluster_map.level >= feature_levels.PLACES:

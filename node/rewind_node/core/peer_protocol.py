@@ -230,7 +230,7 @@ class PeerProtocol:
         if not self.copies.may_speak(route, message, stranger):
             return
         if message.founding is not None:
-            self._learn_founding(message.founding, message.cluster_id)
+            self._learn_bootstrap_record(message.founding, message.cluster_id)
         self._learn_clocks(stranger.id, message)
         # An empty node may yet choose another cluster. If it joins this one, it says hello again.
         if message.cluster_id or not state.cluster_id or self._is_in_map(stranger.id):
@@ -241,7 +241,9 @@ class PeerProtocol:
         """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
         if message.founding is None:
             return None
-        founding = _check_founding(message.founding, message.cluster_id)  # now, because it cannot be refused later
+        founding = _check_bootstrap_record(
+            message.founding, message.cluster_id
+        )  # now, because it cannot be refused later
         if self._state.founding is not None or self.joining.is_invited(founding, message):
             return None
         return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
@@ -277,8 +279,8 @@ class PeerProtocol:
             state.peers.turn_out(node_id)
             state.silences.forget(node_id)
 
-    def _learn_founding(self, packed: bytes, cluster_id: str) -> None:
-        founding = _check_founding(packed, cluster_id)
+    def _learn_bootstrap_record(self, packed: bytes, cluster_id: str) -> None:
+        founding = _check_bootstrap_record(packed, cluster_id)
         if self._state.founding is None:
             if text := contradiction(self._state.plan, founding):
                 raise UsageError(text)
@@ -303,7 +305,7 @@ class PeerProtocol:
         if message.founding is None:
             self.joining.forget(link.address)
         elif state.founding is not None or self._is_cluster_to_join(link, message.founding, message.cluster_id):
-            self._learn_founding(message.founding, message.cluster_id)
+            self._learn_bootstrap_record(message.founding, message.cluster_id)
         else:
             return
         self._learn_clocks(other.id, message)
@@ -319,7 +321,7 @@ class PeerProtocol:
         self.copies.answered(link, message)
 
     def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
-        founding = _check_founding(packed, cluster_id)
+        founding = _check_bootstrap_record(packed, cluster_id)
         return self.joining.is_named_in(founding) or self.joining.seed_answered(link.address, cluster_id)
 
     def _check_own_name(self, other: NodeInfo) -> None:
@@ -461,9 +463,9 @@ class PeerProtocol:
             )
 
 
-def _check_founding(packed: bytes, cluster_id: str) -> BootstrapRecord:
+def _check_bootstrap_record(packed: bytes, cluster_id: str) -> BootstrapRecord:
     """Return the bootstrap record of a hello, or raise `ProtocolError`."""
     founding = check_record(packed)
     if founding.cluster_id != cluster_id:
-        raise ProtocolError("a hello's founding record names another cluster than the hello")
+        raise ProtocolError("a hello's bootstrap record names another cluster than the hello")
     return founding

@@ -175,9 +175,9 @@ class Replicas:
         state = self._state
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
         for number, replica in enumerate(led):
-            heir = choose_heir(state, replica.raft, number)
-            if state.draining or heir is not None:
-                replica.raft.transfer(heir, state.now_us)
+            target = choose_heir(state, replica.raft, number)
+            if state.draining or target is not None:
+                replica.raft.transfer(target, state.now_us)
                 state.touch(replica)
 
 

@@ -118,7 +118,7 @@ def contradiction(plan: Plan, founding: BootstrapRecord) -> str:
         return ""
     return (
         f"this node was started with --partitions {plan.partitions}, and the cluster that its seeds belong to has "
-        f"{founding.partitions}, for good: if it is to join that, leave the option out, else check --seeds"
+        f"{founding.partitions}, which is fixed: to join it, leave the option out, else check --seeds"
     )
 
 
@@ -126,9 +126,9 @@ def check_record(packed: bytes) -> BootstrapRecord:
     """Validate and return a bootstrap record from the network, or raise `ProtocolError`."""
     founding = BootstrapRecord.unpack(packed)
     if not founding.cluster_id:
-        raise ProtocolError("a founding record names no cluster")
+        raise ProtocolError("a bootstrap record names no cluster")
     ids = [node.id for node in founding.nodes]
     names = [node.name for node in founding.nodes]
     if len(set(ids)) != len(ids) or len(set(names)) != len(names):
-        raise ProtocolError("a founding record names a node twice")
+        raise ProtocolError("a bootstrap record names a node twice")
     return founding

@@ -198,7 +198,7 @@ class CloneDetector:
         elif message.rival != speaker.nonce:
             self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=speaker.nonce))
         else:
-            self._hear_elder(stranger, message, speaker.node)
+            self._accept_older(stranger, message, speaker.node)
             self._introductions.take_hello(route, message)
 
     def _warn(self, copy: NodeInfo, original: NodeInfo) -> None:
@@ -236,14 +236,14 @@ class CloneDetector:
         state = self._state
         if answer is None or answer.nonce != nonce or not self._is_elder_than_speaker(other, answer):
             return
-        self._hear_elder(other, answer, state.peers.speakers[other.id].node)
+        self._accept_older(other, answer, state.peers.speakers[other.id].node)
 
-    def _hear_elder(self, elder: NodeInfo, claim: Claim, younger: NodeInfo) -> None:
+    def _accept_older(self, older: NodeInfo, claim: Claim, younger: NodeInfo) -> None:
         """Accept the older process in place of the younger, and refuse the younger."""
         state = self._state
-        self._warn(younger, elder)
-        for route in state.peers.hear(Speaker(claim.nonce, elder, claim.member_us, state.now_us)):
-            self._introductions.refuse(route, self._refusal(elder, younger, claim))
+        self._warn(younger, older)
+        for route in state.peers.hear(Speaker(claim.nonce, older, claim.member_us, state.now_us)):
+            self._introductions.refuse(route, self._refusal(older, younger, claim))
 
 
 def _complaint(original: NodeInfo, copy: NodeInfo) -> str:

@@ -48,7 +48,7 @@ class Joining:
         return is_complete and len(set(self._current().values())) <= 1
 
     def obstacles(self) -> dict[str, bool]:
-        """Return why this node waits though seeds belong to a cluster, in the form of `Founder.obstacles`."""
+        """Return why this node waits though seeds belong to a cluster, in the form of `Bootstrapper.obstacles`."""
         clusters = self._current()
         lines = [f"seed {seed} belongs to cluster {cluster_id}" for seed, cluster_id in sorted(clusters.items())]
         if len(set(clusters.values())) <= 1:

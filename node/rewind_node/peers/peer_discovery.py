@@ -35,7 +35,7 @@ def dialled_by(state: State) -> set[str]:
         if node_id in known or node_id in leading or state.control is None
     }
     if state.me.id not in known:
-        addresses |= _told_by_members(state)
+        addresses |= _named_by_members(state)
     for report in state.peers.reports.values():
         addresses |= {
             address for node_id, address in report.moved.items() if node_id in known and node_id != state.me.id
@@ -61,7 +61,7 @@ def members_at(state: State, address: str) -> list[NodeInfo]:
     return [node for node in there if state.map.state(node.id) is not NodeState.LEAVING]
 
 
-def _told_by_members(state: State) -> set[str]:
+def _named_by_members(state: State) -> set[str]:
     """Return the addresses of nodes that joined after bootstrap: this node does not know them, and one may lead."""
     told = [link.seed for link in state.peers.links.values() if link.seed is not None]
     members = [seed.plan.seeds for seed in told if seed.cluster_id == state.cluster_id]

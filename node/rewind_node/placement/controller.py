@@ -60,8 +60,8 @@ class Controller:
         if not may_change(control, state.now_us):
             return True
         silences = state.silences.of(control.map.nodes, state.now_us)
-        patience_us = min(VOTE_SILENCE_US, control.map.settings.replace_after_us or VOTE_SILENCE_US)
-        silent = [node for node, silent_us in silences.items() if silent_us >= patience_us and node != state.me.id]
+        timeout_us = min(VOTE_SILENCE_US, control.map.settings.replace_after_us or VOTE_SILENCE_US)
+        silent = [node for node, silent_us in silences.items() if silent_us >= timeout_us and node != state.me.id]
         raft = control.raft
         change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent, raft.replica)
         return change is not None and take_step(state, control, change, change.voters)

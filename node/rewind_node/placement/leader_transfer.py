@@ -48,7 +48,7 @@ def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
     return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.electorates)
 
 
-def _may_inherit(state: State, raft: Raft, voter: ReplicaId) -> bool:
+def _is_eligible(state: State, raft: Raft, voter: ReplicaId) -> bool:
     return keeps_leads(state, raft.membership.members[voter].node) and is_electable(state, raft, voter)
 
 
@@ -61,7 +61,7 @@ def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
     able = []
     for voter in sorted(answering_replicas(state, raft).intersection(raft.membership.voters)):
         progress = raft.progress(voter)
-        if progress is not None and _may_inherit(state, raft, voter):
+        if progress is not None and _is_eligible(state, raft, voter):
             waits = progress.state is ProgressState.REPLICATE and not progress.inflight
             able.append((progress.match, voter, waits))
     if not able:
@@ -69,15 +69,15 @@ def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
     most, *_ = max(able)
     near = [voter for match, voter, waits in able if match == most or (waits and match >= most - HEIR_LAG_MAX)]
     cuts = {voter: len(unheard_by(state, raft, voter)) for voter in near}
-    heirs = [voter for voter in near if cuts[voter] == min(cuts.values())]
-    return heirs[number % len(heirs)]
+    targets = [voter for voter in near if cuts[voter] == min(cuts.values())]
+    return targets[number % len(targets)]
 
 
 def rank_heirs(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[ReplicaId]:
     """Return the eligible transfer targets: caught-up ones first, then by replicas reached, then in the given order."""
     complete = complete_replicas(state, raft)
-    able = [heir for heir in wished if _may_inherit(state, raft, heir)]
-    return sorted(able, key=lambda heir: (heir not in complete, len(unheard_by(state, raft, heir))))
+    able = [target for target in wished if _is_eligible(state, raft, target)]
+    return sorted(able, key=lambda target: (target not in complete, len(unheard_by(state, raft, target))))
 
 
 class LeaderBalancer:
@@ -161,8 +161,8 @@ class LeaderBalancer:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
         able = [node for partition, node in self._able_us if partition == CONTROL]
-        heirs = sorted(node for node in able if keeps_leads(state, node) and not state.peers.reports[node].unheard)
-        return min([state.me.id, *heirs], key=counts.__getitem__)
+        targets = sorted(node for node in able if keeps_leads(state, node) and not state.peers.reports[node].unheard)
+        return min([state.me.id, *targets], key=counts.__getitem__)
 
     def _able_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""
@@ -179,6 +179,6 @@ class LeaderBalancer:
     def _hand_over(self, replica: Replica, node: str) -> None:
         state = self._state
         members = replica.raft.membership.members
-        heir = max(each for each, member in members.items() if member.node == node and member.voter)  # its newest
-        state.touch(replica).raft.transfer(heir, state.now_us)
+        target = max(each for each, member in members.items() if member.node == node and member.voter)  # its newest
+        state.touch(replica).raft.transfer(target, state.now_us)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

@@ -25,7 +25,7 @@ def follow_places(state: State) -> None:
     for partition in state.map.moving:
         replica = state.replicas.get(partition)
         if replica is not None and may_change(replica, state.now_us):
-            _follow_place(state, replica)
+            _follow_placement(state, replica)
 
 
 def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> None:
@@ -40,10 +40,10 @@ def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> Non
         present = replica.raft.term, replica.raft.membership_index
         if present != tried and may_change(replica, state.now_us):
             seen[partition] = present
-            _follow_place(state, replica)
+            _follow_placement(state, replica)
 
 
-def _follow_place(state: State, replica: Replica) -> None:
+def _follow_placement(state: State, replica: Replica) -> None:
     assert state.map is not None
     raft, placement = replica.raft, state.map.placement(replica.partition)
     change = next_step(raft.membership, placement, ready_replicas(state, raft), raft.replica)
@@ -53,8 +53,8 @@ def _follow_place(state: State, replica: Replica) -> None:
         state.reached[replica.partition] = placement.index
 
 
-def take_step(state: State, replica: Replica, change: Membership, heirs: Sequence[ReplicaId]) -> bool:
-    """Propose a membership. A leader that would lose its vote first transfers leadership to the best of `heirs`.
+def take_step(state: State, replica: Replica, change: Membership, targets: Sequence[ReplicaId]) -> bool:
+    """Propose a membership. A leader that would lose its vote first transfers leadership to the best of `targets`.
 
     If none is eligible, it steps down when the change commits. So does a leader that is re-elected after a transfer,
     because another transfer would fail too. Returns False if the step has to wait.
@@ -66,8 +66,8 @@ def take_step(state: State, replica: Replica, change: Membership, heirs: Sequenc
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
     index, term = replica.handed_over
     if loses_vote and (index != raft.membership_index or term == raft.term):
-        wished = [heir for heir in (*heirs, *change.voters) if heir in change.voters]
-        if any(raft.transfer(heir, state.now_us) for heir in rank_heirs(state, raft, wished)):
+        wished = [target for target in (*targets, *change.voters) if target in change.voters]
+        if any(raft.transfer(target, state.now_us) for target in rank_heirs(state, raft, wished)):
             replica.handed_over = raft.membership_index, raft.term
             return True
     try:

@@ -19,7 +19,7 @@ from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
 GRACE_US = 30_000_000  # before deletion, so that an operator who sees a problem can still stop this node
-LOOK_INTERVAL_US = 1_000_000
+POLL_INTERVAL_US = 1_000_000
 SLICE_BYTES = 256 * 1024  # deleted and committed at once: the pages that LMDB frees meanwhile fit one page of its list
 
 
@@ -94,7 +94,7 @@ class ReplicaDeletion:
         """Find the replicas that are no longer needed, and schedule their deletion."""
         if self._state.now_us < self._look_us:
             return
-        self._look_us = self._state.now_us + LOOK_INTERVAL_US
+        self._look_us = self._state.now_us + POLL_INTERVAL_US
         for partition in (*self._state.replicas, *self._state.repairs):
             if self._is_needless(partition):
                 self._begin(partition, self._state.now_us + GRACE_US)
@@ -115,7 +115,7 @@ class ReplicaDeletion:
             self._whole.add(partition)
         self._withdraw(partition)
         self._going[partition] = due_us
-        state.log.info("a replica is needed here no more: its data goes soon", partition=partition)
+        state.log.info("a replica is no longer needed here: its data will be deleted soon", partition=partition)
 
     @property
     def due(self) -> int | None:

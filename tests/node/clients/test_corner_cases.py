@@ -1,4 +1,4 @@
-"""What hostile frames and unlucky timing must not do to a cluster."""
+"""Malformed frames and unlucky timing, which a cluster must survive."""
 
 import msgpack
 import pytest
@@ -43,7 +43,7 @@ def test_a_hello_whose_versions_are_no_numbers_ends_the_connection_only(cluster)
     assert isinstance(client.hello(host), Welcome)
 
 
-def test_a_client_that_dials_an_address_for_nodes_is_told_where_clients_are_served(cluster):
+def test_a_client_that_dials_a_peer_address_gets_the_client_address(cluster):
     core = cluster.hosts[0].core
 
     core.peer_protocol.received(b"lost", [CLIENT_CODEC.encode(Hello([1], "", "client", 0, {}, None))])
@@ -125,7 +125,7 @@ def test_the_map_takes_no_more_nodes_than_its_limit(cluster, monkeypatch):
     assert all(len(host.state.map.nodes) == 4 for host in cluster.hosts)
 
 
-def test_what_strangers_tell_of_themselves_is_not_kept(cluster, monkeypatch):
+def test_reports_of_non_members_are_not_kept(cluster, monkeypatch):
     monkeypatch.setattr("rewind_node.partition.control_partition.NODES_MAX", 3)
     host = cluster.hosts[0]
     cluster.until(lambda: len(host.state.peers.reports) == 2)
@@ -139,7 +139,7 @@ def test_what_strangers_tell_of_themselves_is_not_kept(cluster, monkeypatch):
     assert not host.state.peers.full
 
 
-def test_a_hello_that_contradicts_its_founding_record_founds_nothing(make_cluster):
+def test_a_hello_that_contradicts_its_bootstrap_record_creates_no_cluster(make_cluster):
     cluster = make_cluster(3)
     host = cluster.hosts[0]
     host.start()
@@ -180,7 +180,7 @@ def test_refusals_for_partitions_that_do_not_exist_are_not_remembered(cluster, n
 # Unlucky timing.
 
 
-def test_a_leader_of_partition_0_that_hands_over_while_a_node_is_new_goes_on_living(cluster):
+def test_a_controller_survives_a_leadership_transfer_while_a_node_joins(cluster):
     leader = cluster.leader(0)
     others = [host for host in cluster.hosts if host is not leader]
     node = stranger()
@@ -196,7 +196,7 @@ def test_a_leader_of_partition_0_that_hands_over_while_a_node_is_new_goes_on_liv
     assert control.raft.transferring
 
 
-def test_after_an_open_answer_the_rest_of_an_epoch_is_refused(cluster, named):
+def test_after_an_in_doubt_reply_the_rest_of_an_epoch_is_refused(cluster, named):
     client = cluster.client()
     partition = cluster.partition_of("order-1")
     client.append("order-1", named("a"), 0, sequence=1)
@@ -259,7 +259,7 @@ def test_an_append_whose_types_are_no_texts_is_refused(cluster):
     assert answer[0] == Code.INVALID
 
 
-def test_a_hello_that_was_lost_is_said_again(make_cluster):
+def test_a_lost_hello_is_repeated(make_cluster):
     cluster = make_cluster(3)
     for host in cluster.hosts:
         host.start()

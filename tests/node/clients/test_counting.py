@@ -1,4 +1,4 @@
-"""What a node counts of its clients' requests is what they were answered."""
+"""Request metrics, which must match the replies that clients got."""
 
 from rewind_cluster.client_messages import Code, GetVersion
 

@@ -1,4 +1,4 @@
-"""Deleting a context: its name and its place among the living are free, its number never, and its groups end."""
+"""Deleting a context: its name and its share of the limit are freed, its number is not, and its groups end."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def ask(client, kind, *fields, partition=CONTROL):
     return client.ask(leader, kind, *fields, client.deadline_us)[0]
 
 
-def test_a_number_is_never_used_again_and_a_late_copy_spares_the_new_context(client):
+def test_a_number_is_never_reused_and_a_late_retry_spares_the_new_context(client):
     old = ask(client, CreateContext, "c", False)
     ask(client, DeleteContext, "c", old.number)
     for host in client.cluster.hosts:
@@ -35,7 +35,7 @@ def test_a_number_is_never_used_again_and_a_late_copy_spares_the_new_context(cli
     assert client.cluster.leader(CONTROL).state.map.context_numbers["c"] == new.number > old.number
 
 
-def test_the_limit_counts_the_living(client, monkeypatch):
+def test_the_limit_does_not_count_deleted_contexts(client, monkeypatch):
     monkeypatch.setattr(cluster_map, "CONTEXTS_MAX", 2)
     first = ask(client, CreateContext, "a", False)
     refused = ask(client, CreateContext, "b", False)

@@ -1,4 +1,4 @@
-"""Operators' requests at the nodes that they go to: what is answered, what is begun, and what the status tells then."""
+"""Operator commands at a node: their replies, their effects, and the status afterwards."""
 
 from collections.abc import Callable
 from typing import Any
@@ -69,7 +69,7 @@ def test_a_node_that_is_removed_gives_its_replicas_away_and_is_gone(four: Any) -
     assert {row["name"] for row in seen[-1]["nodes"]} == {host.name for host in four.hosts if host is not gone}
 
 
-def test_a_dry_run_tells_what_would_follow_and_changes_nothing(four: Any) -> None:
+def test_a_dry_run_forecasts_the_effect_and_changes_nothing(four: Any) -> None:
     index = four.await_leader(CONTROL).state.map.index
 
     foreseen = operate(four, "node remove", node="n4", dry_run=True)
@@ -149,7 +149,7 @@ def test_a_partition_is_moved_by_hand_and_the_status_of_every_node_follows(four:
         watch(four, host, lambda found: {row["node"] for row in found["partitions"][3]["replicas"]} == expected)
 
 
-def test_a_node_that_gives_a_replica_away_is_ready_though_nobody_tells_it_who_leads(four: Any) -> None:
+def test_a_node_that_gives_a_replica_away_is_ready_without_knowing_its_leader(four: Any) -> None:
     source = four.hosts[0]
     partition = next(number for number in source.state.replicas if number != CONTROL)
     target = next(host for host in four.hosts if partition not in host.state.replicas)

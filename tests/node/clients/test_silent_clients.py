@@ -1,10 +1,10 @@
-"""Clients from which nothing comes for a while: on a slow line a large message takes longer than any ping."""
+"""Clients from which nothing comes for a while: on a slow link a large message takes longer than any ping."""
 
 import pytest
 
 from rewind_cluster.client_messages import GetVersion, HelloRequired, Pong, VersionIs
 
-LONG_TURNS = 20_000  # seven times as long as a client is trusted without being asked after
+LONG_TURNS = 20_000  # seven times as long as a client is trusted without being probed
 
 
 @pytest.fixture
@@ -12,7 +12,7 @@ def client(cluster):
     return cluster.client()
 
 
-def test_a_client_that_is_silent_and_there_keeps_its_state_and_hears_of_the_node(cluster, client):
+def test_a_silent_connected_client_keeps_its_state_and_is_probed(cluster, client):
     host = cluster.hosts[0]
     client.hello(host)
 

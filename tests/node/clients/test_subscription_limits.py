@@ -1,4 +1,4 @@
-"""What subscriptions may cost: credit, budgets and limits; and what a node makes of messages outside the rules."""
+"""Subscription backpressure, budgets and limits, and the handling of invalid messages."""
 
 import pytest
 from ranges_by_hand import Subscriber, append_parts
@@ -154,7 +154,7 @@ def test_subscriptions_of_one_connection_share_what_a_node_keeps_for_a_slow_one(
     assert WINDOW_BYTES_MAX - 200_000 <= unconsumed(subscriber) <= WINDOW_BYTES_MAX
 
 
-def test_what_a_turn_spends_on_the_past_is_bounded(cluster, partition, writer, leader):
+def test_a_turns_work_on_catch_up_is_bounded(cluster, partition, writer, leader):
     fill(writer, partition, 100, size=50_000)
     clients = [cluster.client(f"reader-{number}") for number in range(20)]
     for client in clients:
@@ -174,7 +174,7 @@ def test_what_a_turn_spends_on_the_past_is_bounded(cluster, partition, writer, l
     assert leader.core.deadline_us == 0  # and goes on at once
 
 
-def test_readers_of_the_past_do_not_hold_up_news(cluster, partition, writer, leader, reader):
+def test_catch_up_does_not_delay_live_events(cluster, partition, writer, leader, reader):
     fill(writer, partition, 100, size=50_000)
     live = Subscriber(reader).subscribe(leader, partition, after=100)
     cluster.turns(5)
@@ -193,7 +193,7 @@ def test_readers_of_the_past_do_not_hold_up_news(cluster, partition, writer, lea
     assert [event.version for event in live.seen] == [101]
 
 
-def test_all_readers_of_the_past_come_forward_together(cluster, partition, writer, leader):
+def test_all_subscriptions_that_catch_up_advance_together(cluster, partition, writer, leader):
     fill(writer, partition, 40, size=50_000)
     clients = [cluster.client(f"reader-{number}") for number in range(12)]
     for client in clients:

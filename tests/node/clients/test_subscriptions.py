@@ -1,4 +1,4 @@
-"""Subscriptions through a whole cluster of node cores: the past and what comes after it, without a seam."""
+"""Subscriptions through a whole cluster of node cores: catch-up and then live events, without a gap."""
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
@@ -55,7 +55,7 @@ def stay(client, host, turns):
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
-def test_the_past_is_followed_by_what_is_appended_without_a_seam(cluster, partition, writer, reader, named, place):
+def test_live_events_follow_stored_ones_without_a_gap(cluster, partition, writer, reader, named, place):
     write(writer, named, names(0, 30))
     leader = cluster.await_leader(partition)
     host = leader if place == "leader" else followers(cluster, partition)[0]
@@ -71,7 +71,7 @@ def test_the_past_is_followed_by_what_is_appended_without_a_seam(cluster, partit
     assert subscriber.through == subscriber.position == 60
 
 
-def test_the_past_of_a_subscription_is_all_that_was_acknowledged_before_it(cluster, partition, writer, reader, named):
+def test_catch_up_covers_all_that_was_acknowledged_before_the_subscription(cluster, partition, writer, reader, named):
     write(writer, named, names(0, 1))
     host = followers(cluster, partition)[0]
     cluster.turns(300)  # by now its leader knows that nobody listens there
@@ -117,7 +117,7 @@ def test_a_part_of_an_append_is_not_sent_twice(cluster, partition, writer, reade
     assert [(event.position, event.version, event.data) for event in subscriber.seen] == [(3, 3, "c"), (4, 4, "d")]
 
 
-def test_checkpoints_and_restarts_leave_no_seam(cluster, partition, writer, reader, named):
+def test_checkpoints_and_restarts_leave_no_gap(cluster, partition, writer, reader, named):
     host = followers(cluster, partition)[0]
     subscriber = Subscriber(reader).subscribe(host, partition)
     write(writer, named, names(0, 20))
@@ -182,7 +182,7 @@ def test_nothing_is_pushed_that_a_majority_does_not_have(cluster, partition, wri
     assert subscriber.take().datas == names(0, 3)
 
 
-def test_filters_hold_for_the_past_and_for_what_comes(cluster, partition, writer, reader, named):
+def test_filters_apply_to_stored_and_live_events(cluster, partition, writer, reader, named):
     leader = cluster.await_leader(partition)
     other = next(f"customer-{n}" for n in range(100) if cluster.partition_of(f"customer-{n}") == partition)
     by_type, by_prefix, both = Subscriber(reader, 1), Subscriber(reader, 2), Subscriber(reader, 3)
@@ -204,7 +204,7 @@ def test_filters_hold_for_the_past_and_for_what_comes(cluster, partition, writer
     assert both.datas == ["a", "d"]
 
 
-def test_a_filter_that_takes_nothing_still_tells_how_far_it_has_seen(cluster, partition, writer, reader, named):
+def test_a_filter_that_matches_nothing_still_reports_its_progress(cluster, partition, writer, reader, named):
     leader = cluster.await_leader(partition)
     subscriber = Subscriber(reader).subscribe(leader, partition, types=["nothing"])
     write(writer, named, names(0, 5))
@@ -217,7 +217,7 @@ def test_a_filter_that_takes_nothing_still_tells_how_far_it_has_seen(cluster, pa
     assert len(subscriber.messages) <= 5
 
 
-def test_a_filter_that_takes_nothing_sends_few_messages_however_much_is_appended(
+def test_a_filter_that_matches_nothing_sends_few_messages_however_much_is_appended(
     cluster, partition, writer, reader, named
 ):
     leader = cluster.await_leader(partition)
@@ -230,7 +230,7 @@ def test_a_filter_that_takes_nothing_sends_few_messages_however_much_is_appended
     assert len(subscriber.messages) <= 2 + 2 * (cluster.now_us - began_us) // 100_000
 
 
-def test_a_quiet_subscription_gives_a_sign_of_life_every_second(cluster, partition, reader):
+def test_an_idle_subscription_gets_a_heartbeat_every_second(cluster, partition, reader):
     leader = cluster.await_leader(partition)
     subscriber = Subscriber(reader).subscribe(leader, partition)
     stay(reader, leader, 5000)

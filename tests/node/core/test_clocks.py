@@ -1,4 +1,4 @@
-"""Timestamps of a whole cluster whose clocks differ, and what of them is told to whom."""
+"""Timestamps of a whole cluster whose clocks differ, and how clock skew is reported."""
 
 import pytest
 
@@ -44,7 +44,7 @@ def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_
     assert told[0].startswith(f"the clock of node {ahead.name} is 86,400.0 s ahead")
 
 
-def test_a_node_that_starts_a_day_ahead_bends_nobodys_time(make_cluster, named):
+def test_a_node_that_starts_a_day_ahead_skews_no_other_nodes_time(make_cluster, named):
     cluster = make_cluster(3)
     cluster.hosts[0].wall_ahead_us = DAY_US
     cluster.start()
@@ -55,7 +55,7 @@ def test_a_node_that_starts_a_day_ahead_bends_nobodys_time(make_cluster, named):
     assert max(stamped_ahead_us(cluster, answer) for answer in answers) <= AHEAD_MAX_US
 
 
-def test_no_timestamp_comes_again_after_all_nodes_start_with_clocks_set_back(make_cluster, named):
+def test_no_timestamp_repeats_after_all_nodes_start_with_clocks_set_back(make_cluster, named):
     cluster = make_cluster(3)
     for host in cluster.hosts:
         host.wall_ahead_us = DAY_US
@@ -87,7 +87,7 @@ def test_timestamps_far_ahead_of_all_clocks_are_a_warning_until_the_clocks_reach
     assert warnings_at(2 * DAY_US - CLOCK_AHEAD_MAX_US) == []  # a client can push them that far
 
 
-def test_a_node_goes_on_above_what_it_had_heard_of_when_it_last_wrote(cluster, named):
+def test_a_restarted_node_stamps_above_the_clock_of_its_last_write(cluster, named):
     host = cluster.hosts[0]
     heard = host.state.clock.latest + (DAY_US << 12)
     host.state.clock.observe(heard)
@@ -110,7 +110,7 @@ def test_a_node_goes_on_above_what_it_had_heard_of_when_it_last_wrote(cluster, n
         (GetPosition, (True, 0)),
     ],
 )
-def test_an_answer_about_events_tells_a_time_that_is_not_before_theirs(cluster, named, kind, fields):
+def test_a_reply_carries_a_clock_that_is_not_before_its_events(cluster, named, kind, fields):
     partition = cluster.partition_of("order-1")
     appended = cluster.client().append("order-1", named("a"), ANY_VERSION)
     reader = cluster.client("reader")
@@ -121,7 +121,7 @@ def test_an_answer_about_events_tells_a_time_that_is_not_before_theirs(cluster, 
     assert answer.clock >= timestamp_of(appended)
 
 
-def test_what_is_pushed_tells_a_time_that_is_not_before_its_events(cluster, named):
+def test_a_push_carries_a_clock_that_is_not_before_its_events(cluster, named):
     partition = cluster.partition_of("order-1")
     appended = cluster.client().append("order-1", named("a"), ANY_VERSION)
     reader = cluster.client("reader")

@@ -1,4 +1,4 @@
-"""The rounds that find damage before a reader does, while replicas come and go."""
+"""The scrub, which finds corruption before a reader does, while replicas come and go."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def flip(host, table, key):
 
 @pytest.fixture
 def scrubbed(cluster, named, monkeypatch):
-    """Return a function that fills two partitions and returns a host whose scrub is on its way in the first."""
+    """Return a function that fills two partitions and returns a host whose scrub is in progress in the first."""
     monkeypatch.setattr(damaged_replicas, "SCRUB_BYTES", 1)  # an entry a slice
 
     def scrubbed(first, second):
@@ -39,7 +39,7 @@ def scrubbed(cluster, named, monkeypatch):
     return scrubbed
 
 
-def test_a_replica_that_leaves_while_it_is_scrubbed_leaves_its_walk_to_no_other(cluster, scrubbed):
+def test_the_scrub_position_of_a_removed_replica_is_not_reused(cluster, scrubbed):
     host = scrubbed(10, 40)
     other = host.state.replicas[2]
 
@@ -50,7 +50,7 @@ def test_a_replica_that_leaves_while_it_is_scrubbed_leaves_its_walk_to_no_other(
     assert host.state.replicas[2] is other, "it was never taken out"
 
 
-def test_a_replica_is_scrubbed_from_its_first_entry_on_after_another_left_amid_its_walk(cluster, scrubbed):
+def test_a_replica_is_scrubbed_from_its_first_entry_after_another_was_removed_mid_scrub(cluster, scrubbed):
     host = scrubbed(40, 3)
 
     leaving = host.state.touch(host.state.replicas[1])

@@ -1,4 +1,4 @@
-"""Founding: never two clusters, never a forgotten vote, whatever starts when."""
+"""Bootstrap: never two clusters, never a forgotten vote, whatever starts when."""
 
 import itertools
 
@@ -17,7 +17,7 @@ def cluster_ids(cluster):
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
-def test_seeds_found_one_cluster_in_any_order_of_start(make_cluster, order):
+def test_seeds_bootstrap_one_cluster_in_any_order_of_start(make_cluster, order):
     cluster = make_cluster(3)
 
     for number in order:
@@ -29,7 +29,7 @@ def test_seeds_found_one_cluster_in_any_order_of_start(make_cluster, order):
     assert all(len(host.state.replicas) == cluster.partitions + 1 for host in cluster.hosts)
 
 
-def test_nothing_is_founded_while_a_seed_is_missing(make_cluster):
+def test_there_is_no_bootstrap_while_a_seed_is_missing(make_cluster):
     cluster = make_cluster(3)
     for host in cluster.hosts[:2]:
         host.start()
@@ -41,7 +41,7 @@ def test_nothing_is_founded_while_a_seed_is_missing(make_cluster):
 
 
 @pytest.mark.parametrize("crash_at", range(0, 160, 4))
-def test_a_founder_that_crashes_at_any_moment_leaves_one_cluster(make_cluster, crash_at):
+def test_a_crash_at_any_moment_of_the_bootstrap_leaves_one_cluster(make_cluster, crash_at):
     cluster = make_cluster(3)
     for host in cluster.hosts:
         host.start()
@@ -72,7 +72,7 @@ def test_a_wiped_seed_joins_the_cluster_it_left_without_a_vote(make_cluster, num
     assert "votes for nothing" in wiped.state.joining
 
 
-def test_a_wiped_founder_founds_nothing_while_the_others_are_down(make_cluster):
+def test_a_wiped_first_seed_does_not_bootstrap_while_the_others_are_down(make_cluster):
     cluster = make_cluster(3).start()
     for host in cluster.hosts:
         host.crash()
@@ -94,7 +94,7 @@ def test_a_late_node_joins_as_a_learner_of_partition_0(cluster):
     assert late.state.control.raft.replica in learners(cluster.leader(0).state.control.raft.membership)
 
 
-def test_a_name_that_is_in_use_ends_the_node_that_brings_it(cluster):
+def test_a_node_whose_name_is_in_use_exits(cluster):
     second = cluster.add_host("n1")
 
     second.start()
@@ -113,7 +113,7 @@ def test_a_name_is_free_soon_after_its_node_has_gone(cluster):
     cluster.until(lambda: second.state.cluster_id and second.state.peers.carriers, 8000)
 
 
-def test_seeds_with_different_plans_found_nothing(make_cluster):
+def test_seeds_with_different_plans_do_not_bootstrap(make_cluster):
     cluster = make_cluster(3)
     cluster.hosts[0].start()
     cluster.hosts[1].start()
@@ -125,7 +125,7 @@ def test_seeds_with_different_plans_found_nothing(make_cluster):
     assert any("--partitions 7" in line for line in cluster.hosts[0].state.obstacles)
 
 
-def test_a_node_of_another_cluster_ends_with_an_error_and_harms_nobody(make_cluster):
+def test_a_node_of_another_cluster_exits_with_an_error_and_does_no_harm(make_cluster):
     cluster = make_cluster(3).start()
     stranger = make_cluster(1, seed=2).start().hosts[0]
     guest = cluster.add_host("stranger")
@@ -167,7 +167,7 @@ def test_a_node_that_joins_later_says_that_it_holds_no_events(cluster):
 
 
 @pytest.mark.parametrize("partitions", [DEFAULTS["partitions"], 2])
-def test_a_node_joins_a_cluster_whose_number_of_partitions_it_has_or_was_not_told(cluster, partitions):
+def test_a_node_joins_if_its_number_of_partitions_matches_or_is_not_given(cluster, partitions):
     late = cluster.add_host("n4")
 
     late.start(partitions=partitions)
@@ -175,7 +175,7 @@ def test_a_node_joins_a_cluster_whose_number_of_partitions_it_has_or_was_not_tol
     cluster.until(lambda: late.state.founding)
 
 
-def test_a_node_that_was_meant_for_another_cluster_ends_and_leaves_no_trace(cluster):
+def test_a_node_that_was_meant_for_another_cluster_exits_and_leaves_no_trace(cluster):
     late = cluster.add_host("n4")
 
     late.start(partitions=4)
@@ -201,7 +201,7 @@ def info(name, where):
     return NodeInfo(name * 16, name, f"{where}:7070", f"{where}:7071", f"{where}:7072")
 
 
-def test_two_nodes_that_say_they_are_at_one_address_found_nothing_and_both_are_named():
+def test_two_nodes_that_advertise_one_address_do_not_bootstrap_and_both_are_named():
     seeds = ("a:7071", "b:7071")
     plan = Plan(seeds, 2, 3)
     founder = Bootstrapper(info("a", "a"), plan)

@@ -1,4 +1,4 @@
-"""Copies of a data directory that run beside the original: one of the two ends, and nothing is lost."""
+"""Clones of a data directory that run beside the original: one of the two exits, and nothing is lost."""
 
 import pytest
 from msgspec import structs
@@ -31,7 +31,7 @@ def clone(cluster, host, name="clone"):
 
 
 def ends(cluster, host, turns=3000):
-    """Let time pass until a host's node ends by itself as a copy; return what it says."""
+    """Let time pass until a host's node exits as a clone; return its message."""
     with pytest.raises(DataDirectoryInUseError) as ended:
         cluster.turns(turns)
     host.crash()
@@ -45,7 +45,7 @@ def all_reach(cluster, node_id):
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 5])
-def test_a_copy_beside_its_original_ends_and_names_both(make_cluster, named, hosts):
+def test_a_clone_beside_its_original_exits_and_names_both(make_cluster, named, hosts):
     cluster = make_cluster(hosts).start()
     original = cluster.hosts[-1]
     cluster.turns(LONE_US // 1000 + 1500)
@@ -62,7 +62,7 @@ def test_a_copy_beside_its_original_ends_and_names_both(make_cluster, named, hos
     assert cluster.client().append("order-1", named("a"), 0)[0] == Code.OK
 
 
-def test_a_copy_that_has_ended_never_takes_the_place_of_its_original(cluster):
+def test_a_clone_that_has_exited_never_replaces_its_original(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
     twin = clone(cluster, original)
@@ -76,7 +76,7 @@ def test_a_copy_that_has_ended_never_takes_the_place_of_its_original(cluster):
     assert str(ended.value).startswith(told)
 
 
-def test_an_original_that_comes_back_beside_its_copy_ends(cluster):
+def test_an_original_that_returns_beside_its_clone_exits(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
     original.crash()
@@ -132,7 +132,7 @@ def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, mo
     assert all_reach(cluster, host.node_id)
 
 
-def test_an_elder_that_nobody_can_dial_is_heard_when_it_has_shown_that_it_runs(cluster):
+def test_an_older_process_that_cannot_be_dialled_is_accepted_once_it_proves_liveness(cluster):
     other, original, _ = cluster.hosts
     cluster.turns(3000)
     original.paused = True
@@ -147,7 +147,7 @@ def test_an_elder_that_nobody_can_dial_is_heard_when_it_has_shown_that_it_runs(c
     assert original.peer_address in ends(cluster, twin)
 
 
-def test_a_copy_that_is_first_at_a_node_that_has_restarted_does_not_stay_there(cluster):
+def test_a_clone_that_reaches_a_restarted_node_first_is_not_kept(cluster):
     restarted, original, other = cluster.hosts
     cluster.turns(3000)
     cluster.cut(restarted, original)
@@ -167,7 +167,7 @@ def test_a_copy_that_is_first_at_a_node_that_has_restarted_does_not_stay_there(c
     assert all_reach(cluster, original.node_id)
 
 
-def test_of_two_members_the_elder_stays_whoever_holds_more_nodes(make_cluster):
+def test_of_two_members_the_older_stays_whichever_more_nodes_accept(make_cluster):
     cluster = make_cluster(5).start()
     cluster.turns(3000)
     original, near, *far = cluster.hosts
@@ -189,7 +189,7 @@ def test_of_two_members_the_elder_stays_whoever_holds_more_nodes(make_cluster):
     assert all_reach(cluster, original.node_id)
 
 
-def test_machines_made_from_one_image_found_nothing_and_end_but_for_one(make_cluster):
+def test_machines_made_from_one_image_do_not_bootstrap_and_all_but_one_exit(make_cluster):
     cluster = make_cluster(3)
     for host in cluster.hosts:
         host.node_id = cluster.hosts[0].node_id
@@ -206,7 +206,7 @@ def test_machines_made_from_one_image_found_nothing_and_end_but_for_one(make_clu
     assert left.state.founding is None
 
 
-def test_a_copy_does_not_take_the_place_of_an_original_of_the_first_release(cluster, monkeypatch):
+def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monkeypatch):
     original, other, third = cluster.hosts
     cluster.turns(3000)
     for host in (other, third):
@@ -228,7 +228,7 @@ def first_release(host):
     return lambda kind: structs.replace(introduce(kind), member_us=None)
 
 
-def test_of_two_members_one_is_the_elder_and_who_is_none_is_elder_than_nobody():
+def test_of_two_members_exactly_one_is_older_and_a_non_member_never_is():
     claims = (b"a", 0), (b"b", 9 * APART_US), (b"c", APART_US), (b"d", APART_US + 5)
     never, first, second, same = (Speaker(nonce, None, member_us, 0) for nonce, member_us in claims)
     silent = Speaker(b"e", None, None, 0)
@@ -259,7 +259,7 @@ def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(ma
     assert cluster.client("reader").read("order-1") == ["a", "b"]
 
 
-def test_people_can_lift_the_note_that_a_directory_is_a_copy(cluster):
+def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
     original = cluster.hosts[1]
     cluster.turns(3000)
     twin = clone(cluster, original)
@@ -275,7 +275,7 @@ def test_people_can_lift_the_note_that_a_directory_is_a_copy(cluster):
     cluster.until(lambda: all_reach(cluster, original.node_id))
 
 
-def test_a_hello_with_a_record_that_makes_no_sense_ends_no_node_that_asks_about_it(cluster):
+def test_a_hello_with_an_invalid_record_does_not_stop_a_node_that_probes_its_sender(cluster):
     host, other = cluster.hosts[:2]
     cluster.turns(3000)
     hello = other.core.peer_protocol._introduce(PeerHello)

@@ -103,7 +103,7 @@ def test_the_map_follows_an_address_for_clients_alone(cluster):
     cluster.until(lambda: maps_are_right(cluster))
 
 
-def test_what_is_told_of_addresses_counts_for_nodes_of_the_cluster_alone(cluster):
+def test_reported_addresses_count_only_for_members(cluster):
     host, other, third = cluster.hosts
     cluster.until(lambda: len(host.state.peers.reports) == 2)
     other.paused = True  # or its next report would replace the one below

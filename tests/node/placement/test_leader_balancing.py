@@ -1,4 +1,4 @@
-"""Who leads: evenly spread from the start, and again after nodes were away."""
+"""Leader balancing: leaders are evenly spread from the start, and again after nodes were away."""
 
 from collections import Counter
 
@@ -13,7 +13,7 @@ from rewind_node.placement import leader_transfer as placement_leads
 
 @pytest.fixture
 def soon(monkeypatch):
-    """Hold a node to be back for good after three seconds."""
+    """Count a node as stable after three seconds."""
     monkeypatch.setattr(placement_leads, "STEADY_US", 3_000_000)
 
 
@@ -31,7 +31,7 @@ def terms(host):
     return {partition: replica.raft.term for partition, replica in host.state.replicas.items()}
 
 
-def test_leads_are_even_again_two_minutes_after_a_node_is_back_and_stay_so(make_cluster):
+def test_leaders_are_balanced_two_minutes_after_a_node_returns_and_stay_so(make_cluster):
     cluster = make_cluster(3, partitions=6, level=feature_levels.FIRST).start()
     back = cluster.hosts[0]
     back.crash()
@@ -50,7 +50,7 @@ def test_leads_are_even_again_two_minutes_after_a_node_is_back_and_stay_so(make_
 
 
 @pytest.mark.usefixtures("soon")
-def test_a_founding_that_cannot_deal_leads_evenly_in_turn_is_made_even(make_cluster):
+def test_an_uneven_bootstrap_order_of_leaders_is_rebalanced(make_cluster):
     cluster = make_cluster(4, partitions=4).start()
     before = leads(cluster)
 
@@ -60,7 +60,7 @@ def test_a_founding_that_cannot_deal_leads_evenly_in_turn_is_made_even(make_clus
 
 
 @pytest.mark.usefixtures("soon")
-def test_a_node_that_is_full_is_given_no_lead_back(make_cluster):
+def test_a_full_node_gets_no_leadership_back(make_cluster):
     cluster = make_cluster(3, partitions=3).start()
     full = cluster.hosts[0]
     full.full = True
@@ -90,7 +90,7 @@ def test_a_drained_node_leads_nothing_until_it_is_wanted_again(make_cluster):
 
 
 @pytest.mark.usefixtures("soon")
-def test_a_node_that_has_been_well_for_long_gets_the_lead_that_it_is_given_at_once(make_cluster):
+def test_a_stable_node_gets_an_assigned_leadership_at_once(make_cluster):
     cluster = make_cluster(3, partitions=3, level=feature_levels.PLACES).start()
     cluster.turns(8000)
     control = cluster.leader(CONTROL).state.control
@@ -105,7 +105,7 @@ def test_a_node_that_has_been_well_for_long_gets_the_lead_that_it_is_given_at_on
 
 @pytest.mark.usefixtures("soon")
 @pytest.mark.parametrize("controller", range(3))
-def test_leads_are_even_with_that_of_partition_0_too_and_stay_so(make_cluster, controller):
+def test_leaders_are_balanced_including_partition_0_and_stay_so(make_cluster, controller):
     cluster = make_cluster(3, partitions=4, level=feature_levels.PLACES).start()
     cluster.turns(500)
     old, new = cluster.leader(CONTROL).state, cluster.hosts[controller]

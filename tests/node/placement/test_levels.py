@@ -1,4 +1,4 @@
-"""Levels: nodes of the released version and new ones side by side, and the cluster's rise once all are new."""
+"""Feature levels: released and new nodes side by side, and the increase once all are new."""
 
 import msgpack
 import pytest
@@ -51,7 +51,7 @@ def newer_than_released(host):
     return found
 
 
-def test_founders_of_level_2_begin_with_it(make_cluster):
+def test_a_cluster_bootstrapped_by_nodes_of_level_2_starts_at_level_2(make_cluster):
     cluster = make_cluster(3, level=feature_levels.PLACES).start()
 
     cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
@@ -119,7 +119,7 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
 
 
 @pytest.mark.parametrize("partition", [CONTROL, 1])
-def test_a_lost_vote_in_partition_0_or_a_repair_under_way_holds_the_level_down(make_cluster, monkeypatch, partition):
+def test_a_lost_vote_in_partition_0_or_a_running_repair_holds_the_level_down(make_cluster, monkeypatch, partition):
     monkeypatch.setattr(Repair, "work", lambda _: None)  # it takes long
     cluster = make_cluster(3).start()
     for host in cluster.hosts:

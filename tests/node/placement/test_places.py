@@ -1,4 +1,4 @@
-"""Replicas that follow their places: nodes that come, go and break, while the cluster goes on."""
+"""Replicas that follow their placement: nodes that come, go and break, while the cluster goes on."""
 
 from collections import Counter
 
@@ -31,7 +31,7 @@ def holders(cluster, partition):
 
 
 def voters(cluster, partition):
-    """Return the names of the hosts that vote in a partition, by its leader's word."""
+    """Return the names of the hosts that vote in a partition, according to its leader."""
     leader = cluster.await_leader(partition)
     membership = leader.state.replicas[partition].raft.membership
     return {leader.state.name_of(membership.members[voter].node) for voter in membership.voters}
@@ -62,7 +62,7 @@ def join(cluster, name):
 
 
 def append(cluster, stream, events):
-    """Append the first events of a stream, and again where that was refused or is open."""
+    """Append the first events of a stream, and again where that was refused or is in doubt."""
     for attempt in range(20):
         client = cluster.client(f"{stream}-{attempt}")
         client.hello(cluster.await_leader(cluster.partition_of(stream)))
@@ -103,7 +103,7 @@ def is_well(cluster):
     return not any(each["work"] or each["attention"] for each in told)
 
 
-def test_a_fourth_and_a_fifth_node_get_replicas_and_leads_and_then_all_is_well(make_cluster, named, monkeypatch):
+def test_a_fourth_and_a_fifth_node_get_replicas_and_leaderships_and_then_all_is_well(make_cluster, named, monkeypatch):
     monkeypatch.setattr(leader_transfer, "STEADY_US", 2_000_000)
     cluster = make_cluster(3, partitions=5, level=feature_levels.PLACES).start()
     first, partitions, work = cluster.hosts[0], range(1, 6), []
@@ -161,7 +161,7 @@ def test_five_megabytes_that_a_node_gave_away_are_deleted_within_a_second(elasti
     elastic.until(lambda: not giver.state.store.half_dropped_partitions(), 1000)
 
 
-def test_a_node_that_lost_its_disk_takes_its_places_again_when_it_is_started_under_its_name(elastic, named):
+def test_a_node_that_lost_its_disk_gets_its_partitions_back_when_started_under_its_name(elastic, named):
     client = elastic.client()
     for number in range(20):
         client.append(f"order-{number}", named("a", "b"))
@@ -260,7 +260,7 @@ def test_an_old_disk_that_is_back_before_the_end_gives_the_majority_that_its_rep
     assert all(elastic.client().read(stream, host=new, fresh=False) == ["a", "b"] for stream in streams)
 
 
-def test_the_leader_of_partition_0_is_not_silent_to_itself_and_keeps_its_name(elastic):
+def test_the_leader_of_partition_0_never_counts_itself_unresponsive_and_keeps_its_name(elastic):
     elastic.turns(6000)
     state = elastic.await_leader(CONTROL).state
     namesake = NodeInfo("f" * 32, state.me.name, "h:1", "h:2", "h:3", {}, state.me.level)
@@ -270,7 +270,7 @@ def test_the_leader_of_partition_0_is_not_silent_to_itself_and_keeps_its_name(el
     assert unlogged(state) == []
 
 
-def test_a_new_leader_of_partition_0_gives_no_name_away_for_a_silence_from_before(elastic):
+def test_a_new_controller_reassigns_no_name_for_downtime_before_its_election(elastic):
     old = elastic.await_leader(CONTROL)
     new, holder = (host for host in elastic.hosts if host is not old)
     elastic.cut(new, holder)
@@ -285,7 +285,7 @@ def test_a_new_leader_of_partition_0_gives_no_name_away_for_a_silence_from_befor
     assert namesake.id not in new.state.map.nodes
 
 
-def test_a_node_that_is_given_up_loses_its_vote_in_partition_0_as_soon_as_its_replicas(elastic):
+def test_a_replaced_node_loses_its_vote_in_partition_0_as_soon_as_its_replicas(elastic):
     controller, fourth = elastic.await_leader(CONTROL), knock(elastic, "n4")
     elastic.until(lambda: is_settled(controller))
     controller.state.control.change(lambda: [SettingChange("replace-after", "10s")], lambda *_: None)
@@ -319,7 +319,7 @@ def test_a_node_that_loses_its_disk_twice_in_a_row_comes_back_once(elastic):
     assert ids[1] not in known.removed, "it was never taken in"
 
 
-def test_a_replica_that_lost_its_vote_begins_anew_under_another_id(elastic, named):
+def test_a_replica_that_lost_its_vote_is_recreated_under_another_id(elastic, named):
     append(elastic, "order-1", named("a", "b"))
     partition = elastic.partition_of("order-1")
     damaged = elastic.hosts[1]
@@ -337,7 +337,7 @@ def test_a_replica_that_lost_its_vote_begins_anew_under_another_id(elastic, name
     assert elastic.client().read("order-1", host=damaged, fresh=False) == ["a", "b"]
 
 
-def test_a_node_that_stays_away_is_replaced_and_ends_when_it_is_back(elastic):
+def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):
     join(elastic, "n4")
     gone = elastic.hosts[0]
     gone.crash()
@@ -369,7 +369,7 @@ def test_new_nodes_and_old_ones_find_a_leader_of_partition_0_that_they_have_not_
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_whoever_crashes_while_replicas_move_nothing_is_lost_and_all_arrive(make_cluster, named, seed):
+def test_any_crash_while_replicas_move_loses_nothing_and_all_moves_finish(make_cluster, named, seed):
     cluster = make_cluster(3, partitions=4, seed=seed, level=feature_levels.PLACES).start()
     random = cluster.random
     cluster.add_host("n4").start()

@@ -1,4 +1,4 @@
-"""What keeps acknowledged events safe while replicas move."""
+"""The safety of acknowledged events while replicas move."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def await_settled(cluster):
     cluster.until(lambda: not any(host.state.map.moving for host in cluster.hosts))
 
 
-def test_a_replica_never_begins_again_under_an_id_that_its_node_had(elastic):
+def test_a_replica_id_is_never_reused_on_a_node(elastic):
     n1, n2, n3, n4 = elastic.hosts
     given = place(elastic, n1, n2, n4)
     await_settled(elastic)
@@ -62,7 +62,7 @@ def test_a_replica_never_begins_again_under_an_id_that_its_node_had(elastic):
     log = n4.state.control.raft.log
     for entry in log.slice(1, given, 1 << 30):
         apply_to_map(older, entry)
-    n4.state.map = older  # as it is while partition 0 is read anew
+    n4.state.map = older  # as it is while partition 0 is replayed
 
     begun = n4.core.peer_protocol._arrivals.take_in(1, once)
 
@@ -93,7 +93,7 @@ def test_data_is_kept_until_the_map_says_that_the_group_has_settled_without_it(e
     assert kept
 
 
-def test_a_leader_whose_map_is_older_than_the_place_that_its_log_obeys_waits(elastic):
+def test_a_leader_waits_while_its_map_is_older_than_the_placement_in_its_log(elastic):
     n1, n2, _, n4 = elastic.hosts
     leader = elastic.await_leader(1)
     raft = leader.state.replicas[1].raft
@@ -107,7 +107,7 @@ def test_a_leader_whose_map_is_older_than_the_place_that_its_log_obeys_waits(ela
     assert 1 not in n4.state.replicas
 
 
-def test_a_group_that_has_not_seen_its_newest_place_is_not_told_to_have_settled(elastic):
+def test_a_group_that_has_not_seen_its_newest_placement_is_not_reported_as_converged(elastic):
     n1, n2, n3, n4 = elastic.hosts
     place(elastic, n1, n2, n4)
     newest = place(elastic, n1, n2, n3)
@@ -118,7 +118,7 @@ def test_a_group_that_has_not_seen_its_newest_place_is_not_told_to_have_settled(
     assert elastic.await_leader(1).state.replicas[1].raft.membership.place == newest
 
 
-def test_a_new_leader_takes_no_vote_from_who_has_not_had_time_to_answer(elastic):
+def test_a_new_leader_demotes_no_voter_that_has_had_no_time_to_respond(elastic):
     old = elastic.await_leader(1)
     n4 = elastic.hosts[3]
     late, other = (host for host in elastic.hosts[:3] if host is not old)
@@ -206,7 +206,7 @@ def test_any_disk_may_be_lost_in_the_turn_in_which_votes_change(elastic, named, 
     assert elastic.client("late").append("order", named("b"), 1)[0] == Code.OK
 
 
-def test_two_that_should_vote_and_have_missed_a_heartbeat_are_not_counted_on(elastic, monkeypatch):
+def test_two_future_voters_that_have_missed_a_heartbeat_are_not_counted_on(elastic, monkeypatch):
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
     stays = next(host for host in elastic.hosts if host is not leader)
     with monkeypatch.context() as patch:

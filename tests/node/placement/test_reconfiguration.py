@@ -1,4 +1,4 @@
-"""A group whose votes change comes to rest, whatever its voters cannot hear or store."""
+"""Reconfiguration converges, despite network partitions and full disks."""
 
 from itertools import combinations
 
@@ -13,13 +13,13 @@ from rewind_node.health.status import status
 from rewind_node.placement import reporting
 from rewind_node.placement.controller import Controller
 
-REPORTED_MS = 7000  # until a silent cut is noticed, and told of
+REPORTED_MS = 7000  # until a network partition is detected and reported
 
 
 @pytest.fixture
 def elastic(make_cluster, monkeypatch):
     """Return a cluster of six hosts with one partition, which the last three have no replica of."""
-    monkeypatch.setattr(Controller, "_planned", lambda _: [])  # a place stays as a test has written it
+    monkeypatch.setattr(Controller, "_planned", lambda _: [])  # a placement stays as a test has written it
     cluster = make_cluster(6, partitions=1, level=feature_levels.PLACES).start()
     cluster.until(lambda: all(host.state.map.level == feature_levels.PLACES for host in cluster.hosts))
     return cluster
@@ -44,7 +44,7 @@ def voters(cluster):
     return {host for host in cluster.hosts if host.node_id in nodes}
 
 
-def test_a_move_ends_where_its_next_leader_cannot_hear_one_of_the_new_voters(elastic):
+def test_a_move_finishes_though_its_next_leader_cannot_reach_one_of_the_new_voters(elastic):
     new, term = elastic.hosts[3:], raft_of(elastic).term
     elastic.cut(new[0], new[1])
 
@@ -56,9 +56,7 @@ def test_a_move_ends_where_its_next_leader_cannot_hear_one_of_the_new_voters(ela
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_group_goes_back_to_its_old_voters_where_the_new_have_just_run_out_of_room(
-    elastic, monkeypatch, named, count
-):
+def test_a_group_returns_to_its_old_voters_if_the_new_ones_run_out_of_disk_space(elastic, monkeypatch, named, count):
     old, new, term = elastic.hosts[:3], elastic.hosts[3:][:count], raft_of(elastic).term
     with monkeypatch.context() as patch:
         patch.setattr(reconfiguration, "begin_joint", lambda *_: None)  # as during a long copy
@@ -91,7 +89,7 @@ def test_a_group_does_not_shrink_to_a_voter_that_lacks_events_and_has_no_room_fo
     assert voters(elastic) == {last}
 
 
-def test_a_leader_that_must_go_and_finds_no_heir_with_room_goes_all_the_same(elastic):
+def test_an_outgoing_leader_leaves_even_without_a_transfer_target_with_disk_space(elastic):
     leader, term = elastic.await_leader(1), raft_of(elastic).term
     last = next(host for host in elastic.hosts if host is not leader)
     place(elastic, last)
@@ -105,7 +103,7 @@ def test_a_leader_that_must_go_and_finds_no_heir_with_room_goes_all_the_same(ela
 
 
 @pytest.mark.parametrize("heir_is", ["drained", "full"])
-def test_a_leader_that_must_go_does_not_hand_over_to_one_that_would_hand_back(elastic, heir_is):
+def test_an_outgoing_leader_does_not_transfer_to_a_node_that_would_transfer_back(elastic, heir_is):
     leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term
     heir, other = (host for host in elastic.hosts[:3] if host is not leader)
     if heir_is == "drained":
@@ -122,7 +120,7 @@ def test_a_leader_that_must_go_does_not_hand_over_to_one_that_would_hand_back(el
     assert raft_of(elastic).term == term + 1
 
 
-def test_a_leader_that_must_go_hands_over_to_the_one_that_hears_the_most(elastic):
+def test_an_outgoing_leader_transfers_to_the_voter_that_reaches_the_most_replicas(elastic):
     new, term = elastic.hosts[3:], raft_of(elastic).term
     elastic.cut(new[0], new[1])
     elastic.turns(REPORTED_MS)
@@ -134,7 +132,7 @@ def test_a_leader_that_must_go_hands_over_to_the_one_that_hears_the_most(elastic
     assert (elastic.leader(1), raft_of(elastic).term) == (new[2], term + 1)
 
 
-def test_a_leader_that_must_go_and_was_elected_amid_the_change_hands_over_too(elastic):
+def test_an_outgoing_leader_that_was_elected_during_the_change_transfers_too(elastic):
     first, new = elastic.await_leader(1), elastic.hosts[3:]
     place(elastic, *new)
     elastic.until(lambda: raft_of(elastic).membership.joint)
@@ -146,10 +144,10 @@ def test_a_leader_that_must_go_and_was_elected_amid_the_change_hands_over_too(el
 
     raft = raft_of(elastic)
     assert voters(elastic) == set(new)
-    assert raft.log.term_at(raft.membership_index) == raft.term  # who steps down instead may find no heir under load
+    assert raft.log.term_at(raft.membership_index) == raft.term  # stepping down instead may leave no leader under load
 
 
-def test_a_hand_over_that_fails_for_a_cut_that_nobody_has_told_of_yet_is_not_tried_for_ever(elastic, monkeypatch):
+def test_a_transfer_that_fails_on_an_unreported_network_partition_is_not_retried_forever(elastic, monkeypatch):
     monkeypatch.setattr(reporting, "unheard_nodes", lambda _: [])
     leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term
     other, lonely = (host for host in elastic.hosts[:3] if host is not leader)

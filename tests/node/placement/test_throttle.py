@@ -1,4 +1,4 @@
-"""Copies and deletions beside clients' appends: within their share, and never so slow that they do not end."""
+"""The rebalancing throttle: catch-up and deletion stay within their share, and still finish."""
 
 from dataclasses import replace
 from itertools import count
@@ -72,7 +72,7 @@ def move(make_cluster, named, monkeypatch):
 
 
 @pytest.mark.parametrize(("slow", "percent"), [("sender", 20), ("receiver", 20), ("sender", 50)])
-def test_beside_appends_a_copy_takes_its_share_of_the_time(move, slow, percent):
+def test_a_catch_up_beside_appends_takes_its_share_of_the_time(move, slow, percent):
     move.begin(slow, percent)
     move.serve_until(lambda: move.copied >= 20)
 
@@ -82,7 +82,7 @@ def test_beside_appends_a_copy_takes_its_share_of_the_time(move, slow, percent):
 
 
 @pytest.mark.parametrize("slow", ["sender", "receiver"])
-def test_a_copy_does_not_pause_while_no_client_has_work_done(move, slow):
+def test_a_catch_up_does_not_pause_while_clients_are_idle(move, slow):
     move.cluster.turns(2 * BUSY_US // 1000)
     began_us = move.cluster.now_us
     move.begin(slow, percent=1)
@@ -103,7 +103,7 @@ def test_voters_are_even_for_a_few_messages_only_and_the_controller_hears_of_the
 
 
 @pytest.mark.parametrize("slow", ["sender", "receiver"])
-def test_a_copy_outruns_a_log_that_grows_faster_than_its_share_allows(move, slow):
+def test_a_catch_up_outruns_a_log_that_grows_faster_than_its_share_allows(move, slow):
     move.begin(slow, percent=1)
     move.serve_until(lambda: move.copied)
 

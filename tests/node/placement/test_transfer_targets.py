@@ -1,4 +1,4 @@
-"""Who is handed a lead where some nodes do not hear each other."""
+"""The choice of a leadership transfer's target when some nodes cannot reach each other."""
 
 from itertools import combinations
 
@@ -9,7 +9,7 @@ from rewind_cluster.control_records import NodeState, PlacementChange, StateChan
 from rewind_cluster.names import CONTROL
 from rewind_node.placement import leader_transfer
 
-REPORTED_MS = 7000  # until a silent cut is noticed, and told of
+REPORTED_MS = 7000  # until a network partition is detected and reported
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_a_drained_leader_stays_while_nobody_else_could_be_elected(five):
 
 
 @pytest.mark.parametrize("after_ms", [50, 300])
-def test_a_node_that_stops_spreads_its_leads_though_another_is_only_just_back(make_cluster, after_ms):
+def test_a_stopping_node_spreads_its_leaderships_though_another_has_only_just_returned(make_cluster, after_ms):
     cluster = make_cluster(5, partitions=19, factor=5, level=feature_levels.PLACES).start()
     stopping, *others = cluster.hosts
     cluster.turns(REPORTED_MS)

@@ -1,4 +1,4 @@
-"""How fast copies go, as the time that is left is reckoned by it."""
+"""The rate of replica catch-up, from which the time left is estimated."""
 
 from rewind_node.trackers.catch_up import Copy, TransferRate
 
@@ -6,7 +6,7 @@ SECOND_US = 1_000_000
 COPY = (3, "n4")
 
 
-def test_a_copy_has_the_pace_of_what_came_since_more_of_it_was_last_there() -> None:
+def test_the_rate_is_measured_since_the_last_progress() -> None:
     pace = TransferRate()
 
     pace.look({COPY: Copy(0, 1000)}, 10 * SECOND_US)
@@ -17,7 +17,7 @@ def test_a_copy_has_the_pace_of_what_came_since_more_of_it_was_last_there() -> N
     assert pace.bytes_per_s == 40
 
 
-def test_the_last_copies_tell_the_pace_of_the_next() -> None:
+def test_recent_catch_ups_predict_the_rate_of_the_next() -> None:
     pace = TransferRate()
     for second in range(4):
         pace.look({COPY: Copy(4 * second, 1000)}, second * SECOND_US)
@@ -28,7 +28,7 @@ def test_the_last_copies_tell_the_pace_of_the_next() -> None:
     assert pace.bytes_per_s == 40
 
 
-def test_a_log_that_grows_tells_nothing_of_the_pace_of_its_copy() -> None:
+def test_growth_of_the_log_does_not_change_the_rate() -> None:
     pace = TransferRate()
 
     pace.look({COPY: Copy(1, 6_000_000)}, SECOND_US)

@@ -24,7 +24,7 @@ def test_a_clock_that_is_a_little_ahead_counts() -> None:
 
 
 @pytest.mark.parametrize("others", [1, 2, 4])
-def test_who_is_a_day_ahead_takes_the_others_time(others: int) -> None:
+def test_a_node_that_is_a_day_ahead_uses_the_others_time(others: int) -> None:
     known = clocks(RIGHT_US + DAY_US, *[RIGHT_US] * others)
 
     assert known.read(NOW_US + 7, RIGHT_US + DAY_US + 7) == RIGHT_US + 7
@@ -40,17 +40,17 @@ def test_one_that_woke_in_1970_does_not_stop_time_for_the_only_other() -> None:
     assert clocks(RIGHT_US, 1).read(NOW_US, RIGHT_US) == RIGHT_US
 
 
-def test_who_is_ahead_is_outvoted_though_events_carry_its_time() -> None:
+def test_a_clock_that_is_ahead_is_outvoted_though_events_carry_its_time() -> None:
     known = clocks(RIGHT_US + DAY_US, RIGHT_US, RIGHT_US, stamped_us=RIGHT_US + DAY_US)
 
     assert known.read(NOW_US, RIGHT_US + DAY_US) == RIGHT_US
 
 
-def test_who_does_not_say_what_its_clock_shows_has_no_say() -> None:
+def test_a_node_that_reports_no_clock_is_ignored() -> None:
     assert clocks(RIGHT_US, 0, 0).read(NOW_US, RIGHT_US) == RIGHT_US
 
 
-def test_a_clock_is_told_to_be_ahead_once_it_was_seen_so_several_times_in_a_row() -> None:
+def test_a_clock_is_reported_as_ahead_after_several_consecutive_checks() -> None:
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
 
     for _ in range(SIGHTINGS_MIN - 1):
@@ -61,7 +61,7 @@ def test_a_clock_is_told_to_be_ahead_once_it_was_seen_so_several_times_in_a_row(
     assert (early, known.ahead_us("node-0"), known.ahead_us("node-1"), known.ahead_us("")) == (0, DAY_US, 0, 0)
 
 
-def test_a_clock_that_was_set_right_is_told_of_no_more() -> None:
+def test_a_corrected_clock_is_no_longer_reported() -> None:
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
     for _ in range(SIGHTINGS_MIN):
         known.look()

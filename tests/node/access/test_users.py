@@ -56,7 +56,7 @@ def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(cluster):
     host.crash()
     host.keys, host.level = (ClusterKey.of(ONE),), feature_levels.PROGRAM
 
-    with pytest.raises(UsageError, match="n2, n3 cannot encrypt yet: say --insecure"):
+    with pytest.raises(UsageError, match="n2, n3 cannot encrypt yet: use --insecure"):
         host.start()
 
 

@@ -1,8 +1,8 @@
-"""Administrators' requests about users and tokens, at the leader of partition 0.
+"""User and token administration, on the leader of partition 0.
 
-A change is answered when all nodes that are up have applied it, so that it holds wherever its author looks next. The
-answer names those that have not. Beside the verbs of `rewind_cluster.access.operations` there are `user list`,
-`user log` and `token list`, which change nothing, and `unsecure`.
+A change is acknowledged once all live nodes have applied it, so that it is in effect wherever the administrator
+connects next. The reply names the nodes that have not applied it. Besides the verbs of
+`rewind_cluster.access.operations` there are `unsecure` and the read-only `user list`, `user log` and `token list`.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ from rewind_node.connections.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.state import State
 
-PATIENCE_US = 3_000_000  # for other nodes: one that is silent for so long is cut off, or stopped
+PATIENCE_US = 3_000_000  # for other nodes to apply a change; a slower one is unreachable or stopped
 LISTS = ("user list", "user log", "token list")
 ACCESS_VERBS = frozenset((*VERBS, *LISTS, "unsecure"))
 
@@ -30,17 +30,17 @@ ACCESS_VERBS = frozenset((*VERBS, *LISTS, "unsecure"))
 class _Waiting(NamedTuple):
     client: Client
     message: Operate
-    record: int  # the index that the others are to reach
+    record: int  # the index that the other nodes must reach
     until_us: int
 
 
 class Administration:
-    """The requests of one node."""
+    """Handles one node's user and token requests."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._waiting: list[_Waiting] = []
-        self._self_change: tuple[Client, Operate, User] | None = None  # proposed for the user who asked for it
+        self._self_change: tuple[Client, Operate, User] | None = None  # a proposed change to the requester's own user
 
     @property
     def _access(self) -> Access:
@@ -50,7 +50,7 @@ class Administration:
     def operate(
         self, control: ControlPartition, client: Client, message: Operate, fail: Callable[[Code, str], None]
     ) -> None:
-        """Do what is asked for when it is its turn, and answer; `fail` answers where it cannot be."""
+        """Queue a request, and reply when it is done. `fail` sends an error reply."""
 
         def told(code: Code, text: str) -> None:
             now_us = self._state.now_us
@@ -65,7 +65,7 @@ class Administration:
         if control.map.first_changes():
             fail(Code.NOT_READY, "the cluster is being founded")
         elif message.verb == "unsecure" and (unheard := control.map.nodes.keys() - current_reports(self._state).keys()):
-            names = ", ".join(sorted(map(self._state.name_of, unheard)))  # a node that has just started tells soon
+            names = ", ".join(sorted(map(self._state.name_of, unheard)))  # a node that has just started reports soon
             fail(Code.NOT_READY, f"all nodes must be up, and nothing is heard of {names}")
         else:
             control.change(lambda: self._judge(client, message), told)
@@ -113,7 +113,7 @@ class Administration:
         return [SecureChange(False, occasion.deed("nodes may dial without encryption"))] if self._access.secure else []
 
     def answer_self_revocation(self) -> None:
-        """Answer an administrator whose own change ends its connection, while that connection still exists."""
+        """Reply to an administrator whose own change will close its connection, while that connection still exists."""
         if self._self_change is None:
             return
         client, message, user = self._self_change
@@ -128,7 +128,7 @@ class Administration:
             self._answer(client, message, sorted(set(away) - {state.me.name}))
 
     def answer_applied(self) -> None:
-        """Answer for the changes that all nodes have, or that have waited for long enough."""
+        """Acknowledge the changes that all live nodes have applied, or whose wait has timed out."""
         state = self._state
         waiting, self._waiting = self._waiting, []
         for each in waiting:

@@ -1,6 +1,6 @@
-"""The guard of the clients' port: whose a connection is, whether it may send each message, and when that ends.
+"""Authorization on the client port: the user of each connection, and the permission check for each message.
 
-Where the port is open a connection has no user, and may do everything.
+On an open (unencrypted) port a connection has no user, and may do everything.
 """
 
 from typing import Any
@@ -25,29 +25,29 @@ UNKNOWN_KEY = "this node does not know the client's key: ask for a new file: rew
 
 
 class Authorizer:
-    """What stands between clients' messages and their handlers."""
+    """Authorizes clients' messages before they reach their handlers."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._audit = Audit(state.log)
 
     def audit(self, event: str, client: Client | None, **details: str) -> None:
-        """Write a line about a client into the log."""
+        """Write an audit log entry about a client."""
         if client is not None:
             user = client.user.name if client.user else ""
             details |= {"user": user, "host": client.caller.host, "program": client.program[:PROGRAM_SHOWN_MAX]}
         self._audit.note(self._state.now_us, event, **details)
 
     def knows(self, caller: Caller) -> bool:
-        """Return whether a caller may have a state."""
+        """Return whether a caller is admitted: the port is open, or its key belongs to a user."""
         keyring = self._state.keyring
         return not keyring.locks_clients or keyring.user_of(caller.key) is not None
 
     def admit(self, route: bytes, hello: Hello, caller: Caller) -> Client:
-        """Return the state of a connection whose caller is known.
+        """Create the state of an admitted caller's connection.
 
-        Its sessions belong to its user and its ID together. An open port takes the client's word for the user, so that
-        they go on while a cluster's ports are locked one after the other, or opened again.
+        Sessions are keyed by user and client ID. An open port trusts the user name that the client sends, so that
+        sessions survive while encryption is enabled or disabled node by node.
         """
         state = self._state
         user = state.keyring.user_of(caller.key) if state.keyring.locks_clients else None
@@ -61,18 +61,18 @@ class Authorizer:
         return client
 
     def consent(self, client: Client, hello: Hello) -> bytes:
-        """Return what shows a holder of the cluster key that this port is open on purpose."""
+        """Return proof, for a holder of the cluster key, that this port is unencrypted on purpose."""
         if client.user is not None or client.file is None or client.file.user != ADMINISTRATOR:
             return b""
         return b"".join(key.consent(hello.client) for key in self._state.keyring.known)
 
     def tell_keys(self, client: Client) -> None:
-        """Tell a client the cluster's public keys, so that it finds its way in after they were changed."""
+        """Send a client the cluster's public keys, so that it can reconnect after a key rotation."""
         if client.user is not None and client.file is not None:
             self._state.outbox.send(client, ClusterKeysAre(list(self._state.keyring.public)))
 
     def permits(self, client: Client, message: Any, frames: Frames) -> bool:
-        """Return whether a user may send a message; if not, it has been answered."""
+        """Return whether the client's user may send a message. If not, send the denial."""
         cluster_map = self._state.map
         assert cluster_map is not None
         assert client.user is not None
@@ -108,7 +108,7 @@ class Authorizer:
 
 
 def _file_in(hello: Hello) -> LoadedFile | None:
-    """Return what a client says of its file, None where it says nothing that could be so."""
+    """Return the client's description of its credentials file, None if it is missing or invalid."""
     try:
         file = msgspec.msgpack.decode(hello.credentials or b"", type=LoadedFile)
     except (ValueError, RecursionError, msgspec.MsgspecError):

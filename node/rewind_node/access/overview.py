@@ -1,4 +1,4 @@
-"""What operators are told of keys and users: lines of the status, and the rows of `rewind user list`."""
+"""Keys and users as operators see them: status lines, and the rows of `rewind user list`."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -22,7 +22,7 @@ _SEED_REBUFFS = {
     HandshakeFailure.PLAIN: "{address} does not encrypt, and {me} wants it: give that node --key, without --insecure",
     HandshakeFailure.FOREIGN: "{address} is no node: something answers there that speaks no ZeroMQ; check the address",
 }
-# A member's address may have passed to another cluster, so a node with data is never told to take the key from there.
+# A member's address can have passed to another cluster, so never advise a node with data to copy the key from there.
 _IF_MEMBER = "if {other} still runs there, give both nodes this cluster's current key file"
 _MEMBER_REBUFFS = _SEED_REBUFFS | {
     HandshakeFailure.WANTS_KEY: "{address} wants the cluster key, and {me} has none: " + _IF_MEMBER,
@@ -45,7 +45,7 @@ def rebuff_lines(state: State) -> list[str]:
 
 
 def current_reports(state: State) -> dict[str, AccessReport]:
-    """Return the word of each node that is up, by ID; not what it has said before a restart."""
+    """Return the access report of each live node, by ID, ignoring reports from before a restart."""
     reports = {state.me.id: state.sightings.own} if state.sightings.own else {}
     for node, heard in state.sightings.heard.items():
         link = state.peers.link_to(node)
@@ -76,7 +76,7 @@ def key_status(state: State) -> KeyStatus:
 def security_lines(state: State) -> list[str]:
     """Return what is left to do to secure the cluster, rotate its key and update users' files.
 
-    None of it holds a restart up.
+    None of these lines blocks a restart.
     """
     reports = current_reports(state)
     if state.map is None or not any(report.in_file for report in reports.values()):
@@ -121,7 +121,7 @@ def key_attention(state: State) -> list[str]:
 
 
 def status_for(user: User | None, status: Status) -> Status:
-    """Return a status without what a user has no right to see."""
+    """Return the status without the parts that a user has no permission to see."""
     if user is None or EVERYTHING in user.grants:
         return status
     groups = [

@@ -1,6 +1,6 @@
-"""Which right each message of a client needs: the one table that each is checked against. Without a row it is refused.
+"""The permission table: the permission that each client message requires. A message without a row is refused.
 
-Of a context in which a user has no right, a denial tells neither whether it exists nor what it is called.
+If a user has no permission in a context, a denial reveals neither its name nor whether it exists.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ _VERBS = {
 
 
 def _anybody(_user: User, _map: ClusterMap, _message: Any) -> None:
-    """Deny nothing: the answer holds only what the user may see."""
+    """Allow every user: the reply contains only what the user may see."""
 
 
 def _administrator(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
@@ -36,7 +36,7 @@ def _administrator(user: User, _map: ClusterMap, _message: Any) -> Denial | None
 
 
 def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
-    """Deny a session, which belongs to no context, to who may append to none."""
+    """Deny a session, which belongs to no context, to a user who may not append to any context."""
     if any(grant.includes(Permission.APPEND) for grant in user.grants):
         return None
     return _denied(user, "may not append", "--append CONTEXT")
@@ -66,7 +66,7 @@ def _by_number(rights: tuple[Permission, ...], user: User, cluster_map: ClusterM
 
 
 def _lacking(user: User, rights: tuple[Permission, ...], context: str, group: str) -> Denial | None:
-    """Return the denial for a user who has none of these rights in a context."""
+    """Return the denial if a user has none of these permissions in a context."""
     for grant in user.grants:
         for right in rights:
             if grant.allows(right, context, group):

@@ -1,8 +1,8 @@
-"""Key rotation as the status guides it: the one next step, derived from all nodes' reports.
+"""Guided key rotation: the next step that the status shows, derived from all nodes' reports.
 
-A step is named only when it is safe. Nodes that are restarted listen with the first secret of their file, so before
-that every node and every user's file must know the new secret; and the old one is dropped only after no node listens
-with it. `key_file` has the steps themselves.
+A step is shown only when it is safe. A restarted node listens with the first secret of its file, so every node and
+every user's file must know the new secret before that. The old one is dropped only after no node listens with it.
+`key_file` implements the steps.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Users' files that are out of date: they lack a cluster key, trust a dropped one, or list addresses of former nodes.
+"""Outdated credentials files of users: they lack a cluster key, trust a dropped one, or list former nodes.
 
 A running application learns keys and addresses from the nodes, so an outdated file shows only at its next start. Each
 file is replaced in the same three steps, and a user is listed under the one step that is due: renew the key, restart
@@ -13,7 +13,7 @@ from rewind_cluster.access.users import ClientFile, LoadedFile, User, UserKey
 from rewind_cluster.control_records import Change, NodeState, StateChange
 from rewind_node.state import State
 
-NAMED_MAX = 10  # in one line
+NAMED_MAX = 10  # names per line
 RECENT_S = 3  # nodes report each second: connections that were counted longer ago may be gone
 
 _RENEW = "rewind user renew {who}"

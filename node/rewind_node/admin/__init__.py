@@ -1,1 +1,1 @@
-"""What operators and monitoring ask a node over HTTP, answered by a process of its own."""
+"""The admin HTTP interface for operators and monitoring, served by a separate process."""

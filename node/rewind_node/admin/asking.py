@@ -1,4 +1,4 @@
-"""The HTTP process's end of its channel to the node: lookups that wait for their answers, and lines for the log."""
+"""The HTTP process's end of its channel to the node: pending lookups, and log lines."""
 
 import asyncio
 import itertools
@@ -14,23 +14,23 @@ from starlette.exceptions import HTTPException
 from rewind_cluster.errors import ProtocolError
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound, StatusWanted
 
-OPEN_MAX = 32  # lookups under way; others wait here, where they cost the node nothing
-PATIENCE_S = 10.0  # for one of them, behind all the others, at a node under full load
-LOG_INTERVAL_S = 60.0  # the same line is written once in this time
-LOG_LINES_MAX = 100  # and no more than these with one text: strangers cause some of them
+OPEN_MAX = 32  # lookups in flight; others wait here, where they cost the node nothing
+PATIENCE_S = 10.0  # enough for the last lookup in the queue of a node under full load
+LOG_INTERVAL_S = 60.0  # an identical line is logged at most once per interval
+LOG_LINES_MAX = 100  # per message text and interval, because unauthenticated clients can cause log lines
 SILENT = "the node that has these events does not answer: try again, or see which nodes are down"
 
 
 class Asking:
-    """Asks the node. `send` takes a packed message to it; `now` is a monotonic clock in seconds."""
+    """A client for lookups. `send` sends a packed message to the node; `now` is a monotonic clock in seconds."""
 
     def __init__(self, send: Callable[[bytes], None], now: Callable[[], float] = time.monotonic) -> None:
         self._send = send
         self._now = now
-        self._numbers = itertools.count(secrets.randbits(62))  # answers to the process before this one may still come
+        self._numbers = itertools.count(secrets.randbits(62))  # replies to the previous process can still arrive
         self._open: dict[int, asyncio.Future[Found | NotFound]] = {}
         self._places = asyncio.Semaphore(OPEN_MAX)
-        self._logged: dict[str, dict[bytes, float]] = {}  # by text: lines, and when
+        self._logged: dict[str, dict[bytes, float]] = {}  # by message text: when each line was logged
 
     async def ask(self, kind: type[Any], *fields: Any) -> list[Any]:
         """Return the rows that a lookup finds, or raise `HTTPException`."""
@@ -50,7 +50,7 @@ class Asking:
         return answer.rows
 
     def take(self, packed: bytes) -> None:
-        """Take in an answer, which may be another node's."""
+        """Handle a reply, which can come from another node."""
         with suppress(ProtocolError):
             answer = LOOKUP_CODEC.decode(packed)
             waiting = self._open.get(answer.request) if isinstance(answer, Found | NotFound) else None
@@ -62,7 +62,7 @@ class Asking:
         self._send(LOOKUP_CODEC.encode(StatusWanted()))
 
     def log(self, text: str, *, is_warning: bool = False, **details: object) -> None:
-        """Have the node write a line, unless it has lately."""
+        """Send a line to the node's log, unless it was logged recently."""
         line, now = LOOKUP_CODEC.encode(LogLine(is_warning, text, details)), self._now()
         lately = {each: at for each, at in self._logged.get(text, {}).items() if now - at < LOG_INTERVAL_S}
         if line not in lately and len(lately) < LOG_LINES_MAX:

@@ -1,12 +1,12 @@
-"""Who is answered over HTTP. Each route but the probes calls one of the checks here before it does anything else.
+"""HTTP authentication and authorization. Every route except the probes calls one of these checks first.
 
                             status, page      metrics                      events
-    open node               a name of ours    anybody                      a name of ours
-    secure, on loopback     a name of ours    a name of ours, or open      a token that may read the context
+    open node               a known host      anybody                      a known host
+    secure, on loopback     a known host      a known host, or open        a token that may read the context
     secure, beyond it       TLS and a token   TLS and a token, or open     TLS and such a token
 
-A node with a certificate wants TLS in each line. What counts is where the node listens, not where a request comes from:
-behind a proxy on the same machine all come from loopback. Tokens are looked up anew for each request.
+A node with a certificate requires TLS in every row. The listen address decides, not the source of a request, because
+behind a local proxy all requests come from loopback. Tokens are looked up again for each request.
 """
 
 import base64
@@ -23,7 +23,7 @@ from rewind_cluster.access.users import Token, token_digest
 from rewind_node.config.options import HttpOptions
 
 ASK_BROWSER = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
-ASK_PAGE = 'Bearer realm="Rewind"'  # a browser leaves this to the page, where a token can be exchanged for a better one
+ASK_PAGE = 'Bearer realm="Rewind"'  # the browser does not prompt, so the page can ask for a better token
 UNKNOWN_NAME = (
     "nothing is told under this name, which no node of the cluster has: open the page by a node's own address, "
     "or through HTTPS, or give the name to a node as --http-advertise"
@@ -38,13 +38,13 @@ EVENTS_ARE_LOCAL = (
     "token, or put --http-listen on loopback"
 )
 
-IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # no name ends in a number
-PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")  # nobody can buy these
+IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # no host name ends in a number
+PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")  # not registrable
 ADDRESSES = ("address", "peer_address", "http_address")
 
 
 class HttpAuthorizer:
-    """The checks; each raises `HTTPException`. `snapshot` returns the node's last, `log` takes a line for its log."""
+    """The checks; each raises `HTTPException`. `snapshot` returns the node's latest snapshot; `log` logs a line."""
 
     def __init__(
         self, options: HttpOptions, snapshot: Callable[[], dict[str, Any] | None], log: Callable[..., None]
@@ -55,13 +55,13 @@ class HttpAuthorizer:
         self._is_closed = options.is_secure and options.beyond_loopback
 
     def trusts(self, request: Request) -> bool:
-        """Return whether a probe may be told why the node is not ready: the reasons name nodes and addresses."""
+        """Return whether a probe may see why the node is not ready: the reasons name nodes and addresses."""
         if self._is_closed:
             return _is_encrypted(request) and self._token(request) is not None
         return not self._options.is_secure or self._is_our_name(request)
 
     def check_status(self, request: Request) -> None:
-        """Let a request for the state of the cluster pass."""
+        """Authorize a request for the cluster's status."""
         self._check_encrypted(request)
         if self._is_closed:
             self._check_token(request, ASK_BROWSER, "rewind token add NAME")
@@ -69,16 +69,16 @@ class HttpAuthorizer:
             self._refuse(request, HTTPStatus.MISDIRECTED_REQUEST, UNKNOWN_NAME)
 
     def check_page(self, request: Request) -> None:
-        """Let a request for what an open node tells under any name pass."""
+        """Authorize a request for content that an open node serves under any host name."""
         (self.check_status if self._options.is_secure else self._check_encrypted)(request)
 
     def check_metrics(self, request: Request) -> None:
-        """Let a request for the metrics pass."""
+        """Authorize a request for the metrics."""
         if not self._options.metrics_open:
             self.check_page(request)
 
     def check_reader(self, request: Request) -> Token | None:
-        """Let a request pass that may read something; return its token, None where the node wants none."""
+        """Authorize a reader in general. Return its token, or None if the node requires none."""
         if self._options.is_secure:
             self._check_encrypted(request)
             return self._check_token(request, ASK_PAGE, "rewind token add NAME --read CONTEXT")
@@ -88,7 +88,7 @@ class HttpAuthorizer:
         return None
 
     def check_events(self, request: Request, context: str) -> None:
-        """Let a request for a context's streams or events pass. A refusal does not tell whether the context exists."""
+        """Authorize a request for a context's streams or events. A refusal does not reveal whether it exists."""
         token = self.check_reader(request)
         if token is None:
             return
@@ -142,7 +142,7 @@ def _address(request: Request) -> str:
 
 
 def _secret(request: Request) -> str:
-    """Return the text of the token that a request brings, or ""."""
+    """Return the token in a request's `Authorization` header, or ""."""
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() != "basic":
         return given.strip() if scheme.lower() == "bearer" else ""
@@ -153,14 +153,14 @@ def _secret(request: Request) -> str:
 
 
 def is_known(headers: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> bool:
-    """Whether a request came under a name of ours. `nodes`: the cluster's, as the status has them.
+    """Return whether a request's host name is trusted. `nodes`: the cluster's nodes, as in the status.
 
-    A page on the Internet can have its own name lead to any address that its reader's browser reaches, and may then
-    read what answers there as if it were its own ("DNS rebinding"). It cannot choose the name that the browser sends
-    along, so the status is told only under names that no such page can have.
+    This prevents DNS rebinding: a web page can point its own host name at any address that the browser reaches, and
+    then read the responses as same-origin. It cannot choose the `Host` header, so the status is served only under
+    names that no such page can have.
     """
-    # Browsers send this, which no page can forge, only where they spoke TLS, or to their own machine. This came in
-    # plain, so there is a proxy, with a certificate for its name.
+    # Browsers send this header, which no page can forge, only over TLS or to their own machine. This request is not
+    # encrypted, so it came through a proxy that has a certificate for the name.
     if "sec-fetch-site" in headers:
         return True
     host = _host(headers.get("host", ""))
@@ -170,5 +170,5 @@ def is_known(headers: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> 
 
 
 def _host(address: str) -> str:
-    """Return the host of `host`, `host:port` or `[ipv6]:port`; nothing of an IPv6 address, which is no name."""
+    """Return the host of `host` or `host:port`, and "" for `[ipv6]:port`, which is not a name."""
     return "" if address.startswith("[") else address.lower().partition(":")[0].removesuffix(".")

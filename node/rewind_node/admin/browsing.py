@@ -1,6 +1,6 @@
-"""Contexts, streams and events as JSON, put together from lookups. Who may ask is `authorization`'s to say.
+"""The JSON API for contexts, streams and events, assembled from lookups. `authorization` checks access.
 
-Names stand in the query, never in the path: a stream may be called `..` or `a//b`, which proxies would tidy up.
+Names go in the query, never in the path, because a stream can be called `..` or `a//b`, which proxies normalize.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stre
 from rewind_node.admin.asking import Asking
 from rewind_node.admin.lookups import EventRow, FindContexts, FindEvents, FindStreams, FindVersions
 
-PAGE = 50  # streams or events of one answer
+PAGE = 50  # streams or events per response
 VERSION_DIGITS_MAX = 18
-DEPTH_MAX = 32  # of metadata that is shown: msgpack nests deeper than JSON's encoder
+DEPTH_MAX = 32  # of displayed metadata: msgpack can nest deeper than the JSON encoder
 EXACT_MAX = 2**53  # browsers round larger numbers
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -42,7 +42,7 @@ async def contexts(node: Asking, may_read: Callable[[str], bool]) -> dict[str, A
 
 
 async def streams(node: Asking, query: Query) -> dict[str, Any]:
-    """Return a page of the streams that begin with `prefix`, those after `after`, and the partitions that it lacks."""
+    """Return a page of the streams that begin with `prefix` and sort after `after`, and the unreachable partitions."""
     context = context_of(query)
     prefix, after = (_checked(key, query[key]) if query.get(key) else "" for key in ("prefix", "after"))
     ((_, first, last),) = await node.ask(FindContexts, context)
@@ -87,7 +87,7 @@ async def events(node: Asking, query: Query) -> dict[str, Any]:
 
 
 async def event(node: Asking, query: Query) -> dict[str, Any]:
-    """Return all of the event with this `version`, or of the newest."""
+    """Return the complete event with this `version`, or the newest event."""
     context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
     partition, head, rows = await node.ask(FindEvents, context, stream, version, 1, True)
     if not rows or (version or head) > head:
@@ -111,7 +111,7 @@ def _version(query: Query) -> int | None:
 
 
 def _event(row: EventRow) -> dict[str, Any]:
-    try:  # the beginning of a text may end within a character
+    try:  # truncated text can end in the middle of a character
         data = {"text": codecs.getincrementaldecoder("utf-8")().decode(row.data, final=len(row.data) == row.size)}
     except UnicodeDecodeError:
         data = {"base64": base64.b64encode(row.data).decode()}
@@ -131,7 +131,7 @@ def _metadata(packed: bytes | None) -> Any:
 
 
 def _plain(value: Any, depth: int) -> Any:
-    """Return a value that JSON can hold and a browser reads unchanged; anything else as Python writes it."""
+    """Convert a value to one that JSON and browsers preserve exactly; anything else becomes its `repr`."""
     if isinstance(value, dict):
         return {_plain(key, 0): _plain(each, depth - 1) for key, each in value.items()} if depth else "…"
     if isinstance(value, list):

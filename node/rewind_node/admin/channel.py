@@ -1,7 +1,7 @@
-"""The node's end of the pair of sockets on which its HTTP process asks for lookups.
+"""The node's end of the socket pair on which its HTTP process sends lookups.
 
-In both directions a message is its length, 4 bytes, big-endian, and so many bytes. Nothing here blocks or raises: what
-a process does not take is dropped, and who waits for it gives up after a while.
+In both directions each message is prefixed with its length (4 bytes, big-endian). Nothing here blocks or raises: if the
+process stops reading, replies are dropped and its lookups time out.
 """
 
 import socket
@@ -9,12 +9,12 @@ from contextlib import suppress
 from struct import Struct
 
 LENGTH = Struct(">I")
-RECEIVED_BYTES_MAX = 64 * 1024  # at a time
-UNSENT_BYTES_MAX = 16 * 1024 * 1024  # the largest event for each request that the process takes at once, and to spare
+RECEIVED_BYTES_MAX = 64 * 1024  # per read
+UNSENT_BYTES_MAX = 16 * 1024 * 1024  # more than one largest event for each concurrent request of the process
 
 
 class Channel:
-    """Messages to and from one HTTP process after the other."""
+    """The channel to the current HTTP process. It is reopened for each new process."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
@@ -22,14 +22,14 @@ class Channel:
         self._unsent = bytearray()
 
     def open(self) -> socket.socket:
-        """Begin anew, and return the end for a process that is about to start."""
+        """Reset the channel, and return the socket for a process that is about to start."""
         self.close()
         self._socket, other = socket.socketpair()
         self._socket.setblocking(False)
         return other
 
     def close(self) -> None:
-        """Forget the process, and all that is on its way."""
+        """Close the socket and discard all buffered data."""
         if self._socket is not None:
             self._socket.close()
         self._socket = None
@@ -37,7 +37,7 @@ class Channel:
         self._unsent.clear()
 
     def send(self, packed: bytes) -> None:
-        """Send a message; what the socket does not take at once follows with later calls."""
+        """Send a message. Later calls flush what the socket does not accept at once."""
         if len(self._unsent) < UNSENT_BYTES_MAX:
             self._unsent += LENGTH.pack(len(packed)) + packed
         self._flush()

@@ -1,8 +1,8 @@
-"""HTTP's connections. Whoever asks is answered at once, however many others say nothing, or do not read.
+"""HTTP connection handling. Idle or slow connections, however many, never delay another client's request.
 
-One port takes both plain HTTP and TLS, told apart by the first byte: probes stay as they are when a certificate comes,
-and who forgets the `s` of `https` is told so. A connection has its limits from the first moment, not from the end of
-a handshake.
+One port serves both plain HTTP and TLS, distinguished by the first byte. Probes therefore keep working when a
+certificate is added, and a client that forgets the `s` of `https` gets a clear error. Limits and timeouts apply from
+the moment of accepting, not from the end of the handshake.
 """
 
 import asyncio
@@ -16,22 +16,22 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from rewind_node.keys.certificates import Certificate
 
-CONNECTIONS_MAX = 64  # monitors and a few browsers, and as many that have not begun; beyond it the stalest is closed
-KEEP_ALIVE_S = 5  # from an answer to the next question
-QUESTION_S = 5  # from the connection to its first byte and through a handshake, and from there to the first question
-ANSWER_S = 30  # from a question to its answer, and from there until it has been read
-ACCEPT_RETRY_S = 0.1  # where the system has no descriptor or no memory for a connection
-TLS_HANDSHAKE = b"\x16"  # no method of HTTP begins so
+CONNECTIONS_MAX = 64  # active ones, and as many that have not sent a byte; beyond that the stalest is closed
+KEEP_ALIVE_S = 5  # from a response to the next request
+QUESTION_S = 5  # for the first byte and the handshake, and again for the first request
+ANSWER_S = 30  # for producing a response, and again for the client to read it
+ACCEPT_RETRY_S = 0.1  # after `accept` fails for lack of file descriptors or memory
+TLS_HANDSHAKE = b"\x16"  # no HTTP method begins with this byte
 
 
 class Connection(H11Protocol):
-    """One connection that has begun to speak."""
+    """An HTTP connection that has sent its first byte."""
 
-    answered_s = 0.0  # when it was answered last, or began
+    answered_s = 0.0  # time of its last request or response, or of its start
     _timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
-        """Take its place among the connections, from another if need be."""
+        """Register the connection, and evict the stalest one if there are too many."""
         super().connection_made(transport)
         self._end_after(QUESTION_S)
         if len(self.connections) > CONNECTIONS_MAX:
@@ -40,19 +40,19 @@ class Connection(H11Protocol):
             oldest.transport.abort()
 
     def handle_events(self) -> None:
-        """Give a whole question the time that its answer may take."""
+        """Start the response timeout when a new request has arrived."""
         before = self.cycle
         super().handle_events()
         if self.cycle is not before:
             self._end_after(ANSWER_S)
 
     def on_response_complete(self) -> None:
-        """Give it time to read the answer and to ask again."""
+        """Restart the timeout, for the client to read the response and send its next request."""
         self._end_after(ANSWER_S)
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget it."""
+        """Cancel the timeout."""
         if self._timer is not None:
             self._timer.cancel()
         super().connection_lost(exc)
@@ -65,7 +65,7 @@ class Connection(H11Protocol):
 
 
 class Server(uvicorn.Server):
-    """Uvicorn with connections that are accepted here, and without its signal handlers: the parent says when to end."""
+    """Uvicorn with its own accept loop, and without signal handlers because the parent decides when it exits."""
 
     def __init__(self, application: ASGIApp, certificate: Certificate | None = None) -> None:
         config = uvicorn.Config(
@@ -75,7 +75,7 @@ class Server(uvicorn.Server):
             log_config=None,
             access_log=False,
             server_header=False,
-            proxy_headers=False,  # whether TLS is spoken, and with whom, is not for a header to say
+            proxy_headers=False,  # a header must not override the scheme or the client's address
             http=Connection,
             timeout_keep_alive=KEEP_ALIVE_S,
         )
@@ -85,7 +85,7 @@ class Server(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Capture none."""
+        """Install no signal handlers."""
         yield
 
     async def main_loop(self) -> None:
@@ -107,16 +107,16 @@ class Server(uvicorn.Server):
                 if len(self._newcomers) >= CONNECTIONS_MAX:
                     self._newcomers.pop(next(iter(self._newcomers))).cancel()
                 self._newcomers[accepted] = tasks.create_task(self._greet(accepted))
-                await asyncio.sleep(0)  # it gets on before a crowd behind it takes its place
+                await asyncio.sleep(0)  # let it proceed before a flood of later connections evicts it
 
     async def _greet(self, accepted: socket.socket) -> None:
         try:
-            with suppress(OSError), ExitStack() as closing:  # it went, was too slow, or does not trust the certificate
+            with suppress(OSError), ExitStack() as closing:  # it closed, timed out, or rejects the certificate
                 closing.enter_context(accepted)
                 async with asyncio.timeout(QUESTION_S):
                     is_tls = await _first_byte(accepted) == TLS_HANDSHAKE
                     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    closing.pop_all()  # from here on it is the transport's
+                    closing.pop_all()  # the transport owns the socket from here on
                     await asyncio.get_running_loop().connect_accepted_socket(
                         lambda: Connection(self.config, self.server_state, {}),
                         accepted,
@@ -127,7 +127,7 @@ class Server(uvicorn.Server):
 
 
 async def _first_byte(accepted: socket.socket) -> bytes:
-    """Return the first byte that a connection brings, and leave it there."""
+    """Peek at the first byte of a connection."""
     loop, arrived = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(accepted, arrived.set)
     try:

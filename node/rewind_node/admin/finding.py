@@ -1,7 +1,7 @@
-"""Answering lookups from what a node has applied, and choosing the node that should.
+"""Lookup execution: choosing the best node, and reading from its applied state.
 
-No quorum is asked: an operator wants to see events most when things are broken. So what is found is committed, and may
-lack the last moment's appends.
+No quorum is consulted, because operators need to see events most when the cluster is broken. Results are therefore
+committed, but can lack the latest appends.
 """
 
 from http import HTTPStatus
@@ -25,7 +25,7 @@ from rewind_node.admin.lookups import (
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
-OPENED_BYTES_MAX = 128 * 1024  # of records in one lookup, the last excepted: an eighth of what a client's read may take
+OPENED_BYTES_MAX = 128 * 1024  # of records per lookup, not counting the last: an eighth of a client read's limit
 PREVIEW_BYTES = 160  # of an event's data in a list: a line of a wide screen
 
 
@@ -56,7 +56,7 @@ def best_node(state: State, lookup: PartitionLookup) -> str:
 
 
 def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
-    """Return what this node's replica has."""
+    """Run a lookup on this node's replica."""
     if state.map is None or lookup.context not in state.map.context_numbers:
         return _no_context(state, lookup.request, lookup.context)
     try:
@@ -70,7 +70,7 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
         rows: list[Any] = []
         if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
             return Found(lookup.request, rows)
-        state.touch(replica)  # it has met damage
+        state.touch(replica)  # it has found corruption
     text = f"no sound replica of partition {partition} is within reach: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
 

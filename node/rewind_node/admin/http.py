@@ -1,8 +1,8 @@
-"""Admin HTTP, the process: health, metrics, status and a dashboard. `routes` has what it answers.
+"""The admin HTTP process: health, metrics, status and the dashboard. `routes` defines its endpoints.
 
-The parent (`rewind_node.admin.process`) hands over the listening socket and a channel for lookups, and writes snapshots
-to standard input. The process has nothing to save: it ends at once when that pipe ends, and ignores the signals that
-are meant for the node.
+The parent (`rewind_node.admin.process`) passes it the listening socket and a channel for lookups, and writes snapshots
+to its standard input. The process has nothing to save: it exits as soon as that pipe closes, and ignores the signals
+that are meant for the node.
 """
 
 import asyncio
@@ -25,12 +25,12 @@ from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_li
 from rewind_node.config.options import HttpOptions
 from rewind_node.keys.certificates import Certificate
 
-MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means that the pipe lost its rhythm
-UNSENT_BYTES_MAX = 1024 * 1024  # to a node that reads nothing; what comes then is dropped
+MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means that the framing is broken
+UNSENT_BYTES_MAX = 1024 * 1024  # buffered for a node that does not read; further messages are dropped
 
 
 async def take_messages(reader: asyncio.StreamReader, take: Callable[[bytes], None]) -> None:
-    """Take what the parent writes, until it ends."""
+    """Pass each message from the parent to `take`, until the stream closes."""
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         while True:
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
@@ -40,12 +40,12 @@ async def take_messages(reader: asyncio.StreamReader, take: Callable[[bytes], No
 
 
 async def take_snapshots(state: State, reader: asyncio.StreamReader) -> None:
-    """Take snapshots from the parent's pipe until it ends."""
+    """Read snapshots from the parent's pipe until it closes."""
     await take_messages(reader, lambda packed: state.take(msgpack.unpackb(packed, strict_map_key=False)))
 
 
 async def serve(listening: socket.socket, channel: socket.socket, options: HttpOptions) -> None:
-    """Serve until the parent's pipe ends, which ends this process on the spot."""
+    """Serve until the parent's pipe closes, then exit immediately."""
     snapshots = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(snapshots), sys.stdin)
     answers, lookups = await asyncio.open_unix_connection(sock=channel)
@@ -61,7 +61,7 @@ async def serve(listening: socket.socket, channel: socket.socket, options: HttpO
     done, _ = await asyncio.wait([asyncio.create_task(job) for job in jobs], return_when=asyncio.FIRST_COMPLETED)
     for task in done:
         task.result()
-    # No farewell to open connections: the node that starts next wants the address.
+    # Do not wait for open connections, because the next node to start needs the address.
     os._exit(0)
 
 

@@ -1,7 +1,7 @@
-"""When a node answers lookups: between its turns, one at a time, and with a rest after each.
+"""Lookup scheduling: a node runs lookups between loop iterations, one at a time, with a pause after each.
 
-The rule: however many browsers ask, here or at other nodes, lookups take a twentieth of the loop's time at most.
-Nothing that a browser does wakes the loop; the desk looks for work when the loop turns anyway.
+Lookups take at most a twentieth of the loop's time, however many browsers send them, here or through other nodes.
+A browser never wakes the loop; the scheduler polls for work when the loop runs anyway.
 """
 
 from collections.abc import Callable
@@ -14,28 +14,28 @@ from rewind_node.admin.finding import best_node, find, find_contexts
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
 
-REST_FACTOR = 19  # times as long as the work before it
-REST_US_MAX = 2_000_000  # what asks for more was no work: the process was stopped, or the disk stood still
-LOOK_US = 10_000  # from one look for work to the next, which is a system call
-ALERT_US = 1_000_000  # how long the loop is woken for that after a lookup: a page takes several, one after the other
+REST_FACTOR = 19  # the pause is this many times as long as the work before it
+REST_US_MAX = 2_000_000  # a longer pause would be due to a stopped process or a stalled disk, not to work
+LOOK_US = 10_000  # between polls, each of which is a system call
+ALERT_US = 1_000_000  # how long the loop keeps waking to poll after a lookup: a page needs several in a row
 STATUS_WANTED = LOOKUP_CODEC.encode(StatusWanted())
 LOOKUP_BYTES_MAX = 64 * 1024  # the longest names of a page of streams
 
 
 class Asker(Protocol):
-    """The HTTP process, as the desk sees it. Neither call blocks or raises."""
+    """The channel to the HTTP process. Neither call blocks or raises."""
 
     def receive(self) -> list[bytes]:
-        """Return what it has said since the last call."""
+        """Return the messages received since the last call."""
         ...
 
     def send(self, packed: bytes) -> None:
-        """Tell it something."""
+        """Send a message."""
         ...
 
 
 class LookupDesk:
-    """Lookups of this node's HTTP process and of other nodes. `clock` is monotonic, in microseconds."""
+    """Schedules lookups from the HTTP process and from other nodes. `clock` is monotonic, in microseconds."""
 
     def __init__(self, state: State, asker: Asker, clock: Callable[[], int]) -> None:
         self._state = state
@@ -47,14 +47,14 @@ class LookupDesk:
 
     @property
     def deadline_us(self) -> int:
-        """When the loop should turn for the desk's sake."""
+        """When the loop should next wake up for lookups."""
         peers = self._state.peers
         if peers.to_links or peers.to_routes:
             return 0
         return self._due_us if peers.lookups or self._due_us < self._alert_until_us else self._due_us + ALERT_US
 
     def work(self) -> None:
-        """Answer one lookup or hand it on, unless the desk rests."""
+        """Answer or forward one lookup, unless the pause after the previous one is still running."""
         if self._state.now_us < self._due_us:
             return
         peers, began_us = self._state.peers, self._clock()
@@ -69,7 +69,7 @@ class LookupDesk:
         while peers.found:
             self._asker.send(peers.found.popleft())
         if peers.lookups:
-            with suppress(ProtocolError):  # of a later version, perhaps: who has asked gives up after a while
+            with suppress(ProtocolError):  # perhaps from a later version; the sender times out
                 self._take(*peers.lookups.popleft())
         ended_us = self._clock()
         self._due_us = ended_us + min(REST_FACTOR * (ended_us - began_us), REST_US_MAX)

@@ -1,7 +1,7 @@
-"""Lookups: what the HTTP process asks its node for the dashboard, and what comes back.
+"""Lookups: the dashboard's queries from the HTTP process to its node, and their replies.
 
-The HTTP process is no client: it has no key, and nothing that it can say changes anything. A lookup is one small piece
-of work in one partition. It travels as it is to another node where that has the better replica, in `PeerLookup`.
+The HTTP process is not a client: it has no key, and its messages are read-only. A lookup is a small piece of work in
+one partition. If another node has the better replica, the lookup is forwarded unchanged in `PeerLookup`.
 """
 
 from typing import Any, NamedTuple
@@ -46,8 +46,8 @@ class FindVersions:
 class FindEvents:
     """Asks for `[partition, version of the stream, [EventRow, …]]`, from `version` (None: the newest) down.
 
-    There may be fewer than asked for, but one at least where there is one. `whole`: one event with its metadata and all
-    its data, else the first bytes of the data alone.
+    The reply can have fewer events than requested, but has at least one if any exists. `whole`: return one event with
+    its metadata and all its data, instead of only the first bytes of each event's data.
     """
 
     request: int
@@ -60,7 +60,7 @@ class FindEvents:
 
 @message(LOOKUP_CODEC, 10)
 class Found:
-    """What a lookup has asked for."""
+    """The result of a lookup."""
 
     request: int
     rows: list[Any]
@@ -68,7 +68,7 @@ class Found:
 
 @message(LOOKUP_CODEC, 11)
 class NotFound:
-    """Why a lookup has no answer. `status` is HTTP's."""
+    """The failure of a lookup. `status` is an HTTP status code."""
 
     request: int
     status: int
@@ -77,7 +77,7 @@ class NotFound:
 
 @message(LOOKUP_CODEC, 20)
 class LogLine:
-    """A line for the node's log: the HTTP process has none of its own. It is not answered."""
+    """A line for the node's log, because the HTTP process has none of its own. There is no reply."""
 
     is_warning: bool
     text: str

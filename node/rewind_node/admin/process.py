@@ -1,14 +1,14 @@
-"""The node's side of its admin HTTP: it owns the listening socket and the process that serves it.
+"""The supervisor of the admin HTTP process. It runs in the node, and owns the listening socket.
 
-HTTP has a process of its own so that no parsing, no slow reader and no busy Python thread ever takes a microsecond from
-the node's loop. The loop only writes a snapshot of its state into a pipe, now and then:
+HTTP has its own process so that parsing, slow readers and busy Python threads never take time from the node's loop.
+The loop only writes a snapshot of its state into a pipe periodically:
 
-    4 bytes, big-endian: length     then so many bytes: one msgpack map, see `snapshot`
+    length (4 bytes, big-endian)     one msgpack map of that length, see `snapshot`
 
-Streams and events are too many for that: the process asks for them, over a `Channel`.
+Streams and events are too large for snapshots, so the process requests them over a `Channel`.
 
-The rule: nothing here blocks the loop or raises into it. A snapshot that finds the pipe full is dropped, since the next
-one is better anyway. A process that died is started again, and ends by itself when its pipe does: with the node.
+Nothing here blocks the loop or raises into it. If the pipe is full the snapshot is dropped, because the next one
+supersedes it. A process that dies is restarted. It exits by itself when the node does, because its pipe closes.
 """
 
 import fcntl
@@ -38,9 +38,9 @@ from rewind_node.transport.listening import listen
 
 PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
 BACKLOG = 128  # connections that wait while the process starts again
-RESTART_INTERVAL_S = 5.0  # a process that cannot live is not worth more of the loop's time
+RESTART_INTERVAL_S = 5.0  # limits the loop time that a crash loop can waste
 STOP_PATIENCE_S = 1.0  # it has nothing to save, so it is killed if it does not end at once
-BIND_PATIENCE_S = 3.0  # the process of a node that was killed just now takes a moment to notice and let go
+BIND_PATIENCE_S = 3.0  # the HTTP process of a node that was just killed takes a moment to release the port
 BIND_RETRY_S = 0.05
 # The module keeps this name, because a running node starts it again after another version was installed over its own.
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node.admin.http")
@@ -73,7 +73,7 @@ class AdminProcess:
         now: Callable[[], float] = time.monotonic,
         bind_patience_s: float = BIND_PATIENCE_S,
     ) -> None:
-        """Try the certificate and the address at once, so that a mistake is told before anything else, and start."""
+        """Check the certificate and bind the address first, so that mistakes are reported early, then start."""
         if options.tls:
             read_certificate(*options.tls)
         self._options = options
@@ -82,7 +82,7 @@ class AdminProcess:
         self._socket = bind(join(host, port), bind_patience_s)
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
-        self._unsent = memoryview(b"")  # the rest of a snapshot that the pipe took only in part
+        self._unsent = memoryview(b"")  # the rest of a partly written snapshot
         self.channel = Channel()
         self._start()
 
@@ -92,7 +92,7 @@ class AdminProcess:
         return self._process.pid if self._process else None
 
     def publish(self, snapshot: dict[str, Any]) -> bool:
-        """Hand over a snapshot; return whether it was taken. Neither blocks nor raises."""
+        """Send a snapshot, and return whether it was accepted. Neither blocks nor raises."""
         if not self._alive() or not self._flush():
             return False
         try:
@@ -105,7 +105,7 @@ class AdminProcess:
         return True
 
     def close(self) -> None:
-        """End the process and free the address."""
+        """Stop the process and release the address."""
         if self._process:
             self._end(self._process)
             self._process = None
@@ -119,7 +119,7 @@ class AdminProcess:
         self.close()
 
     def _alive(self) -> bool:
-        """Whether there is a process to write to; one that died is started again, if that is due."""
+        """Return whether there is a process to write to. Restart a dead one if the restart interval has passed."""
         if self._process and (code := self._process.poll()) is not None:
             log.warning("the admin process ended, HTTP is not answered until it is back", exit_code=code)
             self._end(self._process)
@@ -147,7 +147,7 @@ class AdminProcess:
         assert self._process.stdin is not None
         pipe = self._process.stdin.fileno()
         fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_NONBLOCK)
-        with suppress(OSError):  # past a user's share of pipe memory it stays at its 64 KiB, and takes more turns
+        with suppress(OSError):  # beyond the user's pipe memory limit it stays at 64 KiB, and needs more writes
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def _flush(self) -> bool:
@@ -176,7 +176,7 @@ class AdminProcess:
 
 
 def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
-    """Return all that HTTP answers without asking.
+    """Return the state that the HTTP process serves without lookups.
 
     `appended`: by node ID, how many events it has committed as a leader, and when, by the monotonic clock here.
 

@@ -1,4 +1,4 @@
-"""The node's metrics in Prometheus's form, from the last snapshot that the admin process was given."""
+"""The node's metrics in Prometheus format, from the last snapshot that the admin process has received."""
 
 from collections.abc import Callable, Iterator
 from itertools import accumulate

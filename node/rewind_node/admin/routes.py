@@ -1,10 +1,10 @@
-"""What HTTP answers, all of it read-only, so that no request is worth forging.
+"""The HTTP routes. All are read-only, so request forgery achieves nothing.
 
-GET /livez           200 while the node's loop turns: its last snapshot is younger than 5 s
+GET /livez           200 while the node's loop runs: its last snapshot is younger than 5 s
 GET /readyz          200 while the node is ready; else 503 with the reasons, one per line
 GET /metrics         for Prometheus
 GET /api/status      the cluster as this node sees it
-GET /api/throughput  its events a second over the last hour
+GET /api/throughput  the cluster's events per second over the last hour
 GET /api/contexts, /api/streams, /api/events, /api/event   see `browsing`
 GET /                a page that shows all this
 """
@@ -42,10 +42,10 @@ DASHBOARD_FOLDER = Path(__file__).with_name("dashboard")
 SCRIPTS = ("elements.js", "chart.js", "cluster.js", "data.js", "events.js", "start.js")
 NOTHING_ALLOWED = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it hangs, whatever it may say
+SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it counts as hung
 STATUS_WAIT_S = 1.0  # for a status document that was asked for; an idle loop takes 0.1 s to notice
-BROWSING_MAX = 8  # requests for streams and events at once: more would only wait, for the node's share is fixed
-BROWSING_S = 25.0  # for one of them, less than its connection is given
+BROWSING_MAX = 8  # concurrent requests for streams and events: more would only queue, as lookups are throttled
+BROWSING_S = 25.0  # the timeout of one such request, shorter than its connection's
 BUSY = "too many are looking at events through this node: try again in a moment"
 HEADERS = {
     "Cache-Control": "no-store",
@@ -65,10 +65,10 @@ class Page(NamedTuple):
 
 
 def dashboard(scheme: str) -> Page:
-    """Return the dashboard. `scheme`: by which it links to those of the other nodes.
+    """Return the dashboard. `scheme`: the URL scheme of its links to other nodes.
 
-    Its policy names its style and its script by their digests. So even a text that got into the page as markup would
-    run nothing, and load nothing from anywhere.
+    The policy allows only the page's own style and script, by digest. Even injected markup could therefore run no code
+    and load nothing.
     """
     style, script = _read("style.css"), "\n".join(map(_read, SCRIPTS))
     return Page(
@@ -98,7 +98,7 @@ class State:
         self.throughput = Throughput()
 
     def take(self, snapshot: dict[str, Any]) -> None:
-        """Take in the next snapshot."""
+        """Store a new snapshot."""
         self._taken_at = self._now()
         if "status" in snapshot:
             self.snapshot, self._status_at = snapshot, self._taken_at
@@ -137,7 +137,7 @@ class State:
 
 
 class Application:
-    """The ASGI application that answers from `state`, and asks `node` for events."""
+    """The ASGI application. It serves from `state`, and requests events from `node`."""
 
     def __init__(self, state: State, node: Asking, options: HttpOptions, node_pid: int) -> None:
         self._state = state
@@ -163,7 +163,7 @@ class Application:
         self._routing = Starlette(routes=self.routes, exception_handlers={HTTPException: _refusal})
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, with `HEADERS` whatever the answer is."""
+        """Handle a request, and add `HEADERS` to every response."""
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -203,7 +203,7 @@ class Application:
         document = state.snapshot["status"] if state.snapshot else {}
         body = {**document, "age_ms": int(state.status_age_s * 1000)}
         is_old = state.status_age_s > SNAPSHOT_AGE_MAX_S or not state.has_had_status
-        # What is old is still shown, but not under a 200: nobody should take a hanging node's word for the truth.
+        # A stale status is still returned, but not with a 200, so that nobody mistakes it for the current one.
         if complaint := state.complaint or ("the node's loop has not reported its status in time" if is_old else ""):
             return JSONResponse({**body, "error": complaint}, HTTPStatus.SERVICE_UNAVAILABLE)
         return JSONResponse(body)

@@ -1,7 +1,7 @@
-"""Events a second in the whole cluster over the last hour, kept in the HTTP process from the counts that nodes tell.
+"""The cluster's events per second over the last hour, computed in the HTTP process from the nodes' reported counts.
 
-What a node has counted between two reports is spread evenly over the time between them, so a report that comes late
-makes neither a dip nor a peak.
+The events between two reports of a node are spread evenly over that interval, so a late report causes neither a dip
+nor a peak.
 """
 
 from collections.abc import Mapping, Sequence
@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 STEP_S = 5
 STEP_US = STEP_S * 1_000_000
 STEPS = 3600 // STEP_S
-SETTLED_US = 1_500_000  # a step is shown when all nodes have had the time to report on its end
+SETTLED_US = 1_500_000  # a step is shown once all nodes have had time to report on its end
 
 
 class Throughput:
@@ -18,11 +18,11 @@ class Throughput:
     def __init__(self) -> None:
         self._counts: dict[str, Sequence[int]] = {}  # by node: events, and when
         self._events: dict[int, float] = {}  # by step
-        self._first_step: int | None = None  # that was seen from its beginning
+        self._first_step: int | None = None  # the first one that was observed from its beginning
         self._now_us = 0
 
     def take(self, counts: Mapping[str, Sequence[int]]) -> None:
-        """Take in how many events each node has committed as a leader since its start, and when it said so."""
+        """Record how many events each node has committed as a leader since its start, and when it reported that."""
         for node, (count, at_us) in counts.items():
             self._now_us = max(self._now_us, at_us)
             before, before_us = self._counts.get(node, (count, at_us))
@@ -35,7 +35,7 @@ class Throughput:
         self._events = {step: events for step, events in self._events.items() if step >= oldest}
 
     def rates(self) -> list[float]:
-        """Return events a second of each step, the newest last."""
+        """Return the events per second of each step, the newest last."""
         first = self._end if self._first_step is None else max(self._first_step, self._end - STEPS)
         return [round(self._events.get(step, 0) / STEP_S, 1) for step in range(first, self._end)]
 

@@ -70,7 +70,7 @@ def attention(
 
 
 def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
-    """Return a note for a cluster of several nodes that is well although it can spare none of them."""
+    """Return a note for a cluster of several nodes that is healthy although it cannot afford to lose one."""
     if replicas == 1 < len(nodes):
         return ["`replicas` is 1: a node that stops makes its partitions unavailable, and a lost disk loses them"]
     return []
@@ -153,7 +153,7 @@ def _not_up(row: NodeStatus, *, places_replicas: bool) -> str:
 
 
 def _unheard(nodes: Nodes) -> Iterator[str]:
-    """Yield the network faults between nodes that are up: without a third one they could elect no leader."""
+    """Yield the network faults between nodes that are up: if a third node failed, they could not elect a leader."""
     up = {node_id: row for node_id, row in nodes.items() if row["state"] == "up"}
     for row in up.values():
         if names := [_name(up[other]) for other in row["unheard"] or () if other in up]:
@@ -181,7 +181,7 @@ class DomainRisks(NamedTuple):
 
 
 def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus]) -> DomainRisks:
-    """Return the domains that hold a majority of a partition's voters, by the outermost label that nodes have."""
+    """Return the failure domains that hold a majority of a partition's voters, by the outermost label in use."""
     nodes = cluster_map.nodes.values()
     label = next((each for each in cluster_map.settings.spread if any(each in node.labels for node in nodes)), None)
     risks = DomainRisks([], [])
@@ -212,7 +212,7 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
 def _obstacle(cluster_map: ClusterMap, partition: int) -> str:
     """Return why a partition is not spread although there are enough domains, "" if nothing prevents it.
 
-    Older leaders do not spread partition 0. An attention line would stop the very upgrade that ends this.
+    Older leaders do not spread partition 0. An attention line would block the upgrade that fixes this.
     """
     if cluster_map.level < feature_levels.PLACES or (
         partition == CONTROL and cluster_map.possible_level() < feature_levels.V0_3

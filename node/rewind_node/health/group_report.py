@@ -1,4 +1,4 @@
-"""Consumer groups in the node's metrics and status: how far they lag, what they have parked, what nobody consumes."""
+"""Consumer groups in the node's metrics and status: lag, parked (dead-lettered) events, and unassigned partitions."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from rewind_node.connections.peers import PeerReport
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
 
-REPORTED_MAX = 4096  # rows in a report, all groups of forty full partitions: with the longest names a fifth of a header
+REPORTED_MAX = 4096  # rows per report: all groups of forty full partitions, at most a fifth of a header
 
 
 def measure_groups(state: State) -> None:

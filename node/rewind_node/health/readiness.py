@@ -1,4 +1,4 @@
-"""Readiness of this node, as `/readyz` answers it.
+"""Readiness of this node, as reported by `/readyz`.
 
 A node is ready when it holds every replica that it is meant to have or to take over, and the leaders have confirmed
 that these have caught up. Orchestrators stop the next node on this signal. It therefore never rests on the absence of
@@ -43,10 +43,10 @@ def confirmation_lifetime_us(state: State) -> int:
 
 
 def renew_without_quorum(state: State) -> None:
-    """Keep the confirmations of partitions whose other voters are down: nothing is committed there to fall behind on.
+    """Renew the confirmations of partitions that have lost their quorum, where this node cannot fall behind.
 
-    A majority of the nodes must agree that those voters are down, because otherwise this node may be the one that is
-    cut off. Of two nodes neither needs that: each partition has one voter, so none goes on without its replica here.
+    A majority of the nodes must agree that the other voters are down, because otherwise this node could be the isolated
+    one. A cluster of two is exempt: each partition has one voter, so none can advance without its replica here.
     """
     heard = state.peers.current_reports(state.now_us)
     if state.map is None or len(heard) + 1 < majority(len(state.map.nodes)) < len(state.map.nodes):
@@ -80,7 +80,7 @@ def _replica_reasons(state: State) -> list[str]:
 
 
 def _assigned(state: State) -> list[int]:
-    """Return the partitions that count on this node's replica: those where it is placed and is to stay."""
+    """Return the partitions that depend on this node's replica: it is in their current and their target placement."""
     cluster_map, me = state.map, state.me.id
     assert cluster_map is not None
     data = [
@@ -100,7 +100,7 @@ def _has_caught_up(state: State, partition: int) -> bool:
 
 
 def _takeover_reasons(state: State) -> list[str]:
-    """Return what this node has yet to take over: from a node of its name, or one whose successor it is."""
+    """Return the partitions still to take over from a node with the same name, or from one that this node replaces."""
     cluster_map, me = state.map, state.me
     assert cluster_map is not None
     if cluster_map.state(me.id) is NodeState.LEAVING:

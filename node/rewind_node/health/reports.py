@@ -1,4 +1,4 @@
-"""Reports between nodes: what this node says about itself, and what it keeps of the others' reports.
+"""Status reports between nodes: building and sending this node's, and recording those of the others.
 
 A report is sent every second, and at once when something changes that the others' health depends on.
 """
@@ -19,8 +19,8 @@ from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard
 from rewind_node.state import State
 from rewind_node.trackers.in_sync import inferred
 
-WARNINGS_MAX = 10  # of one topic, and
-WARNING_LENGTH_MAX = 500  # characters of one line: they are sent to every node each second
+WARNINGS_MAX = 10  # per topic, and
+WARNING_LENGTH_MAX = 500  # characters per line, because warnings are sent to every node each second
 
 
 def report(state: State) -> PeerStatus:
@@ -102,7 +102,7 @@ class Reporter:
         self._report()
 
     def send_if_changed(self) -> None:
-        """Send a report now if the last one is out of date in something that others wait for."""
+        """Send a report now if something that other nodes wait for has changed since the last one."""
         if self._summarize() != self._summary or (not self._was_ready and not reasons_not_ready(self._state)):
             self._report()
 
@@ -126,7 +126,7 @@ class Reporter:
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:
     """Replace the warnings of one topic, and log the changes.
 
-    A node's warnings about itself: each goes to the status of all nodes, to the log once, and into a gauge.
+    Each warning appears in the status of all nodes, is logged once, and is counted in a gauge.
     """
     # A line may quote a file or a path, which can hold a misplaced secret or bytes that are not UTF-8.
     shown = (without_secrets(line).encode(errors="replace").decode() for line in lines[:WARNINGS_MAX])

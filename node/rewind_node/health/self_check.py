@@ -1,4 +1,4 @@
-"""The periodic self-check: whether this node could restart with the files that it has, and when its certificate ends.
+"""The periodic self-check: whether this node could restart with its current files, and when its certificate expires.
 
 A running node needs none of its files again, so a mistake in them would otherwise show in the middle of a rolling
 restart. The check repeats what a start does with configuration, key and certificate, and verifies that the data
@@ -55,7 +55,7 @@ class SelfCheck:
         self._key_file = key_file
         self._config = config
         self._store_files = {name: _identity(options.data_dir / SHARD / name) for name in STORE_FILES}
-        # What a supervisor starts. The modules are not checked: another version, installed over this one, has others.
+        # The files that a supervisor runs. Modules are not checked, because an in-place upgrade changes them.
         self._program = [path for path in map(Path, (sys.executable, *sys.argv[:1])) if _identity(path) is not None]
         self._certificate = _watch_certificate(options)
         # These two are used only while the configuration names other files than those in use.
@@ -77,7 +77,7 @@ class SelfCheck:
             return
         state = self._state
         self._certificate.poll()
-        validity = self._certificate.value  # HTTP goes on with the last usable files, too
+        validity = self._certificate.value  # HTTP also keeps using the last usable files
         if validity is not None:
             file = str(self._options.http_cert)
             state.keyring.certificate_expires_s = state.metrics.certificate_expiry["http"] = validity.not_after_s

@@ -1,6 +1,6 @@
-"""What is under way in the cluster, and why it does not advance where it does not: `work` in the status.
+"""Operations in progress, and why any of them is blocked: `work` in the status.
 
-A leader's last report tells how much of a copy is there; all else follows from the map and from who answers.
+The progress of a replica's catch-up comes from its leader's last report; the rest from the map and node liveness.
 """
 
 from collections import defaultdict
@@ -25,7 +25,7 @@ Copied = Callable[[int, str], int]  # percent of a partition's log that a node h
 
 @dataclass(slots=True)
 class Work:
-    """Lines for `rewind status`, and in short what each node, by ID, and each partition is busy with."""
+    """Lines for `rewind status`, and a short description of the work of each node (by ID) and each partition."""
 
     lines: list[str] = field(default_factory=list)
     nodes: dict[str, str] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Work:
 
 
 def work_of(situation: Situation, copied: Copied) -> Work:
-    """Return what is under way."""
+    """Return the operations in progress."""
     cluster_map = situation.map
     if cluster_map.level < feature_levels.PLACES:
         return Work(_upgrade(cluster_map))
@@ -83,14 +83,14 @@ def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
 
 
 def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
-    """Return whether another node holds this one's name: one that stays where this one leaves, or a later one."""
+    """Return whether a node's name now belongs to another: one that stays while this one leaves, or a later one."""
     namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]  # in the order of joining
     staying = [other for other in namesakes if cluster_map.state(other.id) is not NodeState.LEAVING]
     return (staying or namesakes)[-1].id != node.id
 
 
 def told_names(cluster_map: ClusterMap) -> dict[str, str]:
-    """Return how nodes are called, by ID: of two of one name, as after the loss of a disk, one is the former."""
+    """Return display names by node ID. If two nodes share a name, as after a disk loss, one is "the former"."""
     return {
         node.id: f"the former {node.name}" if is_former(cluster_map, node) else node.name
         for node in cluster_map.nodes.values()
@@ -102,7 +102,7 @@ def _plural(text: str) -> str:
 
 
 class _Teller:
-    """Puts the work into words."""
+    """Describes the operations in progress."""
 
     def __init__(self, layout: Layout, copied: Copied) -> None:
         self._layout = layout
@@ -115,7 +115,7 @@ class _Teller:
         self._work = Work()
 
     def tell(self) -> Work:
-        """Return all."""
+        """Return the complete description."""
         for partition in self._layout.moving:
             self._work.partitions[partition] = self._moving(partition)
         self._work.partitions |= {partition: f"waits: {why}" for partition, why in self._waits.items()}
@@ -140,7 +140,7 @@ class _Teller:
         return f"will leave {listed(gone)}" if gone else f"will be led by {self._names[new[0]]}"
 
     def _leaving(self, node: str) -> set[int]:
-        """Tell of a node that leaves, and return the partitions that are told of with it."""
+        """Describe a node's decommissioning, and return the partitions that its line mentions."""
         left = [
             partition
             for partition in self._map.partitions
@@ -149,7 +149,7 @@ class _Teller:
         copied = [partition for partition in left if partition in self._copies]
         since = self._map.since(node)
         assert since is not None
-        had = max(since.partitions, len(left))  # it may have been given more that was on its way
+        had = max(since.partitions, len(left))  # it can have received more from moves that were in progress
         self._work.nodes[node] = f"{had - len(left)} of {had} moved"
         parts = [f"{had - len(left)} of {had} partitions moved"]
         parts += [self._copy(partition) for partition in copied]
@@ -164,7 +164,7 @@ class _Teller:
         return f"partition {partition} at {percent} %" + (f" ({shown_bytes(pace)}/s, {time})" if time else "")
 
     def _time(self, partitions: list[int]) -> str:
-        """Return about how long it takes to copy what is missing of partitions, "" where nobody knows."""
+        """Return the estimated time to copy the rest of these partitions, "" if it is unknown."""
         pace = self._layout.situation.pace
         if not pace or not self._waits.keys().isdisjoint(partitions):
             return ""
@@ -175,7 +175,7 @@ class _Teller:
         return shown_transfer_time(missing, pace)
 
     def _filling(self, told: set[int]) -> None:
-        """Tell of the nodes that get replicas: in a line of its own where that is for no node that leaves."""
+        """Describe the nodes that receive replicas, in separate lines for copies that no earlier line has mentioned."""
         comers: dict[str, list[int]] = defaultdict(list)
         for partition, nodes in self._copies.items():
             for node in nodes:
@@ -187,7 +187,7 @@ class _Teller:
                 self._work.lines.append(f"{self._names[node]} gets replicas: {', '.join(others)}")
 
     def _others(self) -> None:
-        """Tell of partitions that wait, or change without a copy: those with the same to tell in one line."""
+        """Describe partitions that are blocked, or change without a copy. Those with the same text share a line."""
         alike: dict[str, list[int]] = defaultdict(list)
         for partition, text in self._work.partitions.items():
             if partition not in self._copies or partition in self._waits:
@@ -196,13 +196,13 @@ class _Teller:
             self._work.lines.append(f"{partition_list(partitions)} {text if len(partitions) == 1 else _plural(text)}")
 
     def _cuts(self) -> None:
-        """Tell of nodes that do not hear each other: no partition is left to voters that could elect nobody."""
+        """Describe network partitions, which block moves that would leave voters unable to elect a leader."""
         known = [pair for pair in self._layout.situation.cuts if set(pair) <= self._names.keys()]
         if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):
             self._work.lines.append(f"that may wait for the network: no connection between {', or '.join(pairs)}")
 
     def _balancing(self) -> str:
-        """Tell that replicas are being spread evenly, and for whom that waits."""
+        """Describe the rebalancing, and the nodes that it waits for."""
         layout = self._layout
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
         waits = ""

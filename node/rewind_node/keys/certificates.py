@@ -1,7 +1,6 @@
-"""The certificate of a node's HTTP, read again when its files change: a renewal needs no restart and no signal.
+"""The HTTP certificate, reloaded when its files change, so that a renewal needs no restart and no signal.
 
-Files that cannot be used leave the last good ones in force. A renewal writes two files, and between them they do not
-match.
+If the files are unusable, the last good ones stay in use, because a renewal writes two files, which briefly mismatch.
 """
 
 import base64
@@ -32,7 +31,7 @@ class Validity(NamedTuple):
 
 
 def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
-    """Return what serves TLS with these files, or raise `UsageError`."""
+    """Return a TLS server context for these files, or raise `UsageError`."""
 
     def refuse_password() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
         raise UsageError(f"--http-key: {key} wants a password; take it off: openssl pkey -in FILE -out NEW")
@@ -57,7 +56,7 @@ def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
 
 
 class Certificate:
-    """The newest usable state of two files. `log` takes a line for the node's log."""
+    """The last usable version of a certificate and its key. `log` writes a line to the node's log."""
 
     def __init__(self, certificate: str, key: str, log: Callable[..., None]) -> None:
         self._files = (certificate, key)
@@ -67,7 +66,7 @@ class Certificate:
         self.current()
 
     def current(self) -> ssl.SSLContext | None:
-        """Return what serves the next connection, None if the files have never been usable."""
+        """Return the TLS context for the next connection, None if the files have never been usable."""
         stamps = [file_stamp(Path(path)) for path in self._files]
         if stamps != self._stamps:
             self._stamps = stamps

@@ -96,7 +96,7 @@ def add(path: Path) -> str:
 
 
 def swap(path: Path) -> str:
-    """Exchange the two secrets, and return the next step. A second swap takes the first one back."""
+    """Exchange the two secrets, and return the next step. A second swap undoes the first."""
     file = _in_rotation(path)
     _replace(path, _text(file.keys[::-1], file.new, file.revision + 1))
     first = _name(file.keys[1])
@@ -123,7 +123,7 @@ def drop(path: Path) -> str:
 
 
 def cancel(path: Path) -> str:
-    """Give up a rotation by deleting the new secret, and return the next step."""
+    """Abort a rotation by deleting the new secret, and return the next step."""
     file = _in_rotation(path)
     if not file.new:
         raise UsageError(f"{path} does not record which secret is new; --drop deletes the second one")

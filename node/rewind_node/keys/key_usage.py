@@ -1,4 +1,4 @@
-"""Which keys and clients each node has seen since it started: what nodes tell each other in `PeerAccess`."""
+"""Key usage: the keys and clients that each node has seen since its start. Nodes exchange this in `PeerAccess`."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ class Sighting(msgspec.Struct, array_like=True):
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):
-    """One node's word. `index`: of the last record about users that it has applied. Keys are public ones."""
+    """One node's report. `index`: of the last user record that it has applied. All keys are public keys."""
 
     index: int
     listening: str
@@ -50,7 +50,7 @@ class Heard(NamedTuple):
 
 
 class KeyUsage:
-    """What this node has seen, and `heard` of the others, by node ID."""
+    """The key usage on this node, and in `heard` the other nodes' reports, by node ID."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, Sighting] = {}
@@ -58,7 +58,7 @@ class KeyUsage:
         self.heard: dict[str, Heard] = {}
 
     def saw(self, client: Client, keyring: Keyring, wall_us: int) -> str:
-        """Note that a client is there, and return its key, "" if it has none that would let it in."""
+        """Record a connected client, and return its key, or "" if it has no key of a known user."""
         key = client.caller.key or (client.file.key if client.file else "")
         if keyring.user_of(key) is None:
             return ""
@@ -66,7 +66,7 @@ class KeyUsage:
         return key
 
     def count(self, clients: Iterable[Client], keyring: Keyring, wall_us: int) -> AccessReport:
-        """Look at who is connected, and return this node's report."""
+        """Count the connected clients, and return this node's report."""
         keys = {client: self.saw(client, keyring, wall_us) for client in clients}
         connections = Counter(keys.values())
         self._by_key = {key: each for key, each in self._by_key.items() if keyring.user_of(key)}
@@ -90,14 +90,14 @@ class KeyUsage:
         return self.own
 
     def hear(self, node_id: str, nonce: bytes, packed: bytes) -> None:
-        """Take in another node's report, or raise `ProtocolError`."""
+        """Record another node's report, or raise `ProtocolError`."""
         try:
             self.heard[node_id] = Heard(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ProtocolError(f"a report about keys cannot be read: {error}") from error
 
     def of(self, key: str) -> list[Sighting]:
-        """Return what any node has seen of a key, the latest first."""
+        """Return the last use of a key on each node, the latest first."""
         seen = (each.sightings[key] for each in self._reports() if key in each.sightings)
         return sorted(seen, key=lambda each: -each.seen_s)
 

@@ -1,13 +1,13 @@
-"""A node's keys, and what follows from them: which of its ports are locked, who is let in, how others are dialled.
+"""A node's keyring, which decides which ports are encrypted, which clients are admitted, and how peers are dialled.
 
-| the node has | clients' port | peers' port | it dials |
+| the node has | client port | peer port | it dials |
 |---|---|---|---|
 | no key | open | open | plain |
-| a key and `insecure` | open | open; locked once the cluster is secure | both ways; then encrypted only |
-| a key | locked | locked | the same; encrypted only if it has never been insecure |
+| a key and `insecure` | open | open; encrypted once the cluster is secure | both ways; then encrypted only |
+| a key | encrypted | encrypted | the same; encrypted only if it has never been insecure |
 
-How far the cluster has come is noted in the store, for ports are bound before the map is read. So nobody on the line
-can talk a node into dialling plain by keeping the map from it.
+The cluster's security stage is persisted in the store, because ports are bound before the map is read. An attacker on
+the network therefore cannot downgrade a node to plain connections by withholding the map.
 """
 
 from collections.abc import Sequence
@@ -25,10 +25,10 @@ KEY_HOLDER = User(ADMINISTRATOR, (), (EVERYTHING,))
 
 
 class Stage(Enum):
-    """What a node knows of its cluster's way to being secure."""
+    """How far the cluster has been secured, as far as this node knows."""
 
     OPEN = b""
-    BORN_LOCKED = b"locked"  # this node has begun with a key alone, and the map has said nothing yet
+    BORN_LOCKED = b"locked"  # first started with a key and without `insecure`; the map has not confirmed it yet
     SECURE = b"secure"
 
 
@@ -37,13 +37,13 @@ class Keyring:
 
     def __init__(self, keys: Sequence[ClusterKey] = (), *, insecure: bool = False, stage: Stage = Stage.OPEN) -> None:
         self.keys = tuple(keys)
-        self.listening = keys[0] if keys else None  # until the node ends: a port's key cannot be changed
+        self.listening = keys[0] if keys else None  # fixed until the node exits: a port's key cannot be changed
         self.stage = stage
         self.locks_clients = bool(keys) and not insecure
         self.locks_peers = self.locks_clients or (bool(keys) and stage is Stage.SECURE)
         self.access: Access | None = None
-        self.access_is_current = False  # else a key that it lacks may be one that this node has not read of yet
-        self.rebuffs: dict[str, HandshakeFailure] = {}  # why other nodes' addresses do not let this one in
+        self.access_is_current = False  # if False, an unknown key can be in a record that is not applied yet
+        self.rebuffs: dict[str, HandshakeFailure] = {}  # handshake failures, by peer address
         self.file_trouble = ""
         self.new = ""  # these two as in `KeyFileContents`
         self.revision = 0
@@ -61,14 +61,14 @@ class Keyring:
         return keyring
 
     def note(self, store: Store, stage: Stage) -> None:
-        """Go on at another stage, also after a restart."""
+        """Change the stage, and persist it."""
         if stage is not self.stage:
             self.stage = stage
             store.put_node_value(STAGE_KEY, stage.value)
 
     @property
     def known(self) -> tuple[ClusterKey, ...]:
-        """The keys that hold: the file's, and the one that locks this node's ports even if the file has lost it."""
+        """The valid keys: those in the file, and the one that encrypts this node's ports even if the file lacks it."""
         if self.listening is None or self.listening in self.keys or not self.locks_peers:
             return self.keys
         return (*self.keys, self.listening)
@@ -86,7 +86,7 @@ class Keyring:
         return [*encrypted, None] if self.locks_peers else [None, *encrypted]
 
     def user_of(self, key: str) -> User | None:
-        """Return whose a client's public key is, None if it is nobody's."""
+        """Return the user that a client's public key belongs to, None if it is unknown."""
         if any(key == known.administrator.public for known in self.known):
             return KEY_HOLDER
         return self.access.by_key.get(key) if self.access else None

@@ -1,8 +1,7 @@
-"""`rewind-node demo`: take events in, kill a leader on the way, read everything back, and count what is missing.
+"""`rewind-node demo`: import events, kill a leader meanwhile, read everything back, and count what is missing.
 
-Nothing here is staged: three `rewind-node run` processes with fsync on, the ordinary `rewind` command importing over
-loopback, a `kill -9` of the node that leads most partitions, and at the end a comparison of what went in with what is
-there.
+Nothing is simulated: three `rewind-node run` processes with fsync on, the ordinary `rewind import` over loopback, a
+`kill -9` of the node that leads the most partitions, and finally a comparison of the input with the export.
 """
 
 import json
@@ -33,20 +32,20 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 NODES = 3
 PARTITIONS = 4
-PORT_BASES = range(10_000, 30_000, 10)  # below the ports that the kernel hands out by itself
-IMPORT_SECONDS = 5.0  # what the import is slowed down to, so that a leader can be killed in the middle of it
-RATE_MAX = 20_000  # events a second; a file so large needs no slowing down
-SILENCE_MAX_S = 60.0  # an import that reports nothing for so long hangs
+PORT_BASES = range(10_000, 30_000, 10)  # below the kernel's ephemeral ports
+IMPORT_SECONDS = 5.0  # the import is throttled to this duration, so that a leader can be killed in the middle of it
+RATE_MAX = 20_000  # events per second; a file that would need this rate is not throttled
+SILENCE_MAX_S = 60.0  # an import that reports nothing for this long counts as hung
 TICK_S = 0.1
 CLIENT = (sys.executable, "-P", "-m", "rewind")
 
 
 class DemoError(NodeExit):
-    """The demo could not be carried through. It is *not* a loss of events."""
+    """The demo could not be completed. This does *not* mean that events were lost."""
 
 
 def run_demo(file: Path | None, *, node: tuple[str, ...] = PROGRAM, client: tuple[str, ...] = CLIENT) -> int:
-    """Return 0 if nothing was lost and nothing happened twice, else 1. `node` and `client` are the programs to run."""
+    """Return 0 if no event was lost, duplicated or reordered, else 1. `node` and `client` are the programs to run."""
     console = Console(highlight=False)
     with ended_like_by_ctrl_c(), TemporaryDirectory(prefix="rewind-demo-") as temporary:
         directory = Path(temporary)
@@ -91,7 +90,7 @@ def _is_free(port: int) -> bool:
 
 
 class Client:
-    """The `rewind` command as a process of its own, against this cluster."""
+    """Runs the `rewind` command as a subprocess against this cluster."""
 
     def __init__(self, cluster: LocalCluster, program: tuple[str, ...], log_file: Path) -> None:
         self._words = [*program, "--servers", cluster.servers, "--credentials=", "--json"]
@@ -99,7 +98,7 @@ class Client:
 
     @contextmanager
     def running(self, *arguments: str) -> Iterator[IO[bytes]]:
-        """Yield what the command prints. Raises `DemoError` if it fails; it never outlives the block."""
+        """Yield the command's output. Raises `DemoError` if it fails; it never outlives the block."""
         with (
             self._log_file.open("w+b") as log,
             subprocess.Popen(  # noqa: S603 - our own interpreter and module
@@ -125,7 +124,7 @@ class Client:
 
 
 def _import(command: Client, file: Path, total: int, loss: LeaderLoss, console: Console) -> dict[str, Any]:
-    """Import the file, let `loss` strike on the way, and return the import's summary."""
+    """Import the file, let `loss` kill a leader meanwhile, and return the import's summary."""
     arguments = ["import", str(file)]
     if (rate := max(1, round(total / IMPORT_SECONDS))) < RATE_MAX:
         arguments += ["--rate", str(rate)]
@@ -194,7 +193,7 @@ def _export(command: Client, console: Console) -> Histories:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a demo went. `summary` is the import's; `killed` is None if the import was over too soon."""
+    """The result of a demo. `summary` is the import's; `killed` is None if the import finished too soon."""
 
     summary: dict[str, Any]
     killed: str | None

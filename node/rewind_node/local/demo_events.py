@@ -1,4 +1,4 @@
-"""Believable events for the demo: bank accounts and orders of a small bookshop, interleaved as life interleaves them.
+"""Realistic events for the demo: interleaved bank accounts and orders of a small bookshop.
 
 The same seed gives the same events. Times are part of the events, in order over all streams.
 """

@@ -1,8 +1,7 @@
-"""What went in against what came out: the histories of streams, from JSON lines of `rewind import` and `rewind export`.
+"""Comparison of stream histories, from the JSON lines that `rewind import` reads and `rewind export` writes.
 
-An event is its type and its data, in the order of its stream; a 16-byte digest stands for it, so that millions fit
-into memory. An event that is missing is lost; one that is there more often than it went in is duplicated, wherever it
-stands.
+Each event is reduced to a 16-byte digest of its type and data, so that millions fit into memory. An event counts as
+lost if it is missing from its stream, and as duplicated if it occurs there more often than in the input.
 """
 
 import json
@@ -22,7 +21,7 @@ LINE_BYTES_MAX = 16 << 20  # as for `rewind import`: the largest data, escaped, 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """What differs between two sets of histories, in events and in streams."""
+    """The differences between two sets of histories, counted in events and in streams."""
 
     lost: int
     duplicated: int
@@ -35,14 +34,14 @@ class Comparison:
 
 
 class Histories:
-    """Each stream's events as a run of digests."""
+    """Each stream's events as a sequence of digests."""
 
     def __init__(self) -> None:
         self._digests: dict[str, bytearray] = {}
 
     @classmethod
     def of_file(cls, path: Path) -> Self:
-        """Return what a file of JSON lines holds. Raises `UsageError` for a line that is no event."""
+        """Read a file of JSON lines. Raises `UsageError` for a line that is not an event."""
         histories = cls()
         try:
             with path.open("rb") as file:
@@ -56,7 +55,7 @@ class Histories:
         return histories
 
     def add_lines(self, lines: Iterable[bytes]) -> None:
-        """Add one event per JSON line, empty lines left out. Raises `ValueError` for a line that is no event."""
+        """Add one event per JSON line, skipping empty lines. Raises `ValueError` for a line that is not an event."""
         for number, line in enumerate(lines, 1):
             if len(line) > LINE_BYTES_MAX:
                 raise ValueError(f"line {number} is longer than {LINE_BYTES_MAX >> 20} MiB, and no event is")
@@ -92,7 +91,7 @@ class Histories:
         return sum(map(len, self._digests.values())) // DIGEST_BYTES
 
     def compare(self, actual: "Histories") -> Comparison:
-        """Return how `actual` differs from these, the histories that went in."""
+        """Return how `actual` differs from these expected histories."""
         lost = duplicated = out_of_order = 0
         for stream in self.names | actual.names:
             ours, theirs = self.of(stream), actual.of(stream)

@@ -1,8 +1,7 @@
-"""`rewind-node dev`: a local cluster in the foreground, to try things out on, and to kill nodes of.
+"""`rewind-node dev`: a local cluster in the foreground, for experiments, including killing nodes.
 
-A node that a signal killed is started again after a second, as a machine's supervisor would. A node that ended by
-itself had a reason, so it is reported and stays down. Ctrl-C stops everything; nothing is left but a given data
-directory.
+A node that was killed by a signal is restarted after a second, as a supervisor would do. A node that exited by itself
+is reported and stays down. Ctrl-C stops everything, and keeps the data only if a data directory was given.
 """
 
 import shlex
@@ -26,12 +25,12 @@ from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeEndedEr
 RESTART_DELAY_S = 1.0
 WATCH_INTERVAL_S = 0.1
 DEFAULT_PORT = 7070
-SERVERS_SHOWN_MAX = 3  # a client learns of the others
+SERVERS_SHOWN_MAX = 3  # a client discovers the others
 
 
 def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> int:
-    """Run until Ctrl-C, SIGTERM, or until every node has ended by itself; return the exit code."""
-    # What it says is a log as well: its nodes live on, and are started again, whether or not anybody reads it.
+    """Run until Ctrl-C, SIGTERM, or until every node has exited by itself; return the exit code."""
+    # The output is treated as a log: nodes must keep running and be restarted even if nobody reads it.
     with stream_to(sys.stdout, 1) as output, ended_like_by_ctrl_c(), _directory(data_dir) as directory:
         console = Console(file=output, highlight=False, emoji=False)
         try:
@@ -88,7 +87,7 @@ def _introduce(cluster: LocalCluster, directory: Path, console: Console) -> None
 
 
 def client_command() -> str:
-    """Return what a shell in this directory must be told to run the `rewind` that was installed with this program."""
+    """Return the shell command, in this directory, for the `rewind` that was installed with this program."""
     installed = Path(sys.executable).with_name("rewind")
     found = shutil.which("rewind")
     if not installed.exists() or (found and installed.samefile(found)):
@@ -99,17 +98,17 @@ def client_command() -> str:
 
 
 class Watch:
-    """Sees to it that killed nodes come back. `run` ends when no node is left."""
+    """A supervisor that restarts killed nodes. `run` returns when no node is left."""
 
     def __init__(self, cluster: LocalCluster, console: Console, restart_delay_s: float = RESTART_DELAY_S) -> None:
         self._cluster = cluster
         self._console = console
         self._restart_delay_s = restart_delay_s
-        self._restarts: dict[str, float] = {}  # when a killed node is due, by name, monotonic
-        self._ended: dict[str, int] = {}  # nodes that ended by themselves, with their exit codes
+        self._restarts: dict[str, float] = {}  # by name: the monotonic time at which a killed node is restarted
+        self._ended: dict[str, int] = {}  # nodes that exited by themselves, with their exit codes
 
     def run(self) -> int:
-        """Watch until all nodes have ended by themselves; return the exit code of the last."""
+        """Supervise until all nodes have exited by themselves; return the exit code of the last."""
         while len(self._ended) < len(self._cluster.nodes):
             for node in self._cluster.nodes:
                 self._look_after(node)

@@ -1,7 +1,7 @@
-"""The drama of the demo: a third into the import, the node that leads most partitions is killed with `kill -9`.
+"""The demo's failover: a third into the import, the node that leads the most partitions is killed with `kill -9`.
 
-Once others lead what it led, it is started again. The main thread calls `advance` and `tick`; each looks at the cluster
-for a moment and returns.
+It is restarted once its partitions have new leaders. The main thread calls `advance` and `tick`; each polls the cluster
+briefly and returns.
 """
 
 import time
@@ -18,11 +18,11 @@ TAKEOVER_TIMEOUT_S = 60.0
 
 
 class NoTakeoverError(NodeExit):
-    """Nobody took over what the killed node led."""
+    """The killed node's partitions did not get new leaders in time."""
 
 
 class LeaderLoss:
-    """Kills one leader of `cluster` when a third of `total` events is acknowledged. `say` takes lines for the user."""
+    """Kills one leader of `cluster` when a third of `total` events is acknowledged. `say` prints a line."""
 
     def __init__(self, cluster: LocalCluster, total: int, say: Callable[[str], None]) -> None:
         self._cluster = cluster
@@ -35,11 +35,11 @@ class LeaderLoss:
 
     @property
     def killed(self) -> str | None:
-        """The name of the node that was killed, None if it never came to that."""
+        """The name of the killed node, None if none was killed."""
         return self._victim.name if self._victim else None
 
     def advance(self, acknowledged: int) -> None:
-        """Look whether it is time, now that so many events are acknowledged."""
+        """Kill the leader once enough events are acknowledged; after that, `tick`."""
         if self._victim is None:
             if acknowledged >= self._strike_at:
                 self._strike(acknowledged)
@@ -47,7 +47,7 @@ class LeaderLoss:
         self.tick()
 
     def tick(self) -> None:
-        """Look whether others lead by now; if so, start the killed node again."""
+        """Restart the killed node if its partitions have new leaders."""
         if self._victim is None or self._replaced or time.monotonic() - self._looked_at < LOOK_INTERVAL_S:
             return
         self._looked_at = time.monotonic()
@@ -61,7 +61,7 @@ class LeaderLoss:
         self._say(f"  {heirs} took over; {self._victim.name} is started again.")
 
     def finish(self) -> None:
-        """See the drama to its end: somebody leads, and the killed node serves again."""
+        """Wait until the partitions have new leaders and the killed node is ready again."""
         if self._victim is None:
             return
         give_up = time.monotonic() + TAKEOVER_TIMEOUT_S
@@ -78,7 +78,7 @@ class LeaderLoss:
         leaders = leaders_of(status) if status else {}
         names = [leader for partition, leader in leaders.items() if leader is not None and partition != CONTROL]
         if not names:
-            return  # an election is under way; the next progress is soon enough
+            return  # an election is in progress; retry at the next progress report
         name = max(sorted(set(names)), key=names.count)
         victim = self._cluster.node(name)
         pid = victim.pid

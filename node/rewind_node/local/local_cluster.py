@@ -1,4 +1,4 @@
-"""A cluster of real nodes on this machine, for `dev`, `demo` and tests: each an own process with its own directory.
+"""A cluster of real nodes on this machine, for `dev`, `demo` and tests. Each has its own process and directory.
 
 Node i of 1, 2, 3, … is named `n<i>` and listens on 127.0.0.1 at `port_base + 100·(i-1)` for clients, the next port for
 peers, the one after for HTTP. The processes die with the one that started them, however it dies. Use it from the main
@@ -27,18 +27,18 @@ from rewind_node.local.parent_death import dying_with_this_process
 
 HOST = "127.0.0.1"
 PORTS_PER_NODE = 100
-READY_TIMEOUT_S = 60.0  # founding takes a second or two; a busy machine with one core may take far longer
+READY_TIMEOUT_S = 60.0  # bootstrap takes a second or two; a busy machine with one core can take far longer
 POLL_INTERVAL_S = 0.05
-STOP_PATIENCE_S = 10.0  # handing leaderships over takes well under a second
+STOP_PATIENCE_S = 10.0  # leadership transfer takes well under a second
 HTTP_TIMEOUT_S = 2.0
 LAST_WORDS_BYTES = 4096
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node")
 
-_http = build_opener(ProxyHandler({}))  # a proxy meant for the world would answer for our own nodes
+_http = build_opener(ProxyHandler({}))  # ignore the environment's proxy, which cannot reach local nodes
 
 
 class NodeEndedError(NodeExit):
-    """A node ended by itself; `code` is its exit code."""
+    """A node exited by itself; `code` is its exit code."""
 
     def __init__(self, name: str, code: int, last_words: str) -> None:
         super().__init__(f"node {name} ended with exit code {code}: {last_words or 'it said nothing'}")
@@ -60,27 +60,27 @@ class LocalNode:
 
     @property
     def address(self) -> str:
-        """Where clients reach it."""
+        """The client address."""
         return f"{HOST}:{self.port}"
 
     @property
     def peer_address(self) -> str:
-        """Where other nodes reach it."""
+        """The peer address."""
         return f"{HOST}:{self.port + 1}"
 
     @property
     def http_address(self) -> str:
-        """Where HTTP reaches it."""
+        """The HTTP address."""
         return f"{HOST}:{self.port + 2}"
 
     @property
     def log_file(self) -> Path:
-        """What it says while it runs."""
+        """The file that receives its output."""
         return self.directory.with_suffix(".log")
 
     @property
     def pid(self) -> int | None:
-        """Its process, None while there is none."""
+        """Its process ID, None while there is no process."""
         return self.process.pid if self.process else None
 
     def exit_code(self) -> int | None:
@@ -134,7 +134,7 @@ class LocalCluster:
                 self.start_node(node)
 
     def start_node(self, node: LocalNode) -> None:
-        """Start a node, or start it again after it ended."""
+        """Start or restart a node."""
         assert threading.current_thread() is threading.main_thread()
         assert node.process is None or node.exit_code() is not None
         node.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -147,17 +147,17 @@ class LocalCluster:
                 stdout=log,
                 stderr=log,
                 env=environment,
-                start_new_session=True,  # Ctrl-C in the terminal is for us, who then stop the nodes in good order
+                start_new_session=True,  # Ctrl-C reaches only this process, which stops the nodes gracefully
             )
 
     def kill(self, node: LocalNode) -> None:
-        """End a node as a power cut would: `kill -9`."""
+        """Kill a node with `kill -9`."""
         assert node.process is not None
         node.process.kill()
         node.process.wait()
 
     def stop_node(self, node: LocalNode) -> int:
-        """Stop a node with SIGTERM, kill it if it does not end in time, and return its exit code."""
+        """Stop a node with SIGTERM, kill it if it does not exit in time, and return its exit code."""
         assert node.process is not None
         node.process.terminate()
         try:
@@ -167,7 +167,7 @@ class LocalCluster:
             return node.process.wait()
 
     def stop(self) -> None:
-        """Stop all nodes with SIGTERM, and kill those that do not end in time."""
+        """Stop all nodes with SIGTERM, and kill those that do not exit in time."""
         running = [node.process for node in self.nodes if node.process]
         for process in running:
             process.terminate()
@@ -189,7 +189,7 @@ class LocalCluster:
         give_up = time.monotonic() + timeout_s
         for node in self.nodes:
             while (complaint := complaint_of(node)) is not None:
-                self._check_running()  # all of them: this one may be waiting for one that has ended
+                self._check_running()  # all of them, because this node can be waiting for one that has exited
                 if time.monotonic() > give_up:
                     raise NotReadyError(f"node {node.name} is not ready after {timeout_s:.0f} s: {complaint}")
                 time.sleep(POLL_INTERVAL_S)
@@ -211,7 +211,7 @@ class LocalCluster:
 
     @staticmethod
     def status_of(node: LocalNode) -> dict[str, Any] | None:
-        """Return what one node says of the cluster, None if it does not answer."""
+        """Return one node's status document, None if it does not respond."""
         try:
             with fetch(node, "/api/status") as response:
                 status: dict[str, Any] = json.load(response)
@@ -257,13 +257,13 @@ def complaint_of(node: LocalNode) -> str | None:
 
 
 def fetch(node: LocalNode, path: str) -> Any:
-    """Return what a node answers over HTTP, to be read and closed. Raises `OSError` or `HTTPException`."""
+    """Return a node's HTTP response, for the caller to read and close. Raises `OSError` or `HTTPException`."""
     return _http.open(f"http://{node.http_address}{path}", timeout=HTTP_TIMEOUT_S)
 
 
 @contextmanager
 def ended_like_by_ctrl_c() -> Iterator[None]:
-    """Within, SIGTERM and SIGHUP raise `KeyboardInterrupt` too, so that what was started is stopped and removed."""
+    """Make SIGTERM and SIGHUP raise `KeyboardInterrupt` within the block, so that cleanup code runs."""
     asked = (signal.SIGTERM, signal.SIGHUP)
     before = [signal.signal(number, signal.default_int_handler) for number in asked]
     try:

@@ -1,6 +1,6 @@
-// Events a second over time.
+// The chart of events per second.
 
-const SPANS_MIN = [2, 10, 30, 60]; // the chart is as wide as the shortest of these that holds what the node remembers
+const SPANS_MIN = [2, 10, 30, 60]; // the chart uses the shortest of these spans that covers the node's history
 const PLOT = {width: 1000, height: 100};
 
 // Returns the next round number from `value` up, with a round half.

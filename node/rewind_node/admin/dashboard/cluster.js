@@ -1,7 +1,7 @@
 // The cluster view: health, work in progress, nodes, consumer groups, partitions, settings and recent changes.
 
 const INTERVAL_MS = 2000, STATUS_PATIENCE_MS = 5000;
-const TIGHT = 0.85; // of a node's room, used
+const TIGHT = 0.85; // the used share of a node's disk space above which the bar warns
 const CERTIFICATE_WARNING_S = 30 * 86400;
 const NOTICES = { // headings, by field of the status
   attention: ["Needs attention", "Stop no node now. deploy/RUNBOOK.md explains each line."],
@@ -13,15 +13,15 @@ const nodeName = node => visible(node.former ? `former ${node.name}` : node.name
 const isAway = node => node.state === "down" || node.state === "unresponsive";
 const seen = {status: null, throughput: null, pointer: null};
 
-// A node that serves HTTP on its own machine alone names an address that is another one for everybody else. Through a
-// tunnel it may even be this page's.
+// A node that serves HTTP only on loopback has an address that means another machine to a remote browser. Through a
+// tunnel it can even be this page's own address.
 function isReached(node, nodes) {
   const address = node.http_address ?? "", isLocal = host => /^(127\.|\[::1\]|localhost$)/.test(host);
   return /^[\w.:\[\]-]+$/.test(address) && (isLocal(location.hostname) || !isLocal(address))
     && nodes.filter(other => other.http_address === address).length === 1;
 }
 
-// As `rewind node list` has it: whether the node is up, what is intended for it, and what it is busy with.
+// As in `rewind node list`: whether the node is up, its administrative state, and its work in progress.
 function stateText(node) {
   const leaves = node.duty === "leaving", isSpecial = node.duty && node.duty !== "active";
   const duty = leaves && node.work ? `leaving: ${node.work}` : node.duty;
@@ -47,7 +47,7 @@ const milliseconds = value => `${number(+value.toPrecision(2))} ms`;
 const pair = (name, value, className = "") =>
   element("p", "ends", element("span", "quiet", name), element("span", className, value));
 
-// The last minute.
+// A node's activity in the last minute.
 function activity({activity}) {
   if (!activity) return [];
   const refusals = Object.entries(activity.refusals).map(([reason, count]) => `${number(count)} ${reason}`);

@@ -1,6 +1,6 @@
-// An event's data, which may be anything: JSON, other text, or bytes.
+// Views of an event's data, which can be JSON, other text, or bytes.
 
-const INDENTED_MAX = 50_000; // characters of JSON; more would be more elements than a telephone lays out at once
+const INDENTED_MAX = 50_000; // characters of JSON; more would create more elements than a phone lays out quickly
 const DEPTH_MAX = 20, HEX_BYTES_MAX = 4096, HEX_LINE_BYTES = 16;
 const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
 
@@ -20,7 +20,7 @@ function isJson(text) {
   }
 }
 
-// JSON is indented token by token: to parse it and write it again would round large numbers, and reorder keys.
+// JSON is indented token by token, because parsing and serializing it would round large numbers and reorder keys.
 function textView(text) {
   if (text.length > INDENTED_MAX || !isJson(text)) return element("pre", "", visible(text));
   const view = element("pre", ""), tokens = text.match(JSON_TOKEN);

@@ -1,9 +1,9 @@
-// What both views are made of. The rule: whatever comes from the node gets into the page as text, never as markup.
+// Helpers for both views. Everything from the node enters the page as text, never as markup.
 "use strict";
 
 const UNKNOWN = "–";
 const BASE = location.origin + location.pathname.replace(/\/?$/, "/"); // a proxy may serve the page below a path
-const COMMANDING = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g; // unseen, or turns text around
+const COMMANDING = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g; // control and bidi characters
 
 const find = id => document.getElementById(id);
 const sum = values => values.reduce((all, value) => all + (value ?? 0), 0);
@@ -30,7 +30,7 @@ function element(name, className, ...children) {
 const link = (href, className, ...children) => Object.assign(element("a", className, ...children), {href});
 const button = (text, className, onclick) => Object.assign(element("button", className, text), {onclick});
 
-// Leaves alone what has not changed: somebody may be selecting it.
+// Replaces an element's children, but keeps unchanged ones, so that a text selection survives.
 function fill(id, children) {
   const parent = find(id), old = [...parent.children];
   children.forEach((child, index) => {
@@ -40,7 +40,7 @@ function fill(id, children) {
   for (const child of old.slice(children.length)) child.remove();
 }
 
-// Returns the node's answer with its `status`, and with an `error` where it is not what was asked for.
+// Returns the node's response with its HTTP `status`, and with an `error` if the request failed.
 async function get(path, patienceMs, headers = {}) {
   try {
     const response = await fetch(`${BASE}api/${path}`, {headers, signal: AbortSignal.timeout(patienceMs)});

@@ -1,8 +1,8 @@
-// The browser of streams and events. Where one is stands in the address, so that Back works and links can be sent.
+// The browser of streams and events. Its state is in the URL, so that Back works and links can be shared.
 
 const READ_PATIENCE_MS = 30_000;
-let token = ""; // kept nowhere else: behind a proxy, other pages share this one's storage
-let shown = {}; // by pane, what it was last asked to show; and the contexts that may be read
+let token = ""; // in memory only, because behind a proxy other pages share this one's storage
+let shown = {}; // the last query of each pane, and the readable contexts
 
 const queryOf = values => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
 const addressOf = place => `#events?${queryOf(place)}`;
@@ -19,7 +19,7 @@ async function read(path, query) {
   return answer;
 }
 
-// Fills a pane with what `load` returns, unless it shows that already, or is asked for something else meanwhile.
+// Fills a pane with the result of `load`, unless it already shows that query, or a newer one has superseded it.
 async function showPane(id, query, load) {
   const wanted = {query: `${queryOf(query)}`}, pane = find(id);
   if (shown[id]?.query === wanted.query) return;
@@ -32,7 +32,7 @@ async function showPane(id, query, load) {
   pane.scrollTop = 0;
 }
 
-// A button that gives its place, and that of what stands `before` it, to what `load` returns.
+// A button that replaces itself, and the elements `before` it, with the result of `load`.
 function more(text, load, ...before) {
   const place = element("div", "", ...before, button(text, "more", async ({target}) => {
     target.disabled = true;
@@ -79,7 +79,7 @@ function eventRow(event, query) {
     element("span", "quiet", number(event.version)),
     element("b", "", named(event.type)),
     element("code", "", preview(event)),
-    element("time", "quiet", new Date(event.time).toLocaleString("sv")))); // as ISO has it, in the reader's zone
+    element("time", "quiet", new Date(event.time).toLocaleString("sv")))); // ISO format, in the browser's time zone
   row.addEventListener("toggle", async () => row.append(...await eventView(query)), {once: true});
   row.open = event.version === Number(here().version);
   return row;
@@ -124,12 +124,12 @@ async function showBrowser() {
   fill("stream", [named(stream)]);
   showPane("streams", {context, prefix}, streamRows);
   showPane("events", {context, stream, version}, query => {
-    for (const id of ["length", "events"]) find(id).replaceChildren(); // not one stream's events under another's name
+    for (const id of ["length", "events"]) find(id).replaceChildren(); // never show events under another stream's name
     return eventRows(query);
   });
 }
 
-// Goes to a place, and reads a pane anew even if it is the same.
+// Navigates to a location, and reloads a pane even if its query is unchanged.
 function go(place, pane, how = "pushState") {
   history[how](null, "", addressOf(place));
   delete shown[pane];

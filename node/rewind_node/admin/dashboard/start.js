@@ -1,6 +1,6 @@
-// What the reader's hands do, and the start.
+// Event handlers and startup.
 
-const TYPING_MS = 250; // a search waits for so long a pause
+const TYPING_MS = 250; // the pause in typing after which a search starts
 let typing;
 
 function showView() {

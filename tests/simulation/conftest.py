@@ -94,7 +94,7 @@ class SmallWorld(World):
 
 
 class Bystander(Host):
-    """A host that is up without a node: it sends and takes in what a test wants."""
+    """A host that is up without a node: it sends and receives what a test wants."""
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, number, f"bystander-{number}", is_seed=False)
@@ -108,7 +108,7 @@ class Bystander(Host):
 
     @property
     def received(self) -> list[bytes]:
-        """What has arrived from those that dialled."""
+        """The messages received from diallers."""
         return [frames[0] for inbox in self.inboxes.values() for _, frames in inbox]
 
 

@@ -1,4 +1,4 @@
-"""Whole clusters in which as good as every append passes on a connection of its own, under seeded misfortune."""
+"""Whole clusters under seeded faults, in which nearly every append uses a bulk connection."""
 
 import pytest
 from simulator.flavours import draw_plan

@@ -127,7 +127,7 @@ SPOILS: list[Any] = []
 
 
 def breaks(kind: Kind) -> Callable[[Spoil], Spoil]:
-    """Take in a function that breaks a promise."""
+    """Register a function that breaks a promise."""
 
     def register(spoil: Spoil) -> Spoil:
         SPOILS.append(pytest.param(kind, spoil, id=spoil.__name__))
@@ -327,7 +327,7 @@ def test_a_replay_may_be_parked_again_after_its_event_was_discarded() -> None:
     assert not case.check()
 
 
-def test_a_replay_that_was_parked_again_must_be_told_whatever_was_discarded() -> None:
+def test_a_replay_that_was_parked_again_must_be_reported_whatever_was_discarded() -> None:
     case = parked_again(settle(USURPED, release=True))
 
     assert Kind.LOST_SETTLEMENT in case.check()

@@ -1,4 +1,4 @@
-"""What the checker is given: logs from stores and dumps, the final one among replicas, and histories in files."""
+"""The checker's input: logs from stores and dumps, the final log among replicas, and histories in files."""
 
 import json
 from dataclasses import replace
@@ -134,7 +134,7 @@ def test_a_store_s_damaged_entry_is_damage_of_its_log() -> None:
 
 
 def without_details(logs: list[StoredLog]) -> list[StoredLog]:
-    """Return logs as a dump would tell them."""
+    """Return logs as a dump shows them."""
     return [replace(log, entries=[_without_details(entry) for entry in log.entries]) for log in logs]
 
 
@@ -143,7 +143,7 @@ def _without_details(entry: StoredEntry) -> StoredEntry:
     return replace(entry, appends=tuple(parts))
 
 
-def test_a_dump_tells_the_same_log_without_what_it_leaves_out(tmp_path: Path) -> None:
+def test_a_dump_shows_the_same_log_without_what_it_leaves_out(tmp_path: Path) -> None:
     opened = DataDirectory.open(tmp_path)
     fill(opened.store)
     whole = log_of_store(opened.store, 1, "n1")

@@ -1,4 +1,4 @@
-"""The checker on what consumers were given: each broken promise by its kind, and all verdicts against a plain model."""
+"""The checker on consumers' deliveries: each broken promise by its kind, and all verdicts against a simple model."""
 
 from collections import Counter
 from random import Random
@@ -302,7 +302,7 @@ def test_a_log_without_types_judges_filters_by_what_it_knows() -> None:
 
 
 def bare(entry: StoredEntry) -> StoredEntry:
-    """Return an entry as a dump tells it."""
+    """Return an entry as a dump shows it."""
     parts = (part._replace(first_timestamp=0, digests=(), session=0, sequence=0, types=()) for part in entry.appends)
     return StoredEntry(entry.index, entry.term, entry.digest, entry.context, tuple(parts))
 

@@ -1,4 +1,4 @@
-"""What the simulator has found in the shipped code, each reduced to its story."""
+"""Regression tests for bugs that the simulator found, each reduced to its essential steps."""
 
 from typing import Any
 
@@ -44,7 +44,7 @@ def test_a_node_that_joins_while_partition_0_loses_its_leader_gets_its_learner(m
     assert members[late.node.state.control.raft.replica].node == late.node_id
 
 
-def test_a_damaged_replica_is_repaired_from_a_leader_that_is_not_of_the_founding(make_world: Any) -> None:
+def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_bootstrap(make_world: Any) -> None:
     world = make_world(nodes=5, memberships=True).found()
     for number in range(10):
         world.append(str(number))

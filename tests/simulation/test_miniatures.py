@@ -1,4 +1,4 @@
-"""Short runs of elastic clusters: their faults meet replicas that move, and the shipped controller copes with them."""
+"""Small elastic runs: their faults hit moving replicas, and the real controller copes with them."""
 
 from dataclasses import replace
 
@@ -40,7 +40,7 @@ def test_a_controller_that_lets_no_copy_wait_is_found_out(monkeypatch: pytest.Mo
     assert TOO_MANY_COPIES in {finding.kind for finding in findings}
 
 
-def test_miniatures_have_all_elastic_faults_and_half_of_them_old_nodes() -> None:
+def test_small_runs_have_all_elastic_faults_and_half_of_them_old_nodes() -> None:
     plans = [draw_plan(seed) for seed in range(FIRST_SEED, FIRST_SEED + 60)]
 
     assert {fault.kind for plan in plans for fault in plan.faults} >= {*ELASTIC_KINDS, *AMBUSHES, "upgrade"}
@@ -48,5 +48,5 @@ def test_miniatures_have_all_elastic_faults_and_half_of_them_old_nodes() -> None
 
 
 @pytest.mark.parametrize(("seed", "has_some"), [(crossfires.FIRST_SEED - 1, False), (crossfires.FIRST_SEED, True)])
-def test_only_later_miniatures_have_crossfires(seed: int, has_some: bool) -> None:
+def test_only_later_small_runs_have_faults_during_joint_consensus(seed: int, has_some: bool) -> None:
     assert any(fault.kind == crossfires.KIND for fault in draw_plan(seed).faults) == has_some

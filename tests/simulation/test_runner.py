@@ -1,4 +1,4 @@
-"""The runner: a seed takes one course anywhere, a campaign resumes, and what fails is found, shrunk and told."""
+"""The runner: seeds are deterministic, a campaign resumes, and failures are found, shrunk and reported."""
 
 import json
 import os
@@ -95,7 +95,7 @@ def test_two_jobs_come_to_the_same_as_one(tmp_path):
     assert results_of(results.read_text()) == results_of(serial.stdout)
 
 
-def test_a_seed_is_told_as_a_story_with_the_command_that_runs_it_again():
+def test_a_seed_is_reported_with_the_command_that_runs_it_again():
     told = simulate("--seed", "9")
 
     assert told.returncode == 0, told.stderr

@@ -1,4 +1,4 @@
-"""What the workload asks of a cluster: enough of everything, all the time, and recorded as it was."""
+"""The workload: it has enough of every operation throughout a run, and is recorded correctly."""
 
 from collections import Counter
 
@@ -20,13 +20,13 @@ GROUPS_SEED = 14  # cuts, and two groups, one of which an operator resets
 
 @pytest.fixture(scope="module")
 def outcome() -> Outcome:
-    """Return what a seed with cuts came to."""
+    """Return the outcome of a seed with cuts."""
     return run(draw_plan(CUTS_SEED))
 
 
 @pytest.fixture(scope="module")
 def of_groups() -> Outcome:
-    """Return what a seed with consumer groups came to."""
+    """Return the outcome of a seed with consumer groups."""
     return run(draw_plan(GROUPS_SEED))
 
 
@@ -206,7 +206,7 @@ def test_members_come_and_go_and_take_over_what_others_have_failed_at(of_groups)
     assert {each.attempt for each in handed} >= {1, 2, 3}
 
 
-def test_what_members_and_operators_tell_the_cluster_is_overheard(of_groups):
+def test_what_members_and_operators_send_is_recorded_from_the_wire(of_groups):
     said = of_groups.history.said
 
     assert {type(each.said).__name__ for each in said} == {"Claim", "Settle", "Reset", "Replay"}

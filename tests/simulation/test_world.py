@@ -33,7 +33,7 @@ def eventful(world: Any) -> str:
     return str(world.trace_hash())
 
 
-def test_a_cluster_is_founded_and_takes_appends(founded: Any) -> None:
+def test_a_cluster_bootstraps_and_takes_appends(founded: Any) -> None:
     results = [founded.append(stream).result for stream in ("a", "b", "a")]
 
     assert [result.version for result in results] == [1, 1, 2]
@@ -48,7 +48,7 @@ def test_two_seeds_take_different_courses(make_world: Any) -> None:
     assert eventful(make_world(3)) != eventful(make_world(4))
 
 
-def test_telling_the_story_does_not_change_the_course(make_world: Any) -> None:
+def test_keeping_the_story_does_not_change_the_trace(make_world: Any) -> None:
     silent, told = make_world(5, keep_story=False), make_world(5)
 
     assert eventful(silent) == eventful(told)
@@ -110,7 +110,7 @@ def test_a_late_node_joins_as_a_learner_of_partition_0_alone(make_world: Any) ->
     assert world.replica(late, CONTROL).raft.replica in learners(world.replica(late, CONTROL).raft.membership)
 
 
-def test_five_nodes_are_founded_with_three_replicas_of_each_partition(make_world: Any) -> None:
+def test_five_nodes_bootstrap_with_three_replicas_of_each_partition(make_world: Any) -> None:
     world = make_world(nodes=5, partitions=4).found()
 
     assert [len(host.node.state.replicas) - 1 for host in world.hosts].count(0) == 0

@@ -52,7 +52,7 @@ def test_a_commit_takes_time_and_is_durable_from_its_end_on() -> None:
         assert contents(engine) == expected
 
 
-def test_a_torn_commit_is_durable_although_nobody_was_told() -> None:
+def test_a_torn_commit_is_durable_although_unacknowledged() -> None:
     engine, watch = make_engine()
     begun_us = watch.now_us
     engine.put(TABLE, [(b"key", b"value")])

@@ -198,7 +198,7 @@ def test_of_three_hosts_only_one_may_be_wiped(founded: Any) -> None:
     founded.until(founded.serves)
 
 
-def test_a_seed_that_is_wiped_before_the_founding_is_founded_on_as_it_is(world: Any) -> None:
+def test_a_seed_that_is_wiped_before_the_bootstrap_takes_part_in_it(world: Any) -> None:
     world.hosts[0].start()
     world.wait(200_000)
     strike(world, "wipe", 0, for_us=0)
@@ -377,7 +377,7 @@ def _flips_streams(world: Any, host: Any, choice: int) -> bool:
     return False
 
 
-def test_a_damaged_vote_takes_its_replica_out_of_service_for_good(founded: Any) -> None:
+def test_a_damaged_vote_takes_its_replica_out_of_service_permanently(founded: Any) -> None:
     host = founded.hosts[0]
     strike(founded, "flip-state", 0)
     (flip,) = host.engine.damaged_rows()

@@ -69,7 +69,7 @@ def test_most_hosts_may_move_at_once_but_one_seed_stays(founded: Any) -> None:
     assert founded.append("a").result.version == 1
 
 
-def test_healing_takes_copies_away_for_good(founded: Any) -> None:
+def test_healing_removes_clones_permanently(founded: Any) -> None:
     founded.wait(4_000_000)
     strike(founded, "copy", 1, for_us=9_000_000)
 

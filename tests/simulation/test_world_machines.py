@@ -146,7 +146,7 @@ def test_a_crash_may_come_between_any_two_steps_of_a_turn(make_world: Any) -> No
     assert seen == {(0, False), (1, False), (2, False), (2, True)}
 
 
-def test_a_node_that_is_stopped_hands_over_first_and_is_started_again(founded: Any) -> None:
+def test_a_node_that_is_stopped_transfers_leadership_first_and_is_started_again(founded: Any) -> None:
     leader = founded.leads(1)
     term = founded.replica(leader, 1).raft.term
 
@@ -227,7 +227,7 @@ def test_a_client_that_is_paused_neither_sends_nor_hears(founded: Any) -> None:
     assert call.error is None
 
 
-def test_one_node_can_be_asked_by_hand(founded: Any) -> None:
+def test_one_node_can_be_asked_directly(founded: Any) -> None:
     leader = founded.leads(1)
     stream = founded.stream_in(1)
     founded.append(stream)
@@ -260,7 +260,7 @@ def test_a_node_that_is_left_says_that_it_knows_of_no_leader(founded: Any) -> No
     assert "knows of no leader: a majority of its replicas must be up" in answers[0].text
 
 
-def test_a_node_that_is_down_gives_no_answer_by_hand(founded: Any) -> None:
+def test_a_node_that_is_down_does_not_answer_a_direct_request(founded: Any) -> None:
     host = founded.hosts[0]
     host.crash()
     answers: list[object] = []

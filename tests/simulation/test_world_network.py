@@ -227,7 +227,7 @@ def test_a_connection_through_a_cut_is_refused_and_made_afterwards(bystanders: A
 # Ends.
 
 
-def test_the_other_end_is_told_after_all_that_was_sent_before(bystanders: Any, world: Any) -> None:
+def test_the_other_end_is_notified_after_all_that_was_sent_before(bystanders: Any, world: Any) -> None:
     connection = joined(world, *bystanders[:2])
     dial = connection.dial
 
@@ -266,7 +266,7 @@ def test_a_dead_dialler_leaves_a_route_that_swallows_what_is_sent(bystanders: An
     assert connection.route not in other.routes
 
 
-def test_a_black_hole_tells_neither_end(bystanders: Any, world: Any) -> None:
+def test_a_black_hole_notifies_neither_end(bystanders: Any, world: Any) -> None:
     one, other, _ = bystanders
     connection = joined(world, one, other)
     world.network.swallow(connection)

@@ -23,14 +23,14 @@ SEEDS_MAX = 300
 
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))  # commands stay on their lines
-@click.option("--only", "names", multiple=True, metavar="NAME", help="Hunt this one; may be given again.")
+@click.option("--only", "names", multiple=True, metavar="NAME", help="Plant only this bug; can be repeated.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Processes to hunt on.")
 @click.option("--seeds-max", type=click.IntRange(min=1), default=SEEDS_MAX, show_default=True, help="Seeds for each.")
 @click.option("--from-seed", "lowest", type=int, default=1, metavar="N", help="Try only seeds from this one on.")
 @click.option("--seed", type=int, metavar="N", help="Try this seed only.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), help="Results, a line for each bug.")
 @click.option("--markdown", is_flag=True, help="Print the table as Markdown.")
-@click.option("--list", "listing", is_flag=True, help="Tell what there is, and hunt nothing.")
+@click.option("--list", "listing", is_flag=True, help="List the bugs, and run nothing.")
 def main(
     names: tuple[str, ...],
     jobs: int,
@@ -44,7 +44,7 @@ def main(
     """Hunt what the options ask for."""
     for name in names:
         if name not in PLANTS:
-            raise click.UsageError(f"there is no {name!r}; --list tells what there is")
+            raise click.UsageError(f"there is no {name!r}; --list shows all bugs")
     chosen = names or tuple(PLANTS)
     if listing:
         for name in chosen:

@@ -1,7 +1,7 @@
 """Run the deterministic simulator: a campaign of seeds, one seed, or a stored plan.
 
-    python tests/support/simulate.py --seeds 1-1000 --jobs 2 --json seeds.jsonl   # a line a seed; goes on with it
-    python tests/support/simulate.py --seed 17                                    # one seed, told as a story
+    python tests/support/simulate.py --seeds 1-1000 --jobs 2 --json seeds.jsonl   # a line per seed; resumes
+    python tests/support/simulate.py --seed 17                                    # one seed, with a report
     python tests/support/simulate.py --plan seed-17.json                          # a plan that was shrunk
 
 Exits with 1 if anything was found.
@@ -26,7 +26,7 @@ from simulator.run import Outcome, run
 from simulator.shrink import shrink
 from simulator.story import counted, story
 
-SHRUNK_MAX = 5  # failing seeds that one campaign shrinks: the first few tell most
+SHRUNK_MAX = 5  # failing seeds that one campaign shrinks: the first few are the most useful
 STDOUT = Path("-")
 
 console = Console(stderr=True, highlight=False)
@@ -34,7 +34,7 @@ console = Console(stderr=True, highlight=False)
 
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))  # commands stay on their lines
 @click.option("--seeds", "span", metavar="A-B[,C-D]", help="Run the seeds from A to B, and from C to D.")
-@click.option("--seed", type=int, metavar="N", help="Run one seed and tell its story.")
+@click.option("--seed", type=int, metavar="N", help="Run one seed and print its report.")
 @click.option("--plan", "plan_file", type=click.Path(path_type=Path, exists=True), help="Run a stored plan.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True, help="Processes to run seeds on.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), help="Results, a line per seed; - for stdout.")
@@ -93,7 +93,7 @@ def _span(span: str) -> range:
 def _campaign(
     seeds: set[int], jobs: int, json_file: Path | None, folder: Path, shrink_seconds: int, *, measure: bool
 ) -> int:
-    """Run seeds, tell what they came to, and shrink those that failed; return the exit code."""
+    """Run seeds, print the totals, and shrink those that failed; return the exit code."""
     totals = Totals()
     done: set[int] = set()
     if json_file is not None and json_file != STDOUT:
@@ -174,7 +174,7 @@ def _tell(totals: Totals, seeds_per_minute: float, covered: CoreCoverage | None,
 
 
 def _shrink(plan: Plan, outcome: Outcome, folder: Path, seconds: int) -> None:
-    """Shrink a failing plan, store what is left, and tell its story."""
+    """Shrink a failing plan, store the result, and print its report."""
     kinds = {finding.kind for finding in outcome.findings}
     end = time.monotonic() + seconds
 

@@ -1,1 +1,1 @@
-"""Bugs planted one at a time in the code that is shipped, to prove that the simulator and its checker find them."""
+"""Mutation tests: bugs planted one at a time in the real code, to prove that the simulator finds them."""

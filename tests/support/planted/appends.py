@@ -1,4 +1,4 @@
-"""Bugs of appends at their leader: judging, refusing, recognising what came before, timestamps."""
+"""Bugs of appends at the leader: validation, refusals, deduplication, timestamps."""
 
 from planted.places import ALL
 from planted.plant import Change, Plant

@@ -1,4 +1,4 @@
-"""Bugs of subscriptions and of `read_all`: what is given twice, left out, or counted as seen too early."""
+"""Bugs of subscriptions and `read_all`: events delivered twice, skipped, or checkpointed too early."""
 
 from planted.places import ALL
 from planted.plant import Change, Plant

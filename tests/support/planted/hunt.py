@@ -1,8 +1,7 @@
-"""Hunting a planted bug: the plan that is made for it, if any, and then seeds of the campaign, until one shows it.
+"""The search for a planted bug: first its handwritten plan, if any, then seeds, until one shows it.
 
-It counts as found where the checker finds a promise broken, or the cluster does not come back. That the code breaks
-down on an assertion of its own does not count: the next bug of the kind may have no assertion in its way. The seed that
-shows it must find nothing in the code as it is.
+A bug is found if the checker reports a broken guarantee or the cluster does not recover. A failed assertion in the code
+does not count, because the next such bug might not hit one. The seed must be clean without the bug.
 """
 
 import time
@@ -42,10 +41,10 @@ Seed = int | str  # the number of a drawn plan, or the name and variant of a mad
 
 @dataclass(frozen=True, slots=True)
 class Catch:
-    """How a hunt ended. `seed` shows the bug, None if none did; on so many `crashes` the code broke down instead.
+    """The result of a search. `seed` shows the bug, None if none did; `crashes` counts seeds that crashed instead.
 
-    `kinds` are those of all that the seed has found; `text` tells the first, or the last crash. `clean`: without the
-    plant the seed finds nothing.
+    `kinds` are the kinds of the seed's findings; `text` is the first finding, or the last crash. `clean`: the seed
+    finds nothing without the bug.
     """
 
     plant: str
@@ -60,7 +59,7 @@ class Catch:
 
     @property
     def good(self) -> bool:
-        """Whether the bug was found, and by nothing else than the bug."""
+        """Whether the bug was found, on a seed that is clean without it."""
         return self.seed is not None and self.clean
 
 

@@ -1,4 +1,4 @@
-"""Bugs in who a node is, and where."""
+"""Bugs of node identity and addresses."""
 
 from simulator.flavours import FLAVOURS
 

@@ -1,4 +1,4 @@
-"""Bugs in where replicas are, and how groups come there."""
+"""Bugs of replica placement and moves."""
 
 from simulator.flavours import FLAVOURS
 

@@ -1,8 +1,8 @@
-"""Planting: one bug at a time in the code that is shipped, by swapping the code of a function while the program runs.
+"""Planting a bug: the code of a function is swapped at run time.
 
-A plant says how a function's source is to be changed, as a patch does. What is to be replaced must stand there exactly
-once: whoever rewrites that function has to look after its plants, and none ever turns into nothing unseen. The function
-object itself stays, so that everybody who has imported it by name gets the bug as well.
+A plant is a patch of a function's source. The lines to replace must occur exactly once, so rewriting the function fails
+loudly until its plants are updated. The function object stays the same, so modules that imported it by name get the bug
+too.
 """
 
 import ast
@@ -25,10 +25,10 @@ class PlantError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One function to change, or a property's getter.
+    """One function or property getter to change.
 
-    `patch`: each line begins with `-` and goes, with `+` and comes, or with a space and stays; `...` stands between two
-    places. How far in the lines stand in the source does not matter, only how they do to one another.
+    `patch`: a line that begins with `-` is removed, with `+` added, and with a space kept; `...` separates hunks. Only
+    relative indentation matters.
     """
 
     where: Callable[..., Any] | property
@@ -37,11 +37,11 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Plant:
-    """One bug. `promise`: the number of the promise in client/GUARANTEES.md that it breaks; 0 for the cluster's peace.
+    """One bug. `promise`: the number of the promise in client/GUARANTEES.md that it breaks; 0 for cluster stability.
 
-    `flavours`: those of `simulator.flavours` whose seeds are likely to show it; with `in_groups` those of them that
-    have consumer groups, with `of_identity` those that have copies of disks and hosts that move,
-    with `elastic` those whose clusters grow and shrink.
+    `flavours`: those of `simulator.flavours` whose seeds are likely to show it. `in_groups` limits them to seeds with
+    consumer groups, `of_identity` to those with cloned disks and address changes, `elastic` to those whose clusters
+    grow and shrink.
     """
 
     name: str
@@ -57,7 +57,7 @@ class Plant:
 
 @contextmanager
 def planted(plant: Plant) -> Iterator[None]:
-    """Have a bug in the code for a while. Raises `PlantError` where it does not fit."""
+    """Plant a bug within the block. Raise `PlantError` if its patch does not apply."""
     with ExitStack() as stack:
         for change in plant.changes:
             function = _function(change.where)
@@ -103,7 +103,7 @@ def _variant(function: FunctionType, patch: str) -> CodeType:
 
 
 def _hunks(patch: str) -> Iterator[list[str]]:
-    """Yield the places that a patch changes, each as its lines."""
+    """Yield the hunks of a patch, each as its lines."""
     hunk: list[str] = []
     for line in [*textwrap.dedent(patch).strip("\n").splitlines(), BETWEEN_HUNKS]:
         if line != BETWEEN_HUNKS:

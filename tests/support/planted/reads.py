@@ -1,4 +1,4 @@
-"""Bugs of reads: what must be sure before one is answered."""
+"""Bugs of reads: the conditions that must hold before one is answered."""
 
 from planted.plant import Change, Plant
 from rewind_cluster.raft.leadership import Leadership

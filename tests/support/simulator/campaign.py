@@ -1,7 +1,7 @@
-"""A campaign: many seeds on several processes, a line of JSON for each that is finished, so that it can be resumed.
+"""Campaigns: many seeds on several processes, with one JSON line per finished seed so that they can be resumed.
 
-A line holds the seed, its violations, its trace's hash and its counts. Lines of an earlier version of the program count
-as well: to begin a campaign anew, give another file.
+A line holds the seed, its violations, its trace hash and its counts. Lines written by an earlier version of the code
+count too: to start over, use another file.
 """
 
 import json
@@ -24,7 +24,7 @@ SEEDS_PER_PROCESS_MAX = 500  # whatever runs may leave in memory does not add up
 
 @dataclass(frozen=True, slots=True)
 class SeedResult:
-    """What one seed came to. `violations`: kind and text of each. `counts`: by group and name."""
+    """The result of one seed. `violations`: kind and text of each. `counts`: by group and name."""
 
     seed: int
     flavour: str
@@ -40,7 +40,7 @@ class SeedResult:
 
 @dataclass(slots=True)
 class Totals:
-    """What all seeds came to, together."""
+    """The totals of all seeds."""
 
     seeds: int = 0
     seconds: float = 0.0  # of one core
@@ -49,7 +49,7 @@ class Totals:
     failing: list[SeedResult] = field(default_factory=list)
 
     def add(self, result: SeedResult) -> None:
-        """Take in one seed's result."""
+        """Add one seed's result."""
         self.seeds += 1
         self.seconds += result.seconds
         self.flavours[result.flavour] += 1
@@ -60,7 +60,7 @@ class Totals:
 
 
 def result_of(outcome: Outcome, seconds: float) -> SeedResult:
-    """Return the line that a run of a seed's own plan comes to."""
+    """Return the result line for a run of a seed's own plan."""
     violations = [[finding.kind, finding.text] for finding in outcome.findings]
     plan = outcome.plan
     return SeedResult(plan.seed, plan.shape.flavour, violations, outcome.trace_hash, outcome.counts, round(seconds, 3))

@@ -17,7 +17,7 @@ ADDRESS, EVENTS, MESSAGES = itemgetter(0), attrgetter("events"), attrgetter("mes
 
 
 class SimulatedTransport:
-    """Carries a turn's messages. What is sent leaves at the stopwatch's time, some of it after the turn's commit."""
+    """The transport of a turn's messages. Each leaves at the stopwatch's time, some after the turn's commit."""
 
     def __init__(self, host: "Host") -> None:
         self._host = host
@@ -36,7 +36,7 @@ class SimulatedTransport:
 
     @property
     def has_arrivals(self) -> bool:
-        """Whether something waits to be taken in."""
+        """Whether a message or connection event is waiting."""
         dials = self.dials.values()
         return any(self._host.inboxes.values()) or any(map(EVENTS, dials)) or any(map(MESSAGES, dials))
 
@@ -47,7 +47,7 @@ class SimulatedTransport:
         on_down: Callable[[str], None],
         on_message: Callable[[str, Frames], None],
     ) -> None:
-        """Hand over what happened on the connections that this node dialled, up, what arrived, down."""
+        """Deliver the connects, messages and disconnects of the connections that this node dialled."""
         for dial in list(self.dials.values()):
             if dial.events:
                 events, dial.events = dial.events, []
@@ -60,7 +60,7 @@ class SimulatedTransport:
                     on_message(dial.address, dial.messages.popleft())
 
     def receive(self, _ready: set[object], on_peer: OnMessage, on_client: OnMessage) -> None:
-        """Hand over messages of nodes that dialled this one, then those of clients."""
+        """Deliver the messages of nodes that dialled this one, then those of clients."""
         if inbox := self._host.inboxes["peer"]:
             _drain(inbox, on_peer)
         if inbox := self._host.inboxes["client"]:
@@ -68,7 +68,7 @@ class SimulatedTransport:
 
     def send_links(self, messages: Iterable[tuple[str, Frames]]) -> None:
         """Send to nodes that this one dialled, if the connection is up."""
-        # Across connections there is no order. Sorted, for a core may queue in the order of a set.
+        # Across connections there is no order. Sorted, because a core can queue in the order of a set.
         for address, frames in sorted(messages, key=ADDRESS):
             dial = self.dials.get(address)
             if dial is not None and dial.connection is not None:
@@ -80,7 +80,7 @@ class SimulatedTransport:
             self._send(route, frames)
 
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
-        """Send to clients; `on_gone` is told of each that has vanished."""
+        """Send to clients; call `on_gone` for each that has disconnected."""
         for route, frames in messages:
             if not self._send(route, frames):
                 on_gone(route)

@@ -30,7 +30,7 @@ class MachineClock:
         self._wall_us = EPOCH_US + (self._wall_us - EPOCH_US) // NTP_GAIN
 
     def reboot(self, true_us: int) -> None:
-        """Let the monotonic clock begin anew, as it does when a machine starts."""
+        """Reset the monotonic clock, as a reboot does."""
         self._ppm = self._natural_ppm
         self._since_us = true_us
         self._shown_us = self._random.randrange(UPTIME_US_MAX)
@@ -44,11 +44,11 @@ class MachineClock:
         return self._wall_us + true_us * self._wall_ppm // MILLION + self.jump_us
 
     def true_us(self, monotonic_us: int) -> int:
-        """Return the first true time at which the monotonic clock shows this or more, if it goes on as it does."""
+        """Return the first true time at which the monotonic clock reaches this value, at its current rate."""
         return self._since_us - (self._shown_us - monotonic_us) * MILLION // self._ppm + 1
 
     def set_speed(self, factor: int, true_us: int) -> None:
-        """Let the monotonic clock go so many times as fast as it naturally does from now on."""
+        """Run the monotonic clock at this multiple of its natural rate from now on."""
         self._shown_us = self.monotonic_us(true_us)
         self._since_us = true_us
         self._ppm = self._natural_ppm * factor

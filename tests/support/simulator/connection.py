@@ -1,8 +1,8 @@
-"""Connections as ZeroMQ makes them over TCP: the state of each, and of the sockets that dial.
+"""ZeroMQ connections over TCP: the state of each, and of the sockets that dial.
 
-A `Dial` is a DEALER socket: it connects again and again by itself, tells when a connection comes and goes, and sends
-only on one that is up. Each connection has a route at the host that was dialled, which hears nothing when it goes; what
-is sent to a route that is gone is refused, as by a ROUTER that is `MANDATORY`.
+A `Dial` is a DEALER socket: it reconnects by itself, reports connects and disconnects, and sends only while connected.
+Each connection has a route at the listening host, which is not notified of a disconnect. Sending to a route that is
+gone fails, as with a `MANDATORY` ROUTER.
 """
 
 from collections import deque
@@ -18,7 +18,7 @@ DIALLER, LISTENER = 0, 1
 
 
 class Dial:
-    """One outgoing socket: what it has received, and what has happened to it, until its machine looks."""
+    """An outgoing socket, with the messages and connection events that its machine has not yet handled."""
 
     __slots__ = ("address", "attempts", "closed", "connection", "events", "machine", "messages")
 
@@ -33,7 +33,7 @@ class Dial:
 
 
 class Connection:
-    """One connection. What has an entry per end has the dialler's first."""
+    """One connection. Fields with an entry per end have the dialler's first."""
 
     __slots__ = (
         "black_hole",
@@ -66,7 +66,7 @@ class Connection:
         self.stalled_us = [0, 0]
         self.heard_us = now_us  # by the dialler
         self.mute_us: int | None = None  # since when the dialler's heartbeats get no answer
-        self.black_hole = False  # everything vanishes, and no end is told
+        self.black_hole = False  # everything is dropped, and neither end notices
 
     def machine(self, end: int) -> "Machine":
         """Return the machine at an end."""

@@ -1,7 +1,7 @@
-"""Which branches of the consensus core the simulated runs have taken, and which never.
+"""Branch coverage of the consensus core in simulated runs.
 
-Measured by coverage.py, branch by branch, in each process that runs seeds; slow, so it is an option. A branch is a pair
-of lines: where the decision stands, and where it went on.
+coverage.py measures it in each process that runs seeds. That is slow, so it is optional. A branch is a pair of lines:
+the decision and its destination.
 """
 
 import json

@@ -1,9 +1,8 @@
-"""A disk with faults, around the memory engine.
+"""A disk with faults, built on the memory engine.
 
-A commit takes simulated time, which a `Stopwatch` counts while the turn's code runs at once. So a commit is durable
-from its end on, and a crash before that takes it back, even though the code beyond it has run. What was being written
-when the power went may have become durable all the same, without anyone having been told: LMDB's transactions are all
-or nothing, so that is all a torn write can do.
+A commit takes simulated time, which a `Stopwatch` counts while the turn's code runs instantly. A commit is durable only
+from its end, and an earlier crash rolls it back even though the code after it has run. A commit in progress at a power
+loss can become durable without being acknowledged. LMDB's transactions are atomic, so a torn write can do nothing else.
 """
 
 from collections.abc import Sequence
@@ -22,7 +21,7 @@ SPACE_BYTES = 1 << 40
 
 
 class Stopwatch:
-    """The time within a turn: the turn's code takes none by itself, but what it does on disk and network does."""
+    """The time within a turn: code takes none, but disk and network operations do."""
 
     __slots__ = ("now_us",)
 
@@ -31,7 +30,7 @@ class Stopwatch:
 
 
 class Commit(NamedTuple):
-    """A commit that may be taken back yet: how many of the recorded writes it covers, and its begin and end."""
+    """A commit that a crash can still roll back: the number of writes that it covers, and its start and end."""
 
     writes: int
     begin_us: int
@@ -39,7 +38,7 @@ class Commit(NamedTuple):
 
 
 class Flip(NamedTuple):
-    """A flipped bit: where, and the damaged value. It is there as long as that value is."""
+    """A flipped bit: its row and the corrupt value. It counts as long as that value is stored."""
 
     table: str
     key: bytes
@@ -75,7 +74,7 @@ class FaultyEngine(MemoryEngine):
         self.free_bytes -= sum(len(key) + len(value) for key, value in items)
 
     def commit(self) -> None:
-        """Make what was written durable, in time; or fail, whereby it may have become durable."""
+        """Make the writes durable, which takes simulated time. A commit that fails can still be durable."""
         if not self.dirty:
             return
         watch = self._watch
@@ -94,13 +93,13 @@ class FaultyEngine(MemoryEngine):
             raise StorageFailedError("the simulated disk fails")
 
     def _roll_back(self) -> None:
-        """Take back what was written since the last commit, as LMDB does with a transaction that fails."""
+        """Roll back the writes since the last commit, as LMDB does with a failed transaction."""
         committed, self._undo = self._undo[: self._covered], self._undo[self._covered :]
         self.crash()
         self._undo = committed
 
     def settle(self, now_us: int) -> None:
-        """Forget how to take back what is durable by now."""
+        """Drop the undo records of commits that are durable by now."""
         durable = 0
         for commit in self.commits:
             if commit.end_us > now_us:
@@ -130,13 +129,13 @@ class FaultyEngine(MemoryEngine):
         return other
 
     def plug_into(self, watch: Stopwatch) -> None:
-        """Be the disk of another host."""
+        """Attach the disk to another host."""
         self._watch = watch
 
-    # Space and damage.
+    # Space and corruption.
 
     def give_space(self) -> None:
-        """Let there be space again."""
+        """Free the disk's space."""
         self.free_bytes = SPACE_BYTES
 
     def rows(self, table: str, start: bytes = b"", stop: bytes = b"\xff" * 512) -> list[bytes]:
@@ -161,7 +160,7 @@ class FaultyEngine(MemoryEngine):
 
 
 class SimulatedReserve(DiskReserve):
-    """The shipped arithmetic of the disk reserve, on a simulated disk."""
+    """The real disk reserve calculation, on a simulated disk."""
 
     def __init__(self, engine: FaultyEngine) -> None:
         super().__init__(Path())

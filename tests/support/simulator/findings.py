@@ -1,4 +1,4 @@
-"""What a run may find: a broken promise, a cluster that does not come back, code that breaks down."""
+"""Findings of a run: a broken guarantee, a cluster that does not recover, or a crash."""
 
 import traceback
 from dataclasses import dataclass
@@ -61,7 +61,7 @@ _OWNERS = {  # whose code it was that broke down
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that must not be. `operations` show it, where it is about any."""
+    """One violation. `operations` are the operations that show it, if any."""
 
     kind: str
     text: str

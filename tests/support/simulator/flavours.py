@@ -1,4 +1,4 @@
-"""Flavours: which kind of trouble prevails in a run, by its seed's number, so that rare circumstances come up often.
+"""Flavours: the seed's number decides which faults dominate a run, so that rare situations occur often.
 
 A flavour weighs the kinds of faults, and decides some of the shape. The kinds that it prefers make up about three
 quarters of its faults, all others the rest.
@@ -22,7 +22,7 @@ from simulator.randomness import source
 
 PREFERRED_SHARE = 0.75
 DURATION_US = (18_000_000, 32_000_000)
-EARLY_US = 2_500_000  # founding takes a second or so
+EARLY_US = 2_500_000  # the bootstrap takes about a second
 KEPT_CUT_CHANCE = 0.2
 OLD_LEVELS = {
     0: 8,
@@ -37,7 +37,7 @@ DELAYS_US = ((100, 1_500), (200, 5_000), (500, 20_000))  # one machine room, one
 
 @dataclass(frozen=True, slots=True)
 class Flavour:
-    """What makes runs of a flavour special. `late_chance`: of a node that is not among the seeds and starts later."""
+    """The parameters of a flavour. `late_chance`: the probability of a node that is no seed and starts later."""
 
     name: str
     prefers: tuple[str, ...] = ()
@@ -45,7 +45,7 @@ class Flavour:
     late_chance: float = 0.15
     memberships_chance: float = 0.1
     worst: float = 0.02  # loss, duplication and reordering are drawn up to this, and to five times it for the last
-    early: float = 0.0  # share of the faults that come while the cluster is being founded
+    early: float = 0.0  # share of the faults that come during the bootstrap
 
 
 FLAVOURS = (

@@ -1,6 +1,6 @@
-"""A plan made by hand for bugs that show where there are two leaders at once.
+"""A handwritten plan for bugs that show only with two leaders at once.
 
-Drawn plans seldom have both, and clients that turn to both: whether a seed finds such a bug is a matter of luck.
+Random plans seldom have two leaders and clients that use both, so a seed finds such a bug only by luck.
 """
 
 from simulator.network import CALM

@@ -1,4 +1,4 @@
-"""The health invariants: what `all is well` and `ready` promise, checked against the true state of the cluster.
+"""The health invariants: the guarantees of `all is well` and `ready`, checked against the cluster's true state.
 
 * All is well: if a node has said so for `DELAY_US`, there was a moment in that time at which each partition would have
   survived the loss of any one node with its disk.

@@ -1,7 +1,7 @@
 """A host: a machine with a disk that survives crashes, and a node's core while it is up.
 
-The turn that it runs is the shipped one, `rewind_node.loop.turn`. What the turn does on disk and network takes time,
-which the host's stopwatch counts.
+It runs the real loop iteration, `rewind_node.loop.turn`. The host's stopwatch counts the time of its disk and network
+operations.
 """
 
 from collections import deque
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 TURN_US = 50  # a turn's time on the processor
 POLL_GRAIN_US = 1000  # of waiting for a deadline, as in the shipped transport
-RESTART_US = (300_000, 2_000_000)  # a supervisor starts a program anew that has ended by itself
+RESTART_US = (300_000, 2_000_000)  # a supervisor restarts a program that has exited
 NOTHING_READY: set[object] = set()  # the simulated transport knows by itself
 
 
@@ -102,13 +102,13 @@ class Host(Machine):
 
     @property
     def lost(self) -> bool:
-        """Whether this host's replicas are gone for good: its data was lost after a cluster had been founded on it."""
+        """Whether this host's replicas are permanently lost, because it was wiped after the bootstrap."""
         founding = self.world.founding
         return self.wiped > 0 and founding is not None and self.node_id not in {node.id for node in founding.nodes}
 
     @property
     def founding(self) -> BootstrapRecord | None:
-        """The founding record that this host has, up or down."""
+        """This host's bootstrap record, whether it is up or down."""
         if self.node is not None:
             return self.node.state.founding
         sealed = self.engine.get(NODE, FOUNDING_KEY.encode()) if NODE in self.engine.tables() else None
@@ -170,10 +170,10 @@ class Host(Machine):
         )
 
     def crash(self, *, notice: bool = True, torn: bool = False) -> None:
-        """End the node's process at this instant.
+        """Kill the node's process now.
 
-        With `notice` only the process dies and the system closes its connections; without it the machine does, and
-        nobody is told. `torn`: what is just being committed becomes durable, though nobody will be told.
+        With `notice` only the process dies and the OS closes its connections; without it the machine dies and no peer
+        notices. `torn`: a commit in progress becomes durable, but is never acknowledged.
         """
         if not self.up:
             return
@@ -196,7 +196,7 @@ class Host(Machine):
 
     @property
     def busy(self) -> bool:
-        """Whether the turn that has run still takes its time, so that nothing may be done to the node from outside."""
+        """Whether the last turn is still taking simulated time, so that the node must not be touched."""
         return self.busy_us > self.world.now_us
 
     def crash_at_step(self, step: int, for_us: int, *, committing: bool, notice: bool, torn: bool) -> None:
@@ -207,22 +207,22 @@ class Host(Machine):
         self._crash_step = CrashStep(step, for_us, committing=committing, notice=notice, torn=torn)
 
     def spare(self) -> None:
-        """Let this host not crash in its next turn after all."""
+        """Cancel a pending `crash_at_step`."""
         self._crash_step = None
 
     def _end_by_itself(self, error: Exception) -> None:
-        """Let the process end as its loop does after an error; a supervisor starts it again."""
+        """Exit the process as its loop does after an error; a supervisor restarts it."""
         self.world.note("exit", host=self.name, error=f"{type(error).__name__}: {error}")
         self._go_down(notice=True)
         if isinstance(error, RemovedNodeError):
             if not self.is_seed:
                 self._retired = True
                 return
-            self.wipe()  # clients that start anew look for the seeds: another node is to be there
+            self.wipe()  # restarted clients contact the seeds, so another node must run there
         self.stay_down(self.random.randint(*RESTART_US))
 
     def stay_down(self, for_us: int) -> None:
-        """Let this host, which is down, start again after a while; the last of several calls to come counts."""
+        """Restart this stopped host after a delay; of several calls, the latest time counts."""
         self._down_until_us = max(self._down_until_us, self.world.now_us + for_us)
         self.world.at(self._down_until_us, self._start_again)
 
@@ -243,7 +243,7 @@ class Host(Machine):
         self.reserve = SimulatedReserve(self.engine)
 
     def move(self) -> None:
-        """Be reached at other addresses from now on, and know where the seeds are by now; it must be down."""
+        """Change this stopped host's addresses, and update its list of seeds."""
         assert not self.up
         self.moves += 1
         self._settle(f"{self.name}-at-{self.moves}")
@@ -257,14 +257,14 @@ class Host(Machine):
         self._listen()
 
     def become_twin(self, original: "Host", place: str) -> None:
-        """Have a copy of another host's disk and its configuration."""
+        """Take a clone of another host's disk, and its configuration."""
         self._settle(place or self.place)
         self.node_name, self.seeds, self.labels = original.node_name, original.seeds, original.labels
         self.engine = original.engine.copy(source(self.world.seed, f"disk-{self.name}"), self.watch, self.world.now_us)
         self.reserve = SimulatedReserve(self.engine)
 
     def take_disk(self, engine: FaultyEngine, name: str, level: int) -> None:
-        """Have the disk of another machine, the name of its node and the level of its program; it must be down."""
+        """Give this stopped host another machine's disk, node name and program level."""
         assert not self.up
         self._retired = False
         engine.plug_into(self.watch)
@@ -272,12 +272,12 @@ class Host(Machine):
         self.node_name, self.level = name, level
 
     def retire(self) -> None:
-        """End for good."""
+        """Stop permanently."""
         self._retired = True
         self.crash()
 
     def stop(self, for_us: int) -> None:
-        """Ask the node to end in good order, as SIGTERM does, and start it again after a while."""
+        """Shut the node down gracefully, as SIGTERM does, and restart it after a while."""
         if self.up:
             self.world.note("stop", host=self.name)
             self._stopping.requested = True
@@ -378,13 +378,13 @@ class Host(Machine):
 
 
 class NodeLog:
-    """What a node says, as lines of the trace."""
+    """A node's log, written to the trace."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
 
     def info(self, event: str, **facts: Any) -> None:
-        """Note an event, and tell whoever listens."""
+        """Trace an event and notify the listeners."""
         world = self._host.world
         world.note("log", host=self._host.name, event=event, **facts)
         for listener in world.listeners:

@@ -1,6 +1,6 @@
-"""The controller's patience, shortened for runs of half a minute; what it waits for stays in order.
+"""Shorter controller timeouts for runs of half a minute. They keep their relative order.
 
-For miniatures, whose logs have some dozens of entries, the sizes that decide how a log is copied shrink as well.
+Small runs have logs of a few dozen entries, so the size limits of replica catch-up shrink too.
 """
 
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ MINIATURE_SIZES: tuple[tuple[object, str, object], ...] = (
 
 @contextmanager
 def hurried(*, miniature: bool = False, short: bool = False) -> Iterator[None]:
-    """Have a controller in a hurry for a while."""
+    """Apply the shorter timeouts within the block."""
     with ExitStack() as stack:
         for owner, name, value in SHORT_US + (MINIATURE_SIZES if miniature else ()) + (SHORT_RUN_US if short else ()):
             stack.enter_context(patch.object(owner, name, value))

@@ -1,6 +1,6 @@
-"""What holds at each turn of an elastic cluster, seen from outside: who has data, who votes, who is let in.
+"""Invariants of an elastic cluster, checked from outside after each turn: data placement, voters and admission.
 
-`Invariants` is told of each turn of a host. It knows the truth about all disks and logs, which no controller does.
+`Invariants` is called after each turn of a host. Unlike a controller, it sees the true state of all disks and logs.
 """
 
 from collections import Counter
@@ -48,7 +48,7 @@ COPIES_IN_MAX, COPIES_OUT_MAX = 1, 2  # at a time to a node and from a node
 
 
 class Group(NamedTuple):
-    """A group as its leader knew it: in which term, its members, and how far each voter was, to the last."""
+    """A Raft group as its leader last saw it: the term, the membership and each voter's progress."""
 
     term: int
     membership: "Membership"
@@ -64,7 +64,7 @@ class Placed(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """What a controller has logged and not yet applied: up to which index, and how things stood before."""
+    """A controller's logged but unapplied entries: their last index, and the state before them."""
 
     term: int
     index: int
@@ -78,7 +78,7 @@ class Decision(NamedTuple):
 
 
 class Invariants:
-    """Looks at a world's hosts after each of their turns. `findings`: the first of each kind in each partition."""
+    """Checks of a world's hosts after each turn. `findings`: the first of each kind in each partition."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -100,7 +100,7 @@ class Invariants:
 
     @property
     def findings(self) -> list[Finding]:
-        """What did not hold."""
+        """The violations so far."""
         return list(self._found.values())
 
     def _note(self, kind: str, partition: int, text: str) -> None:
@@ -110,7 +110,7 @@ class Invariants:
             self._found[kind, partition] = Finding(kind, text)
 
     def look(self, host: Host) -> None:
-        """See whether all holds after a turn of a host."""
+        """Check all invariants after a turn of a host."""
         if host.node is None or host.node.state.map is None or host in self._world.twins:
             return
         self._see_repairs(host)
@@ -126,7 +126,7 @@ class Invariants:
     # One ID, one log; data goes last.
 
     def _see_repairs(self, host: Host) -> None:
-        """See whether a node did the damage itself, and which replicas it gave up with all that they promised."""
+        """Check whether a node caused the corruption itself, and record the replicas that it has abandoned."""
         assert host.node is not None
         state = host.node.state
         starts, before = self._repairing.pop(host, (0, set()))
@@ -233,7 +233,7 @@ class Invariants:
                     self._note(LEVEL_TOO_HIGH, CONTROL, text)
 
     def _see_plans(self, host: Host) -> None:
-        """See what a controller has changed in its map."""
+        """Check a controller's changes to its map."""
         assert host.node is not None
         state = host.node.state
         assert state.map is not None
@@ -273,7 +273,7 @@ class Invariants:
             self._decisions[host] = self._decision(state, control)
 
     def _decision(self, state: State, control: ControlPartition) -> Decision:
-        """Return how things stand as a controller logs an entry. No code of the planner has a part in this."""
+        """Return the state at the moment a controller logs an entry, computed without the planner's code."""
         cluster_map, raft = control.map, control.raft
         silent = set(state.silences.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
         stuck = silent | state.peers.full | ({state.me.id} if state.storage_full else set())
@@ -323,7 +323,7 @@ class Invariants:
 
 
 def _why_needless(decision: Decision, cluster_map: ClusterMap, partition: int, target: str) -> str:
-    """Return why a replica should have stayed on a node that is to stay, "" where not."""
+    """Return why a move away from an active node was unnecessary, or ""."""
     held = Counter(each.node for each in decision.intended)
     nodes = {each.node for each in decision.intended if each.partition == partition}
     coming = {each.node for each in decision.coming if each.partition == partition}

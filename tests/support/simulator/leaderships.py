@@ -1,4 +1,4 @@
-"""Who leads and who led, seen from outside: what the workload aims at, what the totals count and the story tells."""
+"""Current and former leaders, observed from outside, for the workload, the totals and the run's report."""
 
 from dataclasses import dataclass
 
@@ -11,7 +11,7 @@ LOOK_US = 20_000  # a leadership that lasts is not missed; shorter ones serve no
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """From when on a host led a partition in a term."""
+    """The start of a host's leadership of a partition in a term."""
 
     at_us: int
     partition: int
@@ -20,7 +20,7 @@ class Leadership:
 
 
 class Leaderships:
-    """Watches a world's partitions, looking again and again."""
+    """An observer that polls the leaders of a world's partitions."""
 
     def __init__(self, world: World) -> None:
         self.seen: list[Leadership] = []
@@ -29,7 +29,7 @@ class Leaderships:
         self._before: dict[int, list[int]] = {}  # by partition, the hosts that led, newest last
 
     def watch(self) -> None:
-        """Look now, and again after a while, to the end of the run."""
+        """Poll now, and at intervals until the run ends."""
         for host in self._world.hosts:
             if host.node is None:
                 continue

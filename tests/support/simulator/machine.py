@@ -1,8 +1,8 @@
-"""What hosts and client machines have in common: clocks, and turns that are due at times.
+"""The base of hosts and client machines: clocks, and the scheduling of turns (event loop iterations).
 
-A machine runs a turn when something has arrived or when its program's deadline has come, by its own clock. A turn's
-code runs at once, yet what it does takes time: until `busy_us` the machine runs no other turn, and what has not left by
-then does not leave if it crashes, and leaves late if it is paused. So either may come between any two steps of a turn.
+A machine runs a turn when something has arrived or its program's deadline is reached on its own clock. A turn's code
+runs instantly, but its I/O takes simulated time, and no other turn runs until `busy_us`. Messages not yet sent are lost
+in a crash and delayed by a pause, so either can happen between any two steps of a turn.
 """
 
 from typing import TYPE_CHECKING
@@ -14,7 +14,7 @@ from simulator.randomness import source
 if TYPE_CHECKING:
     from simulator.world import World
 
-WAKE_US = 100  # from an arrival to the turn that takes it in: what comes meanwhile is taken in with it
+WAKE_US = 100  # from an arrival to the turn that handles it, together with later arrivals
 
 
 class Machine:
@@ -41,11 +41,11 @@ class Machine:
         return self.clock.monotonic_us(self.world.now_us)
 
     def wake(self) -> None:
-        """Let a turn come soon: something has arrived."""
+        """Schedule a turn soon, because something has arrived."""
         self.due(self.world.now_us + WAKE_US)
 
     def due(self, at_us: int) -> None:
-        """Let a turn come at a true time, or before."""
+        """Schedule a turn at this true time or earlier."""
         if not self.up:
             return
         at_us = max(at_us, self.busy_us, self.world.now_us)
@@ -80,7 +80,7 @@ class Machine:
             self.resume()
 
     def resume(self) -> None:
-        """Let a paused machine go on."""
+        """Resume a paused machine."""
         if not self.paused:
             return
         self.paused = False
@@ -92,7 +92,7 @@ class Machine:
         self.rearm()
 
     def rearm(self) -> None:
-        """Let a turn come soon, whatever was due: this machine's clock, or whether it runs, has changed."""
+        """Reschedule the next turn, because this machine's clock or running state has changed."""
         self._due_us = None
         self.wake()
 

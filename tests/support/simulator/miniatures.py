@@ -1,7 +1,7 @@
-"""Miniatures: short runs of small elastic clusters, whose faults aim at replicas that move.
+"""Small runs (`Shape.miniature`): short runs of small elastic clusters, with faults aimed at moving replicas.
 
-Seeds from `FIRST_SEED` on are such. Their logs are short, and the limits of their nodes are scaled down to match
-(`simulator.hurry`): a copy comes from the sender's disk, in many messages. They are judged as all elastic runs are.
+Seeds from `FIRST_SEED` on are small runs. Their logs are short and their nodes' limits are scaled down to match
+(`simulator.hurry`), so a replica is copied from the sender's disk in many messages. All checks of elastic runs apply.
 """
 
 from dataclasses import replace
@@ -15,7 +15,7 @@ from simulator.plan import Fault, Shape
 
 FIRST_SEED = 100_001
 DURATION_US = 7_500_000
-UPGRADES_US = (1_000_000, 3_000_000)  # early, for nothing moves before the cluster has risen
+UPGRADES_US = (1_000_000, 3_000_000)  # early, for nothing moves before the level has risen
 RISE_US = 2_000_000  # by so much a run is longer that begins with level 1
 FROM_US = 2_000_000  # by then there is something to copy
 LAST_US = 4_000_000  # elastic faults come so close to the end, where the cluster has risen
@@ -40,7 +40,7 @@ def miniature_shape(random: Random, shape: Shape) -> Shape:
 
 
 def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
-    """Return a few of the ordinary faults, a few elastic ones, ambushes, the upgrades, perhaps a sequel."""
+    """Return a few ordinary and elastic faults, faults during a move, the upgrades, and perhaps one after a move."""
     hosts = shape.nodes + shape.late_nodes
     last_us = max(FROM_US, shape.duration_us - LAST_US)
 
@@ -54,8 +54,8 @@ def draw_miniature_faults(random: Random, shape: Shape, ordinary: list[Fault]) -
         if kind == "old-disk":  # among so few faults there would seldom be one
             faults.append(draw("replace", FROM_US, fault.at_us))
         faults.append(fault)
-    ambushes = random.sample(list(AMBUSHES), random.randint(*AMBUSHING_FAULTS))
-    faults += [draw(kind, FROM_US, last_us) for kind in ambushes]
+    kinds = random.sample(list(AMBUSHES), random.randint(*AMBUSHING_FAULTS))
+    faults += [draw(kind, FROM_US, last_us) for kind in kinds]
     if shape.old_level:
         faults += [replace(draw("upgrade", *UPGRADES_US), nodes=(number,)) for number in range(hosts)]
     if random.random() < SEQUEL_SHARE:

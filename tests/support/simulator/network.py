@@ -32,7 +32,7 @@ RECONNECT_CUT_US = (100_000, 1_000_000)  # a connection request that got no answ
 
 @dataclass(frozen=True, slots=True)
 class NetworkProfile:
-    """How a run's network is on an ordinary day. The last three are probabilities."""
+    """A run's network in the absence of faults. The last three fields are probabilities."""
 
     delay_us: tuple[int, int]
     loss: float
@@ -59,14 +59,14 @@ class Network:
         self._numbers = 0
 
     def listen(self, host: "Host", address: str, port: str) -> None:
-        """Let a host be reached at an address."""
+        """Bind a host to an address."""
         self._ports[address] = host, port
 
     def leave(self, address: str) -> None:
-        """Let nobody be reached at an address any more."""
+        """Unbind an address."""
         del self._ports[address]
 
-    # Weather.
+    # Network quality.
 
     def disturb(self, **changes: Any) -> None:
         """Make the network worse than usual."""
@@ -95,13 +95,13 @@ class Network:
         return bool(self._cuts) and (sender, receiver) in self._cuts
 
     def cut(self, sender: "Machine", receiver: "Machine") -> None:
-        """Let nothing get from one machine to another. Cuts add up."""
+        """Block all traffic from one machine to another. Cuts add up."""
         pair = sender.number, receiver.number
         self._cuts[pair] = self._cuts.get(pair, 0) + 1
         self._recheck(sender, receiver)
 
     def mend(self, sender: "Machine", receiver: "Machine") -> None:
-        """Take one cut away."""
+        """Remove one cut."""
         pair = sender.number, receiver.number
         left = self._cuts.get(pair, 0) - 1
         if left > 0:
@@ -161,7 +161,7 @@ class Network:
         return self.is_cut(sender.number, receiver.number)
 
     def _release(self, connection: Connection, end: int) -> None:
-        """Let arrive what a cut has withheld."""
+        """Deliver the messages that a cut has withheld."""
         if self._is_withheld(connection, end) or self._world.now_us < connection.stalled_us[end]:
             return
         held = connection.held[end][:]
@@ -234,7 +234,7 @@ class Network:
         self._world.at(self._world.now_us + shake_us, self._establish, dial, self._ports[dial.address][0].starts)
 
     def _obstacle_us(self, dial: Dial) -> int | None:
-        """Return after how long to try again, or None where nothing is in the way."""
+        """Return the delay before the next connection attempt, or None if it can connect now."""
         found = self._ports.get(dial.address)
         if found is None or not found[0].up:
             return self._reconnect_us(dial)
@@ -270,7 +270,7 @@ class Network:
     # Closing.
 
     def close(self, connection: Connection, end: int, *, tell: bool = True, perished: bool = False) -> None:
-        """Close one end; with `tell` the other end is told, as soon as everything sent before has arrived."""
+        """Close one end; with `tell` the other end is notified after everything sent before has arrived."""
         if not connection.is_open[end]:
             return
         now_us = self._world.now_us
@@ -296,22 +296,22 @@ class Network:
             dial.machine.wake()
 
     def drop(self, one: "Machine", other: "Machine") -> None:
-        """Close all connections between two machines; both ends are told."""
+        """Close all connections between two machines; both ends notice."""
         for connection in self.between(one, other):
             for end in (DIALLER, LISTENER):
                 self.close(connection, end, tell=False)
 
     def stall(self, connection: Connection, end: int, for_us: int) -> None:
-        """Let what an end sends, or has sent, arrive only after a while."""
+        """Delay the messages that an end sends or has sent."""
         connection.stalled_us[end] = self._world.now_us + for_us
         self._world.at(connection.stalled_us[end], self._release, connection, end)
 
     def give_up(self, connection: Connection) -> None:
-        """Let the end that dialled close without the other being told."""
+        """Close the dialler's end without notifying the other."""
         self.close(connection, DIALLER, tell=False)
 
     def swallow(self, connection: Connection) -> None:
-        """Let everything on a connection vanish from now on, without telling either end."""
+        """Silently drop everything on a connection from now on."""
         connection.black_hole = True
         self.recheck_heartbeats(connection)
 
@@ -340,13 +340,13 @@ class Network:
     def transmit(
         self, connection: Connection, end: int, frames: Frames | None, now_us: int, resend_us: int = 0
     ) -> None:
-        """Let a message, or None for the notice that an end has closed, arrive after all those before it."""
+        """Schedule a message, or None for a close notice, to arrive after all earlier ones."""
         at_us = max(connection.clock_us[end], now_us + self.delay_us() + resend_us)
         connection.clock_us[end] = at_us
         self._world.at(at_us, self._arrive, connection, end, frames, now_us)
 
     def _arrive(self, connection: Connection, end: int, frames: Frames | None, left_us: int) -> None:
-        """Let a message arrive that left `end`; None is the notice that this end has closed."""
+        """Handle the arrival of a message from `end`; None is its close notice."""
         receiver = 1 - end
         if (0 <= connection.ended_us[end] < left_us) or connection.black_hole:
             return
@@ -364,7 +364,7 @@ class Network:
             self._deliver(connection, receiver, frames)
 
     def _answer_dead_end(self, connection: Connection, receiver: int) -> None:
-        """Let TCP say that there is no such connection, if there is a machine to say it."""
+        """Answer with a TCP reset, if the receiving machine is up."""
         machine = connection.machine(receiver)
         if machine.up and connection.is_open[1 - receiver] and not self._is_withheld(connection, receiver):
             self._world.at(self._world.now_us + self.delay_us(), self._reset, connection, 1 - receiver)

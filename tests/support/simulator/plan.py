@@ -44,7 +44,7 @@ class Shape:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One misfortune. `choice`: 32 random bits for whatever else its kind decides, a crash point or which bit."""
+    """One fault. `choice`: 32 random bits for its other decisions, such as a crash point or a bit to flip."""
 
     at_us: int
     kind: str

@@ -1,4 +1,4 @@
-"""One run: a plan goes in, what it came to comes out. The same plan takes the same course in any process."""
+"""Running one plan. The same plan gives the same trace in any process."""
 
 import logging
 from collections import Counter
@@ -23,7 +23,7 @@ from simulator.world import World
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a run came to. `story`: the lines of the trace, where they were kept. `counts`: by group, then by name."""
+    """The result of a run. `story`: the lines of the trace, if they were kept. `counts`: by group, then by name."""
 
     plan: Plan
     history: History
@@ -40,7 +40,7 @@ def run(plan: Plan, *, keep_story: bool = False) -> Outcome:
     """Run a plan to its end and judge it."""
     logger = logging.getLogger("rewind.client")
     level = logger.level
-    logger.setLevel(logging.CRITICAL)  # clients among faults have a lot to tell
+    logger.setLevel(logging.CRITICAL)  # clients log a lot under faults
     world = World(plan.seed, plan.shape, keep_story=keep_story)
     leaderships = Leaderships(world)
     workload = Workload(world, plan, leaderships)
@@ -93,6 +93,6 @@ def _counts(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
             "node starts": sum(host.starts for host in world.hosts),
             "simulated seconds": world.now_us // 1_000_000,
             **dict(sorted(world.tally.items())),
-            **{f"struck by {kind}": count for kind, count in sorted(world.ambushes.items())},
+            **{f"struck by {kind}": count for kind, count in sorted(world.triggered.items())},
         },
     }

@@ -1,4 +1,4 @@
-"""Where an elastic cluster comes to when all trouble is over: members are who should be, and they alone have data."""
+"""Convergence of an elastic cluster after the faults: members match the placement, and only they have data."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from simulator.world import World
 
 
 def unsettled(world: World) -> Iterator[str]:
-    """Yield what is not yet as it should be, for people."""
+    """Describe everything that has not converged yet."""
     leader = world.leader(CONTROL)
     if leader is None or leader.node is None or leader.node.state.map is None:
         yield "partition 0 has no leader"
@@ -91,9 +91,9 @@ def _unspread(world: World, cluster_map: ClusterMap) -> Iterator[str]:
 
 
 def _uneven_leads(world: World, cluster_map: ClusterMap) -> Iterator[str]:
-    """Yield where a node leads two partitions more than another; what was placed by hand stays as it was placed.
+    """Yield a problem if one node leads two partitions more than another, unless a placement is pinned.
 
-    Partition 0 counts where all nodes vote in it.
+    Partition 0 counts if all nodes vote in it.
     """
     if any(map(cluster_map.is_placed_by_hand, cluster_map.partitions)):
         return

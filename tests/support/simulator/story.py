@@ -1,4 +1,4 @@
-"""A run as a person reads it: the plan, what was found, and what happened around it, in order."""
+"""The readable report of a run: the plan, the findings, and the events around them in order."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ from histories.violations import describe
 from simulator.plan import Fault, Plan, Shape
 from simulator.run import Outcome
 
-# Lines of the trace that are told only where a finding names their operation, and those that are never told: the
+# Lines of the trace that are shown only if a finding names their operation, and those that are never shown: the
 # trace itself has them.
 OF_OPERATIONS = frozenset(("begin", "end", "pinned"))
 UNTOLD = frozenset(("down", "log", "up"))

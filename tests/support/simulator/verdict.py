@@ -1,9 +1,8 @@
-"""The end of a run: everything is healed, and then the cluster must come back, in bounded time.
+"""The end of a run: all faults are healed, and the cluster must recover in bounded time.
 
-Every call ends; every partition takes a fresh append; every replica that is left catches up with its leader, and does
-so again after it was asked for all that it holds; terms no longer rise. Some plans keep a cut that lets nothing through
-one way, and the same must hold for all but the two hosts at its ends. Last, what the replicas hold is read from their
-stores for the checker.
+Every call completes; every partition accepts an append; every remaining replica catches up with its leader, and again
+after all its data was read; terms stop rising. Some plans keep a one-way cut, and the same must hold for all but the
+two hosts at its ends. Finally the replicas' logs are read from their stores for the checker.
 """
 
 from collections.abc import Iterator
@@ -42,13 +41,13 @@ from simulator.world import World
 # The longest timeout, 8 s, three times for an append that is made again twice, and once more to open the contexts.
 CALLS_END_US = 40_000_000
 # Supervisors' restarts (2 s), repeated connection requests (1 s), elections that split (2 s each); a repaired replica
-# is loaded anew and asks for everything. Calls, of which many wait for all that, took up to 3 s, and catching up 2 s.
+# is reloaded and asks for everything. Calls, of which many wait for all that, took up to 3 s, and catching up 2 s.
 SERVES_US = 10_000_000
 CATCHES_UP_US = 15_000_000
-# A feed that a kept cut leaves with a replica that is behind for good asks after 10 s and waits 2 s; then it may come
+# A feed that a kept cut leaves with a replica that stays behind asks after 10 s and waits 2 s; then it may come
 # to one that hears no leader, and turns away from that after 3 s, or from one that says nothing.
 CONSUMERS_ARRIVE_US = 25_000_000
-# The lease of an owner that died last (5 s), by a slow clock, claims that were under way (5 s), and an event that is
+# The lease of an owner that died last (5 s), by a slow clock, claims in flight (5 s), and an event that is
 # worked on for 6 s, twice where its owner was to give it up meanwhile.
 GROUPS_ARRIVE_US = 25_000_000
 MEMBERS_LEAVE_US = 10_000_000
@@ -76,7 +75,7 @@ class Verdict:
         self._cut_pair: set[int] = set()  # the hosts at the ends of the cut that is kept
 
     def reach(self) -> None:
-        """Heal everything and see whether the cluster comes back."""
+        """Heal all faults and check that the cluster recovers."""
         world, plan = self._world, self._plan
         heal_all(world)
         self._workload.resume()
@@ -103,10 +102,10 @@ class Verdict:
             self._found(SURPRISE, surprise)
 
     def _keep_cut(self, sender: Host, receiver: Host) -> None:
-        """Let nothing through one way, if the cluster must do with that.
+        """Keep a one-way cut, if the cluster must tolerate it.
 
-        It need not before it is founded, for which all seeds must be reached, nor where a partition has no majority
-        without either host.
+        It need not before the bootstrap, which needs all seeds, nor if a partition has no majority without one of the
+        two hosts.
         """
         world = self._world
         founded = all(
@@ -138,7 +137,7 @@ class Verdict:
                 limit_s = SERVES_US // 1_000_000
                 self._found(NO_SERVICE, f"partition {partition} took no fresh append within {limit_s} s of healing")
 
-    # It comes to where it should be.
+    # The cluster converges.
 
     def _see_settling(self) -> None:
         world, limit_us = self._world, self._world.now_us + SETTLES_US
@@ -148,7 +147,7 @@ class Verdict:
         for text in unsettled(world):
             self._found(UNSETTLED, f"{text}, {SETTLES_US // 1_000_000} s after the cluster served again")
 
-    # Its nodes say so.
+    # Its nodes report health.
 
     def _see_health(self) -> None:
         world = self._world
@@ -226,7 +225,7 @@ class Verdict:
             yield f"{where} has applied {replica.applied} of {commit}"
 
     def _moved_unnoticed(self, leader: Host) -> Iterator[str]:
-        """Yield the hosts that the map has at an address where they are no more."""
+        """Yield the hosts whose address in the map is outdated."""
         assert leader.node is not None
         assert leader.node.state.map is not None
         for host in self._world.hosts:
@@ -258,7 +257,7 @@ class Verdict:
     # Its terms no longer rise.
 
     def _see_terms(self) -> None:
-        """See whether terms stay what they are for a while, which they must before the settling is over."""
+        """Check that terms stop rising within the time limit."""
         limit_us = self._world.now_us + TERMS_SETTLE_US
         while (risen := self._watch_terms()) and self._world.now_us <= limit_us:
             pass
@@ -289,7 +288,7 @@ class Verdict:
     def logs(self) -> list[StoredLog]:
         """Return the final logs of all replicas, partition 0 included.
 
-        One in which a damaged entry has never been met is left out: the promise is that it is not served.
+        A log with undetected corruption is left out, because the guarantee is only that corrupt entries are not served.
         """
         logs = []
         for host in self._world.hosts:
@@ -309,5 +308,5 @@ class Verdict:
 
 
 def _is_lost(host: Host, partition: int) -> bool:
-    """Return whether a replica's term or vote is damaged: it must not vote again, so it is out of service for good."""
+    """Return whether a replica's term or vote is corrupt, so that it must never vote or serve again."""
     return any(flip.table == RAFT and partition_of(flip) == partition for flip in host.engine.damaged_rows())

@@ -47,11 +47,11 @@ class World:
         self._hash = blake2b(digest_size=16)
         self._lines: list[tuple[Any, ...]] = []
         self._random = source(seed, "world")
-        self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # told what nodes say
+        self.listeners: list[Callable[[Host, str, dict[str, Any]], None]] = []  # called with nodes' log events
         self.old_disks: list[tuple[str, FaultyEngine, int]] = []  # taken out of hosts, with their nodes' names, levels
         self.lost_us: dict[str, int] = {}  # when their disks were taken away, by node ID
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
-        self.ambushes: Counter[str] = Counter()  # that have struck, by kind
+        self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
@@ -74,7 +74,7 @@ class World:
             self.at(self._random.randint(0, START_US_MAX), client.start_machine)
 
     def add_twin(self, original: Host, place: str = "") -> Host:
-        """Return a new host, not yet started, with a copy of another's disk: at this place, or at one of its own."""
+        """Return a new, stopped host with a clone of another's disk, at the address `place` or at its own."""
         number = len(self.hosts) + len(self.clients) + len(self.twins)
         twin = Host(self, number, f"{original.name}-twin-{len(self.twins) + 1}", is_seed=False)
         twin.become_twin(original, place)
@@ -88,12 +88,12 @@ class World:
     # Time.
 
     def at(self, us: int, callback: Callable[..., None], *arguments: Any) -> None:
-        """Let `callback` be called at a time."""
+        """Schedule `callback` at a time."""
         self._number += 1
         heappush(self._events, (us if us > self.now_us else self.now_us, self._number, callback, arguments))  # noqa: FURB136 - quicker
 
     def run_until(self, us: int) -> None:
-        """Let everything happen that happens up to a time."""
+        """Run all events up to a time."""
         events = self._events
         while events and events[0][0] <= us:
             self.now_us, _, callback, arguments = heappop(events)
@@ -119,7 +119,7 @@ class World:
             self._hash_lines()
 
     def trace(self, *numbers: int) -> None:
-        """Put what happens all the time into the trace, as numbers alone."""
+        """Add a frequent event to the trace, as numbers only."""
         self._hash.update(encode((self.now_us, numbers)))
 
     def _hash_lines(self) -> None:
@@ -135,7 +135,7 @@ class World:
 
     @property
     def founding(self) -> BootstrapRecord | None:
-        """The record on which the cluster was founded, as soon as a host has it."""
+        """The cluster's bootstrap record, as soon as a host has it."""
         found = (host.founding for host in self.hosts)
         return next((founding for founding in found if founding is not None), None)
 

@@ -1,7 +1,7 @@
-"""One application on one client machine: what it believes, what it has under way, and what it does.
+"""An application on one client machine: its known versions, its calls in flight and its operations.
 
-It opens the two contexts, and again after each restart, keeps what it is asked to do until they are open, and works on
-the shipped core as any application would. What it believes of a stream's version comes from answers alone.
+It opens the two contexts, again after each restart, and queues operations until they are open. It uses the real client
+core, and learns stream versions only from replies.
 """
 
 from collections.abc import Callable
@@ -35,7 +35,7 @@ OPENING_AGAIN_US = 100_000
 
 
 class Application:
-    """Does operations on one `ClientMachine` and records them. `everybody` is the progress of all applications."""
+    """An application that runs and records operations. `everybody` is the progress of all applications."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Application:
 
     @property
     def busy(self) -> bool:
-        """Whether anything is under way or waits for its turn, the opening of the contexts included."""
+        """Whether any call is in flight or queued, including the opening of the contexts."""
         return bool(self.recorder.open or self._waiting or not self.ready)
 
     @property
@@ -81,11 +81,11 @@ class Application:
         return [*self.subscribers, *self.workers]
 
     def left(self) -> list[str]:
-        """Return what is under way or waits, for people."""
-        under_way = [f"operation {opened.operation.number}" for opened in self.recorder.open.values()]
+        """Describe the operations that are in flight or queued."""
+        in_flight = [f"operation {opened.operation.number}" for opened in self.recorder.open.values()]
         if not self.ready:
-            under_way.append(f"opening the cluster from {self.machine.name}")
-        return under_way + [f"operation {operation.number}, waiting for its contexts" for operation in self._waiting]
+            in_flight.append(f"opening the cluster from {self.machine.name}")
+        return in_flight + [f"operation {operation.number}, waiting for its contexts" for operation in self._waiting]
 
     def partition_of(self, stream: str) -> int:
         """Return the partition of a stream of the default context, 0 while it is not known."""
@@ -128,20 +128,20 @@ class Application:
         return calls
 
     def start(self, call: Call, ended: Callable[[Any], None]) -> None:
-        """Hand a call to the core and listen for its end, as long as this life lasts."""
+        """Start a call, and call `ended` when it completes unless the application has restarted."""
         life = self._life
         self.machine.on_done(call, lambda ended_call: ended(ended_call) if life == self._life else None)
         self.machine.start(call)
 
     def later(self, us: int, action: Callable[[], None]) -> None:
-        """Do something after a while, if this life lasts."""
+        """Run an action after a delay, unless the application has restarted."""
         life = self._life
         self.world.at(self.world.now_us + us, lambda: action() if life == self._life else None)
 
     # ── operations ──────────────────────────────────────────────────────────────────────────────────────────────────
 
     def do(self, operation: Operation) -> None:
-        """Do an operation now, or when the machine goes on and the contexts are open."""
+        """Run an operation now, or once the machine is resumed and the contexts are open."""
         if operation.kind == "restart":
             self._restart()
         elif self._paused or not self.ready:
@@ -159,7 +159,7 @@ class Application:
         self.later(us, self.resume)
 
     def resume(self) -> None:
-        """Go on, if the machine is paused."""
+        """Resume the machine if it is paused."""
         self._paused = False
         self.machine.resume()
         self._do_waiting()
@@ -206,7 +206,7 @@ class Application:
         self._write(operation, 0, self._expectations(operation), marks={arguments["mark"]: value})
 
     def _submit(self, operation: Operation) -> None:
-        """Let many appends to one stream be under way at once, each expecting what the one before leaves."""
+        """Submit many concurrent appends to one stream, each expecting the version that the previous one leaves."""
         (first,) = self._expectations(operation)
         for place in range(operation.arguments["appends"]):
             self._write(operation, place, [first if first == ANY else first + place])
@@ -220,9 +220,9 @@ class Application:
         first: Tag | None = None,
         marks: dict[str, int] | None = None,
     ) -> None:
-        """Make an append, the operation's one at `place`; where its outcome stays unknown, make it again.
+        """Send the operation's append number `place`, and retry it if its outcome is unknown.
 
-        Where it takes any version, all attempts together are one append, of which the history holds one: `first`.
+        With `expected=ANY` all attempts are one append, which the history records once, as `first`.
         """
         arguments = operation.arguments
         parts = [
@@ -271,7 +271,7 @@ class Application:
         self._marks[key] = max(value, self._marks.get(key, 0))
 
     def saw(self, context: int, partition: int, position: int) -> None:
-        """Take in that a position was acknowledged or read."""
+        """Record that a position was acknowledged or read."""
         self._own.saw(context, partition, position)
         self.everybody.saw(context, partition, position)
 
@@ -346,7 +346,7 @@ class Application:
         self.start(request, ended)
 
     def _take(self, tag: Tag, read: StreamRead, chunk: StreamChunk, context: int, partition: int, stream: str) -> None:
-        """Take in the first chunk of a read. Nothing here is longer than one; if it is, the reader is content."""
+        """Record the first chunk of a read. Further chunks, if there are any, are not fetched."""
         events = read.accept(chunk)
         self.recorder.end_read(tag, events, chunk.position, more=read.next_request() is not None)
         if events:

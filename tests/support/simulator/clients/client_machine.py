@@ -1,4 +1,4 @@
-"""A client machine: drives the shipped client core as its own shells do, and asks one node by hand if told to."""
+"""A client machine: drives the real client core as the stores do, and can send a request directly to one node."""
 
 from collections.abc import Callable, Sequence
 from itertools import count
@@ -41,7 +41,7 @@ class ClientMachine(Machine):
         self.overhear: Overhear | None = None  # what the core and nodes say to each other
         self._dials: dict[str, tuple[int, Dial]] = {}
         self._inbox: list[Call | Callable[[int], None]] = []
-        self._under_way: dict[Call, Done | None] = {}
+        self._in_flight: dict[Call, Done | None] = {}
         self._asked: list[_Question] = []
         self._begin()
 
@@ -62,7 +62,7 @@ class ClientMachine(Machine):
 
     def start(self, call: Call) -> None:
         """Hand an append or a request to the core."""
-        self._under_way.setdefault(call, None)
+        self._in_flight.setdefault(call, None)
         self._inbox.append(call)
         self.due(self.world.now_us)
 
@@ -72,11 +72,11 @@ class ClientMachine(Machine):
         self.due(self.world.now_us)
 
     def on_done(self, call: Call, function: Done) -> None:
-        """Let `function` be called when a call has ended, unless the program is restarted before."""
-        self._under_way[call] = function
+        """Call `function` when a call completes, unless the program restarts first."""
+        self._in_flight[call] = function
 
     def connect(self) -> None:
-        """Look for the map and the default context, until they are found: `calls` then makes calls."""
+        """Retry until the map and the default context are found, then set `calls`."""
         request = request_types.get_map(CALL_TIMEOUT_US)
         self.on_done(request, lambda call: self._find_context() if call.error is None else self.connect())
         self.start(request)
@@ -95,14 +95,14 @@ class ClientMachine(Machine):
         self.calls = calls
 
     def restart(self) -> list[Call]:
-        """Kill the program and start it again; return the calls under way, which nobody will hear of any more."""
-        abandoned = list(self._under_way)
+        """Kill and restart the program; return the calls in flight, which will never complete."""
+        abandoned = list(self._in_flight)
         self.world.note("restart", client=self.name, abandoned=len(abandoned))
         for _, dial in self._dials.values():
             self.world.network.hang_up(dial)
         self._dials.clear()
         self._inbox.clear()
-        self._under_way.clear()
+        self._in_flight.clear()
         for question in self._asked:
             question.give_up()
         self._asked.clear()
@@ -111,7 +111,7 @@ class ClientMachine(Machine):
         return abandoned
 
     def ask_node(self, host: Host, message: Any, on_answer: OnAnswer, *frames: Frame) -> None:
-        """Ask one node by hand, on a connection of its own, whatever the core would do.
+        """Send a request directly to one node, on its own connection, bypassing the core.
 
         `on_answer` is called once, with the message and its frames, or with None where no answer came. A deadline in
         the message is by the host's clock, `host.monotonic_us`.
@@ -123,7 +123,7 @@ class ClientMachine(Machine):
     # Turns.
 
     def turn(self) -> None:
-        """Take in what has arrived, let the core work, and do what it wants."""
+        """Handle received messages, run the core, and perform the I/O that it asks for."""
         now_us, core = self.monotonic_us, self.core
         self._receive(core, now_us)
         inbox, self._inbox = self._inbox, []
@@ -144,7 +144,7 @@ class ClientMachine(Machine):
         hand_on(work)
         for call in work.completed:
             self._complete(call)
-        if core is self.core:  # else one of those who were told has restarted this program
+        if core is self.core:  # else a callback has restarted this program
             self.due(self.clock.true_us(core.wake_us))
 
     def _receive(self, core: Core, now_us: int) -> None:
@@ -181,13 +181,13 @@ class ClientMachine(Machine):
 
     def _complete(self, call: Call) -> None:
         self.world.trace(self.number, call.error is None)
-        function = self._under_way.pop(call, None)
+        function = self._in_flight.pop(call, None)
         if function is not None:
             function(call)
 
 
 class _Question:
-    """One request by hand: greets the node, sends it, and waits for the answer that carries its number."""
+    """One direct request: does the handshake, sends it, and waits for the reply with its number."""
 
     def __init__(self, client: ClientMachine, host: Host, question: list[Any], on_answer: OnAnswer) -> None:
         self.over = False
@@ -197,7 +197,7 @@ class _Question:
         self._dial = client.world.network.dial(client, host.address)
 
     def turn(self) -> None:
-        """Take in what has arrived."""
+        """Handle received messages and connection events."""
         dial = self._dial
         while dial.messages and not self.over:
             self._received(dial.messages.popleft())

@@ -69,7 +69,7 @@ class ContextReader:
             return self._read.next_request()
 
     def _go_on(self, request: Request, _: Call) -> None:
-        """Consume what has come, in the order it was asked for, as far as it has come."""
+        """Consume the chunks that have arrived, in request order."""
         self._answered.add(request)
         while not self._over:
             event = self._read.pop()

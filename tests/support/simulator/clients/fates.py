@@ -1,8 +1,8 @@
-"""How it goes with an event in the hands of a consumer group: decided by the event alone, so all members fare alike.
+"""Results of processing an event in a consumer group. The event alone decides, so they are the same for all members.
 
-Most events go well. *Flaky* ones fail once or twice, *hopeless* ones always, *bad* ones are parked at once, *slow* ones
-take longer than a member that should give its partition up waits, and *deadly* ones end their member without a word.
-Replays of what was parked go well every other time.
+Most events succeed. *Flaky* ones fail once or twice, *hopeless* ones always, and *bad* ones are parked at once. *Slow*
+ones take longer than a member waits before it releases a partition, and *deadly* ones crash their member. Half of the
+replays of parked events succeed.
 """
 
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ RETRIES_AFTER_US = (0, 100_000, 1_500_000)
 
 
 class Fate(NamedTuple):
-    """What comes of a delivery: a verdict or death, and how long that takes beyond the usual."""
+    """The result of a delivery: a verdict or a crash, and the extra processing time."""
 
     verdict: str
     more_us: int = 0
@@ -28,7 +28,7 @@ class Fate(NamedTuple):
 
 
 def fate_of(name: str, shares: Mapping[str, int], attempt: int, *, replayed: bool, long_retry_us: int = 0) -> Fate:
-    """Return what comes of the delivery of an event. `name` tells the event, `shares` how many are of each kind."""
+    """Return the result of a delivery. `name` identifies the event; `shares` gives the frequency of each kind."""
     drawn = int.from_bytes(blake2b(name.encode(), digest_size=8).digest())
     chance, further = drawn % DRAWN_OF, drawn // DRAWN_OF
     bounds = accumulate(shares.values())

@@ -1,4 +1,4 @@
-"""What members of consumer groups do in a run, and their operators: drawn before it begins, in some of the seeds only.
+"""Operations of consumer group members and their operators, drawn before the run and only for some seeds.
 
 A run has one group, or two. All members of a group want the same: `context`, `group`, `after` (where it begins if it is
 new), `types`, `prefix`, `max_attempts`. Kinds, and what their arguments tell besides:
@@ -45,7 +45,7 @@ def has_groups(operations: Iterable[Operation]) -> bool:
 
 
 def draw_group_operations(random: Random, shape: Shape, after: int) -> list[Operation]:
-    """Return what a run does with groups, which may be nothing; operations are numbered from `after` on."""
+    """Return a run's group operations, if any, numbered from `after` on."""
     if random.random() >= GROUPS_CHANCE:
         return []
     drawn: list[Drawn] = []

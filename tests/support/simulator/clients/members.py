@@ -1,4 +1,4 @@
-"""Members of consumer groups as an application runs them: they take what is handed out and say how it went.
+"""Consumer group members as an application runs them: they process deliveries and report the results.
 
 They go through the shipped core as the stores do: `Calls.group`, the groups of the core, `Deliveries`.
 """
@@ -34,7 +34,7 @@ TAKING_US = 20  # from the arrival of an event to its being taken
 
 
 class Worker:
-    """One member through all its lives."""
+    """One group member across its restarts."""
 
     def __init__(self, application: "Application", operation: Operation) -> None:
         self.life: Life | None = None
@@ -57,7 +57,7 @@ class Worker:
 
     @property
     def what(self) -> str:
-        """What it is, for people."""
+        """A description for messages."""
         return f"operation {self._operation.number} on {self._application.machine.name}"
 
     def begin(self) -> None:
@@ -133,20 +133,20 @@ class Worker:
         self._application.later(self._operation.arguments["rest_ms"] * 1000, self.begin)
 
     def died(self, life: "Life") -> None:
-        """Take in that an event has killed the member: a supervisor starts it again."""
+        """Restart the member, as a supervisor would, after an event has crashed it."""
         if self.life is life:
             self._rest()
         elif life in self.leaving:
             self.leaving.remove(life)
 
     def raised(self, life: "Life") -> None:
-        """Take in that an exception has left the member's `with` block: a supervisor starts it again."""
+        """Restart the member, as a supervisor would, after an exception has left its `with` block."""
         if self.life is life:
             self._leave(life)
             self._rest()
 
     def killed(self) -> None:
-        """Take in that the machine goes down."""
+        """Record the memberships that end because the machine goes down."""
         self._joining = False
         for life in (self.life, *self.leaving):
             if life is not None:
@@ -157,21 +157,21 @@ class Worker:
     # The end of the run.
 
     def hurry(self) -> None:
-        """Be a member from now on, and survive everything."""
+        """Stay a member from now on, and never crash."""
         self._hurried = True
         if self.life is not None:
             self.life.hurried = True
         self.begin()
 
     def finish(self) -> None:
-        """Leave for good."""
+        """Leave the group permanently."""
         self._lives.clear()
         if self.life is not None:
             self._leave(self.life)
 
 
 class Life:
-    """One membership from its beginning to its end, and the application's threads."""
+    """One membership from join to exit, with the application's threads."""
 
     def __init__(
         self,
@@ -249,7 +249,7 @@ class Life:
         application.later(work_us + fate.more_us, partial(self._done, held, place, fate))
 
     def _fate(self, held: HeldEvent, attempt: int) -> Fate:
-        """Return what comes of a delivery. At the end of a run nobody dies, and what fails is soon tried again."""
+        """Return the result of a delivery. At the end of a run no member crashes, and retries come quickly."""
         name = f"{self._application.seed}/{self._who.group}/{held.event.id.hex}"
         long_retry_us = self._arguments.get("long_retry_ms", 0) * 1000
         fate = fate_of(name, self._arguments["fates"], attempt, replayed=held.replayed, long_retry_us=long_retry_us)
@@ -301,19 +301,19 @@ class Life:
     # Its end.
 
     def leave(self) -> None:
-        """Leave in good order, as `close` does."""
+        """Leave gracefully, as `close` does."""
         self.deliveries.end(None)
         self._application.machine.tell(partial(self._groups.leave, self.deliveries))
 
     def die(self) -> None:
-        """End as a process that was killed: the cluster is told nothing."""
+        """Exit like a killed process, without notifying the cluster."""
         self._dead = True
         if not self._over:
             self.record()
             self._application.machine.tell(partial(self._groups.forget, self.deliveries))
 
     def record(self) -> None:
-        """Tell the history what came."""
+        """Record the deliveries in the history."""
         self._over = True
         who = self._who
         for partition, start in who.starts.items():

@@ -1,4 +1,4 @@
-"""What clients do in a run: drawn before it begins, spread over its time with bursts, past the last fault.
+"""Client operations: drawn before the run and spread over it, with bursts, until after the last fault.
 
 Kinds and their arguments:
 
@@ -6,7 +6,7 @@ Kinds and their arguments:
   and what it expects (`EXPECTATIONS`); `again`: how often the application repeats it, with the same IDs and the same
   expectation, where its outcome stays unknown.
   `padding_bytes` make events larger.
-- `submit`: `appends` appends of one event to one stream, all under way at once.
+- `submit`: `appends` appends of one event to one stream, all in flight at once.
 - `read`, `version`: `consistency`; `token`: whose progress it waits for (`TOKENS`). Of reads also `after`, `limit` and
   `reverse`; a negative `after` counts back from the version that the client believes in.
 - `pinned`: a `read` or `version` by hand, sent to a node that may think it still leads, which `choice` picks, or to the
@@ -48,7 +48,7 @@ MINIATURE_DIVISOR = 5  # of these, for `simulator.miniatures`
 BURSTS = 6
 BURST_WIDTH_US = 150_000
 TAIL_US = 4_000_000  # operations go on for so long after the last fault
-FIRST_US = 300_000  # clients are not ready before: nothing is founded yet
+FIRST_US = 300_000  # clients are not ready before: the cluster has not bootstrapped
 
 KINDS = {
     "append": 38,
@@ -120,7 +120,7 @@ def draw_operations(random: Random, shape: Shape) -> list[Operation]:
 
 
 def draw_mark_operations(random: Random, shape: Shape) -> list[Drawn]:
-    """Return what a run does with tracking marks."""
+    """Return a run's operations on tracking marks."""
     drawn: list[Drawn] = []
     for _ in range(random.randint(*MARK_OPERATIONS) // (3 if shape.miniature else 1)):
         context, row = _context(random), random.choice((0, 0, 0, 1))
@@ -170,7 +170,7 @@ def _is_ahead(arguments: dict[str, Any]) -> bool:
 
 
 def _follow(random: Random, shape: Shape, at_us: int, client: int, _: str, ahead: dict[str, Any]) -> Drawn:
-    """Return the append that makes up a little later for what another one was ahead of its time."""
+    """Return a slightly later append that brings a stream to the version that another append expected too early."""
     part = [ahead["parts"][0][0], 1, "any"]
     other = (client + random.randrange(1, shape.clients)) % shape.clients
     at_us += random.randint(*FOLLOWS_US)

@@ -1,4 +1,4 @@
-"""What operators do about consumer groups: replays, discards and resets, through a core as their command does it."""
+"""Operator commands on consumer groups: replay, discard and reset, sent through a client core as the CLI does."""
 
 from typing import TYPE_CHECKING
 

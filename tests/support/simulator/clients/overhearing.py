@@ -1,7 +1,7 @@
-"""What goes between a client machine and leaders about consumer groups, overheard on the wire.
+"""Consumer group traffic between a client machine and the leaders, recorded from the wire.
 
-Each claim, each settlement that says something, and what operators ask is recorded when it leaves, and again when it is
-answered. So the checker need not believe the client library about what it has told the cluster, and when.
+Each claim, non-empty settlement and operator request is recorded when it is sent and again when it is answered. The
+checker therefore need not trust the client library about what it sent, and when.
 """
 
 from collections.abc import Callable
@@ -40,7 +40,7 @@ REFUSALS = frozenset(
         Code.DEADLINE_PAST,
         Code.CONTEXT_LAGGING,
     }
-)  # with these nothing was logged; others may tell how what was logged has ended
+)  # with these nothing was logged; other codes can be the result of a logged request
 NUMBERS_FROM = 10_000_000  # far from those of a machine's operations
 
 
@@ -49,29 +49,29 @@ CODES = frozenset(kind.__struct_config__.tag for kind in (Hello, *ASKED, *ANSWER
 
 
 class Eavesdropper:
-    """Overhears one machine. `said` is where records go; `now_us` tells the time, `client` who it is at the moment."""
+    """Records one machine's group traffic in `said`. `now_us` returns the time, `client` the current client number."""
 
     def __init__(self, said: list[GroupSaid], now_us: Callable[[], int], client: Callable[[], int]) -> None:
         self._said = said
         self._now_us = now_us
         self._client = client
-        self._under_way: dict[tuple[str, int], int] = {}  # by address and request, where it is in `said`
+        self._in_flight: dict[tuple[str, int], int] = {}  # by address and request, where it is in `said`
 
     def overhear(self, address: str, frame: bytes) -> None:
-        """Take in the first frame of a message to or from a node."""
+        """Record the first frame of a message to or from a node."""
         if frame[1] not in CODES:
             return
         message = CLIENT_CODEC.decode(frame)
-        if isinstance(message, Hello):  # from here on requests count anew, those too that are not about groups
-            self._under_way = {at: place for at, place in self._under_way.items() if at[0] != address}
+        if isinstance(message, Hello):  # from here on request numbers restart, also of other requests
+            self._in_flight = {at: place for at, place in self._in_flight.items() if at[0] != address}
         elif isinstance(message, ASKED):
             said = _said(message)
             if said is not None:
-                self._under_way[address, message.request] = len(self._said)
+                self._in_flight[address, message.request] = len(self._said)
                 who = self._client(), NUMBERS_FROM + message.request, message.context, message.partition
                 self._said.append(GroupSaid(*who, self._now_us(), None, said))
         elif isinstance(message, ANSWERED):
-            place = self._under_way.pop((address, message.request), None)
+            place = self._in_flight.pop((address, message.request), None)
             if place is not None:
                 self._said[place] = self._answered(self._said[place], message)
 
@@ -90,7 +90,7 @@ class Eavesdropper:
 
 
 def _said(message: Any) -> Said | None:
-    """Return what a message says as the log would have it, or None if it only says that a member lives."""
+    """Return a message as the log would store it, or None if it is only a heartbeat."""
     key = message.context, message.group
     if isinstance(message, ClaimGroup):
         return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.V0_3)

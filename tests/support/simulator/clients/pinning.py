@@ -1,8 +1,8 @@
-"""Reads by hand, each pinned to one node.
+"""Direct reads, each pinned to one node.
 
-Most are linearizable, and go to a node that may think it still leads though another does: a client library would turn
-to the new leader, and the old one must not answer with what it still holds all the same. At the end of a run each
-replica is asked for all that it holds, so that damage that nobody has met comes to light.
+Most are linearizable and go to a node that may be a stale leader. The client library would switch to the new leader,
+but the old one must still not answer from its outdated state. At the end of a run, every replica is asked for all its
+data, to expose corruption that nothing has read yet.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ ELECTION_US = 8_000  # a read amid an election is sent so long after its news at
 
 
 class PinnedReader:
-    """One client machine's reads by hand. Each is on a connection of its own."""
+    """One client machine's direct reads. Each has its own connection."""
 
     def __init__(self, world: World, machine: ClientMachine, recorder: Recorder, leaderships: Leaderships) -> None:
         self._world = world
@@ -39,7 +39,7 @@ class PinnedReader:
             self._read(operation, calls)
 
     def _read_amid_election(self, operation: Operation, calls: Calls, wait_us: int) -> None:
-        """Ask who campaigns next, or who comes to lead next; if nobody does, ask whom `choice` picks."""
+        """Read from the next candidate or the next leader; if there is none, from the node that `choice` picks."""
         world, choice = self._world, operation.arguments["choice"]
         partition = calls.partition_of(operation.arguments["stream"])
 

@@ -1,4 +1,4 @@
-"""What applications have seen so far and may go on from: positions for `at_least`, and checkpoints."""
+"""The progress of applications: positions for `at_least`, and checkpoints to resume from."""
 
 from dataclasses import dataclass, field
 
@@ -14,12 +14,12 @@ class Progress:
     tenants: dict[int, Context] = field(default_factory=dict)  # contexts that may be deleted, by number
 
     def saw(self, context: int, partition: int, position: int) -> None:
-        """Take in a position."""
+        """Record a position."""
         key = (context, partition)
         self.positions[key] = max(position, self.positions.get(key, 0))
 
     def keep(self, context: int, checkpoint: str) -> None:
-        """Take in a checkpoint."""
+        """Record a checkpoint."""
         self.checkpoints.setdefault(context, []).append(checkpoint)
 
     def kept(self, context: int, choice: int) -> str | None:

@@ -1,7 +1,7 @@
-"""What the history says of one application: each operation from its begin to its end.
+"""Recording of one application's operations in the history, each from start to end.
 
-A machine that is started again is another client of the history, for its core is new. Numbers count what a client
-submitted; `operations` leads from them back to the plan.
+A restarted machine is a new client in the history, because its core is new. Numbers count a client's submissions;
+`operations` maps them back to the plan.
 """
 
 from collections import Counter
@@ -42,7 +42,7 @@ Tag = tuple[int, int]  # a client of the history, and the number of its operatio
 
 @dataclass(frozen=True, slots=True)
 class OpenAppend:
-    """An append under way."""
+    """An append in flight."""
 
     operation: Operation
     context: int
@@ -55,7 +55,7 @@ class OpenAppend:
 
 @dataclass(frozen=True, slots=True)
 class OpenRead:
-    """A read or a question for a version under way."""
+    """A read or version request in flight."""
 
     operation: Operation
     context: int
@@ -70,7 +70,7 @@ class OpenRead:
 
 @dataclass(frozen=True, slots=True)
 class OpenScan:
-    """A `read_all` under way, or a subscription that begins. What comes of it is told by who consumes it."""
+    """A `read_all` in flight, or a subscription that is starting. Its consumer records the result."""
 
     operation: Operation
 
@@ -80,7 +80,7 @@ Opened = OpenAppend | OpenRead | OpenScan
 
 @dataclass(slots=True)
 class Records:
-    """What all applications of a run have recorded. `surprises`: errors that nothing in a run gives reason for."""
+    """The records of all applications of a run. `surprises`: errors that nothing in a run should cause."""
 
     appends: list[AppendDone] = field(default_factory=list)
     reads: list[ReadDone] = field(default_factory=list)
@@ -144,9 +144,9 @@ class Recorder:
         return self._begin(OpenAppend(operation, append.origin.context, append.partition, now_us, recorded, mark=mark))
 
     def repeat_append(self, tag: Tag) -> Tag:
-        """Record that an append is made again, and return its tag from here on: it is still one, and may stand once.
+        """Record the retry of an append and return its new tag. It is still one append, to be stored at most once.
 
-        It is another client's, for it may stand after what was submitted later.
+        It is attributed to another client, because it can be stored after appends that were submitted later.
         """
         opened = self.open[tag]
         assert isinstance(opened, OpenAppend)
@@ -192,13 +192,13 @@ class Recorder:
         reverse: bool = False,
         at_least: int = 0,
     ) -> Tag:
-        """Record that a read or a question for a version is handed to the core, or sent by hand."""
+        """Record that a read or version request is passed to the core, or sent directly."""
         fresh = operation.arguments.get("consistency", "linearizable") == "linearizable"
         now_us = self._world.now_us
         return self._begin(OpenRead(operation, context, partition, now_us, after, limit, reverse, fresh, at_least))
 
     def end_version(self, tag: Tag, version: int) -> None:
-        """Record the answer to a question for a version."""
+        """Record the reply to a version request."""
         self._read(tag, (), version, self._opened_read(tag).limit, 0)
 
     def end_mark(self, tag: Tag, value: int) -> None:
@@ -209,7 +209,7 @@ class Recorder:
         self._end(tag, "ok")
 
     def end_read(self, tag: Tag, events: Sequence[Event], seen: int, *, more: bool) -> None:
-        """Record what was read; with `more` the reader was content with less than there was."""
+        """Record the events read; `more` means that the reader stopped before the end."""
         limit = len(events) if more else self._opened_read(tag).limit
         self._read(tag, tuple(map(seen_event, events)), None, limit, seen)
 
@@ -267,7 +267,7 @@ class Recorder:
         self._records.reads.append(done)
 
     def scanned(self, done: ScanDone) -> None:
-        """Record what a consumer was given by one partition."""
+        """Record the events that a consumer received from one partition."""
         self._records.scans.append(done)
         self._records.counts["events consumed"] += len(done.events)
         through = done.marks[-1].through if done.marks else done.newest
@@ -275,7 +275,7 @@ class Recorder:
         self._world.note("scanned", **who, events=len(done.events), after=done.after, through=through)
 
     def was_member(self, done: MemberDone) -> None:
-        """Record what a member of a group was handed out in one partition."""
+        """Record a group member's deliveries in one partition."""
         self._records.members.append(done)
         counts = self._records.counts
         counts["deliveries"] += len(done.handed)
@@ -298,7 +298,7 @@ class Recorder:
     # The end of a machine's life.
 
     def abandon_all(self) -> None:
-        """Record that the machine went down: nobody was told of what was under way."""
+        """Record that the machine went down, so that its calls in flight got no result."""
         for tag, opened in list(self.open.items()):
             if isinstance(opened, OpenAppend):
                 self._settle(tag, None, None)

@@ -1,7 +1,8 @@
-"""Subscriptions as an application uses them: begun, consumed at its own pace, closed, and begun again.
+"""Subscriptions as an application uses them: started, consumed at its own pace, closed and restarted.
 
-The checkpoint is the application's. It keeps one now and then, so what it is given after that it forgets when it ends
-or its machine goes down, and is given again in its next life. Each life of a subscription is recorded by itself.
+The application owns the checkpoint and saves it now and then. When the subscription closes or the machine goes down,
+later events are forgotten and delivered again. Each life of a subscription, from start to close, is recorded
+separately.
 
 It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `ReceiveBuffer`. Half of
 the consumers iterate, the others poll.
@@ -34,7 +35,7 @@ CONSUMING_US = 20  # from the arrival of a range to the consumer's look at it, a
 
 
 class Subscriber:
-    """One subscription through all its lives. `kept`: after what the next one begins."""
+    """One subscription across its restarts. `kept`: the saved checkpoint from which it resumes."""
 
     def __init__(self, application: "Application", operation: Operation) -> None:
         self.life: Life | None = None
@@ -90,7 +91,7 @@ class Subscriber:
         return calls.subscribe(self.kept, arguments["types"], arguments["prefix"], **options)
 
     def _was_told(self, tag: Tag, begun_us: int, partition: int, newest: int) -> None:
-        """Tell the history which position was said to be the newest: whoever begins anywhere but at the start asks."""
+        """Record the newest position that a node reported. A subscription asks unless it begins at the start."""
         context = self._application.calls[self._operation.arguments["context"]].origin.context
         who = *tag, context, partition, begun_us, self._application.world.now_us
         self._application.recorder.scanned(ScanDone(*who, newest, newest=newest))
@@ -132,14 +133,14 @@ class Subscriber:
     # The end of the run.
 
     def hurry(self) -> None:
-        """Stay open from now on, and consume what comes at once."""
+        """Stay open from now on, and consume without delay."""
         self._hurried = True
         if self.life is not None:
             self.life.hurry()
         self.begin()
 
     def finish(self) -> None:
-        """Close for good."""
+        """Close permanently."""
         self._lives.clear()
         if self.life is not None:
             self.life.close()
@@ -211,17 +212,17 @@ class Life:
 
     @property
     def checkpoint(self) -> str:
-        """What was consumed."""
+        """The checkpoint of the consumed events."""
         return self._inbox.checkpoint
 
     @property
     def positions(self) -> dict[int, int]:
-        """What the checkpoint says, by partition."""
+        """The checkpoint's positions, by partition."""
         return read_checkpoint(self.checkpoint, self._tail.origin, self._tail.positions)
 
     @property
     def caught_up(self) -> bool:
-        """Whether it says so."""
+        """Whether the subscription reports that it has caught up."""
         return self._inbox.caught_up
 
     @property
@@ -231,21 +232,21 @@ class Life:
 
     @property
     def what(self) -> str:
-        """What it is, for people."""
+        """A description for messages."""
         return f"operation {self._operation.number} on {self._application.machine.name}"
 
     def _spent(self, batch: Batch) -> None:
         self._application.machine.tell(partial(self._feeds.consumed, batch))
 
-    # What the core brings.
+    # Callbacks of the core.
 
     def put(self, batch: Batch) -> None:
-        """Take in a range."""
+        """Buffer a received batch."""
         self._inbox.put(batch)
         self._visit_soon()
 
     def end(self, error: RewindError | None) -> None:
-        """Take in that the subscription has ended, for which nothing here gives reason."""
+        """Record that the subscription has failed, which nothing in a run should cause."""
         assert error is not None
         self._application.recorder.surprise(self._tag, error)
 
@@ -284,7 +285,7 @@ class Life:
             self._keep(self)
 
     def _wait(self) -> None:
-        """Look again when there may be something though nothing comes."""
+        """Schedule another poll if the inbox can make progress without a new batch."""
         world = self._application.world
         wait_us = self._inbox.wait_us(world.now_us)
         if wait_us is not None:
@@ -307,7 +308,7 @@ class Life:
         self._application.machine.tell(partial(self._feeds.remove, self._tail))
 
     def record(self) -> None:
-        """Tell the history what came."""
+        """Record the received events in the history."""
         self._ended = True
         self._mark()
         wanted = self._tail.wanted

@@ -1,4 +1,4 @@
-"""The workload: lets the applications of a run do its operations when they are due, and keeps what they recorded."""
+"""The workload: runs the applications' operations when they are due, and holds their records."""
 
 from collections.abc import Iterator
 from itertools import count
@@ -50,7 +50,7 @@ class Workload:
         machine.overhear = eavesdropper.overhear
 
     def begin(self) -> None:
-        """Let the applications open the cluster, and do their operations at their times."""
+        """Open the cluster in each application, and schedule the operations."""
         for application in self._applications:
             application.open()
         for operation in self._operations:
@@ -60,17 +60,17 @@ class Workload:
         self._applications[operation.client].do(operation)
 
     def resume(self) -> None:
-        """Let paused clients go on."""
+        """Resume paused clients."""
         for application in self._applications:
             application.resume()
 
     @property
     def busy(self) -> bool:
-        """Whether an operation is under way or waits for its client."""
+        """Whether an operation is in flight or waits for its client."""
         return any(application.busy for application in self._applications)
 
     def left(self) -> list[str]:
-        """Return what is under way, for people."""
+        """Describe the operations in flight."""
         return [text for application in self._applications for text in application.left()]
 
     def probe(self, timeout_us: int) -> set[int]:
@@ -90,13 +90,13 @@ class Workload:
         return numbers
 
     def hurry_consumers(self) -> None:
-        """Let all subscriptions and members that have not ended go on from now on, and take what comes at once."""
+        """Keep all remaining subscriptions and members running, and have them consume without delay."""
         for application in self._applications:
             for consumer in application.consumers:
                 consumer.hurry()
 
     def consumers_behind(self) -> Iterator[str]:
-        """Yield the subscriptions that have not come to where their partitions' leaders are, for people."""
+        """Describe the subscriptions that have not caught up with their partitions' leaders."""
         subscribers = [each for application in self._applications for each in application.subscribers if each.wanted]
         for subscriber in subscribers:
             life = subscriber.life
@@ -121,7 +121,7 @@ class Workload:
         return replica if isinstance(replica, DataPartition) else None
 
     def groups_behind(self) -> Iterator[str]:
-        """Yield where a group that has members has not dealt with everything, or nobody holds a partition."""
+        """Describe the partitions of active groups that have unsettled events or no owner."""
         workers = [each for application in self._applications for each in application.workers if each.wanted]
         for worker in workers:
             if worker.life is None:
@@ -142,12 +142,12 @@ class Workload:
                     yield f"{where}: positions {state.replays} are not replayed"
 
     def members_leaving(self) -> Iterator[str]:
-        """Yield the members that have not come to leave, for people."""
+        """Describe the members that have not finished leaving."""
         for application in self._applications:
             yield from (f"{worker.what} does not leave its group" for worker in application.workers if worker.leaving)
 
     def end_consumers(self) -> None:
-        """Close all subscriptions, and let all members leave, for good."""
+        """Close all subscriptions and group members permanently."""
         for application in self._applications:
             for consumer in application.consumers:
                 consumer.finish()

@@ -1,1 +1,1 @@
-"""What goes wrong in a run. Begin with `kinds.py`, then `misfortunes.py`."""
+"""Fault injection. Begin with `kinds.py`, then `misfortunes.py`."""

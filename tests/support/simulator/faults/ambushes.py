@@ -1,7 +1,7 @@
-"""Faults that lie in wait for a replica to move, and strike those who take part.
+"""Faults during a move: they wait until a replica moves, and then hit the nodes involved.
 
-A move is over in a fraction of a second, so a fault at a drawn time seldom meets one. `World.ambushes` counts those
-that have struck.
+A move takes a fraction of a second, so a fault at a random time seldom meets one. `World.triggered` counts those that
+were triggered.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -12,12 +12,12 @@ from simulator.faults import elastic, misfortunes
 from simulator.faults.misfortunes import Misfortune
 from simulator.host import Host
 
-PATIENCE_US = 3_000_000  # then an operator moves a replica, if the controller moves none
+MOVE_TIMEOUT_US = 3_000_000  # then an operator moves a replica, if the controller moves none
 ORDER_US = 500_000  # between the operator's attempts
 
 
 class Move(NamedTuple):
-    """A replica on its way, as its leader sees it: how many entries it has of those committed, and whether it votes."""
+    """A moving replica as its leader sees it: entries copied and committed, and whether it votes."""
 
     sender: Host
     target: Host
@@ -27,20 +27,20 @@ class Move(NamedTuple):
 
 
 class Ambush:
-    """Looks at each turn of a leader for the moment of its kind, until it has struck or all is healed."""
+    """A fault that checks each turn of a leader for its trigger, until it has fired or all faults are healed."""
 
     def __init__(self, it: Misfortune) -> None:
         self._it = it
         self._world = it.world
         self._healings = it.world.healings
         self._struck = False
-        self._share = it.random.uniform(0, 0.7)  # of the log, which is copied in peace
+        self._share = it.random.uniform(0, 0.7)  # of the log that is copied before the fault
         self._promoted = it.random.random() < 0.5  # after which of the steps
 
     def begin(self) -> None:
-        """Lie in wait."""
+        """Start waiting for a move."""
         self._world.turned.append(self._look)
-        self._world.at(self._world.now_us + PATIENCE_US, self._provoke)
+        self._world.at(self._world.now_us + MOVE_TIMEOUT_US, self._provoke)
 
     @property
     def _over(self) -> bool:
@@ -62,7 +62,7 @@ class Ambush:
         it.hosts = victims(move)
         if it.hosts:
             self._struck = True
-            world.ambushes[it.fault.kind] += 1
+            world.triggered[it.fault.kind] += 1
             world.note("ambush", fault=it.fault.kind, host=it.host.name, copied=move.copied, of=move.committed)
             world.at(world.now_us, strike, it)
 
@@ -73,12 +73,12 @@ class Ambush:
 
 
 def lie_in_wait(it: Misfortune) -> None:
-    """Let a fault strike when a replica moves."""
+    """Arm a fault that fires when a replica moves."""
     Ambush(it).begin()
 
 
 def _moves(host: Host) -> Iterator[Move]:
-    """Yield the replicas that come to running hosts, of the partitions that this one leads."""
+    """Yield the replicas that are moving to running hosts, in the partitions that this host leads."""
     cluster_map = host.node.state.map if host.node is not None else None
     for partition in cluster_map.moving if cluster_map is not None else ():
         replica = host.world.replica(host, partition)

@@ -1,7 +1,7 @@
-"""What a controller does to data partitions: hands leaderships over and changes memberships, one step at a time.
+"""Controller actions on data partitions: leadership transfers and single-step membership changes.
 
-It goes through the leading replica's consensus core, as partition 0's leader does for its own group, and makes the
-store of a new replica as a node does when it is given one.
+They call the leader's consensus core directly, as the leader of partition 0 does for its own group, and create a new
+replica's store as a node would.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from simulator.world import World
 
 HEADER_BITS = 8 * HEADER_BYTES
 REPLICA_IDS_PER_TERM = 1_000_000
-FIRST_REPLICA_ID = 10_000  # above all of the founding
+FIRST_REPLICA_ID = 10_000  # above all IDs of the bootstrap
 VOTERS_MIN = 2
 STEP_WEIGHTS = {"add": 3, "promote": 6, "demote": 1, "remove": 1}  # so that voters get more than they were
 
@@ -39,14 +39,14 @@ def _led_partition(world: World, random: Random) -> tuple[Host, Replica] | None:
 
 
 def transfer(world: World, random: Random) -> None:
-    """Let a partition's leader hand over to another voter."""
+    """Transfer the leadership of a random data partition to another voter."""
     led = _led_partition(world, random)
     if led is not None:
         hand_over(world, *led)
 
 
 def hand_over(world: World, host: Host, replica: Replica) -> None:
-    """Let the leader of a partition hand over to another voter."""
+    """Transfer a replica's leadership to another voter."""
     assert host.node is not None
     begun = replica.raft.transfer(None, host.monotonic_us)
     world.note("transfer", partition=replica.partition, host=host.name, begun=begun)

@@ -1,8 +1,8 @@
-"""Contested leaderships: trouble that keeps to one partition and to the moments around its elections.
+"""Contested elections: faults aimed at one partition and at the moments around its elections.
 
-The dangerous moments of consensus are short, and faults at random times hardly ever hit two of them in a row. What no
-single fault does: leaders that alternate with minorities, voters that restart between two candidates, changes of
-membership that overlap, votes that split.
+The dangerous moments of consensus are short, and faults at random times hardly ever hit two in a row. These produce
+what no single fault does: leaders that alternate with minorities, voters that restart between two candidates,
+overlapping membership changes, and split votes.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Contest:
-    """Trouble for one partition, for a while."""
+    """A series of faults aimed at one partition."""
 
     LASTS_US = 4_000_000  # beyond what the fault says: elections take their time
 
@@ -49,7 +49,7 @@ class Contest:
             host.stay_down(self.random.randint(*down_us))
 
     def part(self, some: Sequence["Host"], others: Sequence["Host"], apart_us: tuple[int, int]) -> Callable[[], None]:
-        """Cut hosts off from others for a while; clients reach them all. Return what ends it before its time."""
+        """Cut hosts off from others for a while; clients reach them all. Return a function that heals it early."""
         network = self.world.network
         cuts = [pair for one in some for other in others for pair in ((one, other), (other, one))]
         for sender, receiver in cuts:
@@ -65,10 +65,10 @@ class Contest:
 
 
 class Hounding(Contest):
-    """Hosts that campaign, or have just come to lead, are hit at once, or others are.
+    """Faults that hit a candidate, a new leader or another host right after it campaigns or wins.
 
-    Where memberships are changed, a new leader is told to change one before it has committed anything. A `revolving`
-    hounding only cuts each new leader off with some of the others, and lets those before it come back as it does.
+    In runs with membership changes, a new leader is asked for one before it has committed anything. The `revolving`
+    variant only cuts each new leader off with some other hosts, and reconnects the previous ones.
     """
 
     AT_ONCE_US = (0, 500)
@@ -85,7 +85,7 @@ class Hounding(Contest):
         self.world.listeners.append(self._heard)
 
     def _heard(self, host: "Host", event: str, facts: dict[str, Any]) -> None:
-        """Take in what a node says; whoever is the news is hit shortly after."""
+        """Handle a node's log event: schedule a fault if the node campaigns or has won."""
         if self.over or facts.get("partition") != self.partition or event not in self.CHANCES:
             return
         if event == "leader" and facts["leader"] != host.node_name:
@@ -133,10 +133,10 @@ class Hounding(Contest):
 
 
 class Swing(Contest):
-    """Two halves of a partition's voters do not see one another, and the voter in between comes and goes.
+    """A network partition between two halves of the voters, with one voter in between that comes and goes.
 
-    So who leads hangs on one voter alone, who is also the only one to tell either half of the other's terms. It likes
-    to crash as soon as it has voted, and to come back where only the other half sees it.
+    That voter alone decides who leads, and only it carries terms between the halves. It often crashes right after it
+    has voted, and returns connected to the other half only.
     """
 
     EVERY_US = (20_000, 500_000)
@@ -149,7 +149,7 @@ class Swing(Contest):
     FORGOTTEN_US = (400_000, 2_000_000)  # longer than most waits of the other half for a leader
 
     def begin(self) -> None:
-        """Part the halves."""
+        """Cut the network between the halves."""
         places = {host.node_id: host for host in self.world.hosts}
         known = max(memberships(self.world, self.partition), key=lambda membership: len(membership.voters))
         nodes = [known.members[voter].node for voter in known.voters]
@@ -178,7 +178,7 @@ class Swing(Contest):
         self.later(self.EVERY_US, self._step)
 
     def _heard(self, host: "Host", event: str, facts: dict[str, Any]) -> None:
-        """Take in that somebody campaigns, whom the one in the middle will vote for."""
+        """Handle a campaign: sometimes crash the middle voter about when it has voted."""
         if self.over or event != "campaigning" or facts["partition"] != self.partition or host is self._middle:
             return
         if self.random.random() < self.VOTED_CHANCE:

@@ -1,7 +1,7 @@
-"""Faults that wait for a joint membership, in partition 0 too, and strike two of its voters at once.
+"""Faults during joint consensus: they wait for it, in partition 0 too, and hit two voters at once.
 
-A joint membership lasts some milliseconds. Miniatures from `FIRST_SEED` on have such faults, drawn from a source of
-their own, so whatever was recorded of earlier seeds stays true.
+Joint consensus lasts a few milliseconds. Small runs from `FIRST_SEED` on have these faults. They have their own random
+source, so earlier seeds are unaffected.
 """
 
 from rewind_cluster.raft.membership import Membership
@@ -26,7 +26,7 @@ class Crossfire(Ambush):
         if joint := next((membership for membership in led if membership.joint), None):
             world, random = self._world, self._it.random
             self._struck = True
-            world.ambushes[KIND] += 1
+            world.triggered[KIND] += 1
             world.at(world.now_us + random.randint(0, random.choice(DELAYS_US)), self._strike, joint)
 
     def _strike(self, joint: Membership) -> None:
@@ -45,5 +45,5 @@ class Crossfire(Ambush):
 
 
 def lie_in_wait(it: Misfortune) -> None:
-    """Let a fault strike when votes change."""
+    """Arm a fault that fires during joint consensus."""
     Crossfire(it).begin()

@@ -1,4 +1,4 @@
-"""A duel: two leaders in turn change the membership of four voters, each with a half of them of its own.
+"""A duel: two successive leaders change the membership of four voters, each supported by a different half.
 
 The first is cut off and proposes a change that nobody else hears of. The second, elected by the three others, proposes
 another one as soon as it leads, and is then left with one of them; the last one gets together with the first. If the
@@ -25,7 +25,7 @@ VOTERS = 4
 
 
 class Duel(Contest):
-    """One partition's duel, as soon as it has four voters, towards which it is changed."""
+    """A duel in one partition, which is first changed to four voters."""
 
     LASTS_US = 14_000_000
     AGAIN_US = (100_000, 300_000)
@@ -81,7 +81,7 @@ class Duel(Contest):
         host.wake()
 
     def _heard(self, host: "Host", event: str, facts: dict[str, Any]) -> None:
-        """Take in what a node says; the next to lead is the second."""
+        """Handle a node's log event: the next leader is the second of the duel."""
         new = event == "leader" and facts["partition"] == self.partition and facts["leader"] == host.node_name
         if new and not self.over and self._join is not None and host in self._voters and host is not self._first:
             self.later((0, 0), self._answer, host)

@@ -54,7 +54,7 @@ class FigureEight(Contest):
         self._mends.append(self.part([host], others, self.APART_US))
 
     def _heard(self, host: "Host", event: str, facts: dict[str, Any]) -> None:
-        """Take in who leads."""
+        """Advance the scenario when a node becomes leader."""
         if self.over or event != "leader" or facts["partition"] != self.partition or facts["leader"] != host.node_name:
             return
         if self._first is None:

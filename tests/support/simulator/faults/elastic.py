@@ -1,9 +1,9 @@
-"""Faults of an elastic cluster: nodes come late, leave, lose their disks and are replaced, old disks return.
+"""Faults of an elastic cluster: nodes join late, leave, lose their disks and are replaced; old disks return.
 
-The shipped controller does the work: here are its operators, and what befalls it meanwhile. Seeds from `FIRST_SEED` on
-have such faults, drawn from a source of their own, so whatever was recorded of earlier seeds stays true.
+The real controller does the work. This module has the operator commands, and the faults that hit it meanwhile. Seeds
+from `FIRST_SEED` on have them. They have their own random source, so earlier seeds are unaffected.
 
-In them no host moves to other addresses, and disks are lost in no other way than here.
+In these runs no host changes its addresses, and only this module takes disks away.
 """
 
 from collections.abc import Mapping
@@ -42,13 +42,13 @@ FAULTS_MIN, FAULTS_MAX = 4, 10
 LONG_US = 6_000_000
 FROM_SHARE = 0.15  # of a run, which goes by before there is anything to change
 UPGRADE_US = 200_000
-OUTRUN_US = 2_000_000  # enough for a place to be logged by its group, and for another leader
+OUTRUN_US = 2_000_000  # enough for a placement to be logged by its group, and for another leader
 OUTRUN_LOOK_US = 50_000
 SUCCESSORS = "successors chosen by an operator"
 
 
 def elastic_shape(random: Random, shape: "Shape") -> "Shape":
-    """Return the shape of a run as it is with the shipped controller."""
+    """Return a run's shape adapted to the real controller."""
     late, old = random.randint(0, LATE_NODES_MAX), random.random() < 0.5
     return replace(
         shape, late_nodes=late, memberships=False, elastic=True, old_level=feature_levels.FIRST if old else 0
@@ -56,7 +56,7 @@ def elastic_shape(random: Random, shape: "Shape") -> "Shape":
 
 
 def draw_elastic_faults(random: Random, shape: "Shape") -> list["Fault"]:
-    """Return what happens to a run's cluster because it is elastic."""
+    """Return a run's elastic faults and upgrades."""
     kinds = random.choices(list(ELASTIC_KINDS), list(ELASTIC_KINDS.values()), k=random.randint(FAULTS_MIN, FAULTS_MAX))
     faults = [_draw(random, shape, kind) for kind in kinds]
     return faults + draw_upgrades(random, shape)
@@ -123,7 +123,7 @@ def drain(it: Misfortune) -> None:
 
 
 def rearrange(it: Misfortune) -> None:
-    """Move a replica by hand, or say who should lead."""
+    """Move a replica or transfer a leadership by operator command."""
     cluster_map, active = newest_map(it.world), active_nodes(it.world)
     if cluster_map is None or not active:
         it.left_out("there is no cluster yet")
@@ -137,27 +137,27 @@ def rearrange(it: Misfortune) -> None:
 
 
 def move_if_idle(it: Misfortune) -> None:
-    """Move a replica by hand, if none moves and one can."""
+    """Move a replica by operator command, if none is moving and one can."""
     cluster_map = newest_map(it.world)
     if cluster_map is None or cluster_map.level < feature_levels.PLACES or cluster_map.moving:
         return
     partition = it.random.choice(cluster_map.partitions)
     nodes = cluster_map.placement(partition).nodes
-    if comers := [node for node in active_nodes(it.world) if node not in nodes]:
-        source, target = it.random.choice(nodes), it.random.choice(comers)
+    if free := [node for node in active_nodes(it.world) if node not in nodes]:
+        source, target = it.random.choice(nodes), it.random.choice(free)
         _order(it, "partition move", partition=str(partition), source=source, target=target)
 
 
 def impatience(it: Misfortune) -> None:
-    """Wait for silent nodes no longer than some seconds from now on."""
+    """Set `replace-after` to a few seconds."""
     _order(it, "set", name="replace-after", value=f"{it.random.randint(3, 6)}s")
 
 
-# What befalls nodes.
+# Node faults.
 
 
 def replace_disk(it: Misfortune, down_us: int | None = None) -> None:
-    """Take a host's disk away; its node begins anew under the same name. The old disk is kept."""
+    """Restart a host with an empty disk under the same name. The old disk is kept."""
     host = it.host
     if host.founding is None or it.world.founding is None:
         it.left_out("no cluster has been founded on it")
@@ -213,24 +213,24 @@ def crash_controller(it: Misfortune) -> None:
 
 
 def outrun(it: Misfortune) -> None:
-    """Let a partition be placed anew, and then be led by a node that has not heard of that."""
+    """Change a partition's placement, then transfer its leadership to a node that has not seen the change."""
     world, partition = it.world, it.random.randint(1, it.world.shape.partitions)
     controller, leader, cluster_map = world.leader(CONTROL), world.leader(partition), newest_map(world)
     if controller is None or leader is None or cluster_map is None or cluster_map.level < feature_levels.PLACES:
         it.left_out("there is nobody to outrun, or no place")
         return
     nodes = cluster_map.placement(partition).nodes
-    heirs = [each for each in world.hosts if each.up and each.node_id in nodes and each not in (controller, leader)]
-    comers = [node for node in active_nodes(world) if node not in nodes]
-    if not heirs:
+    followers = [each for each in world.hosts if each.up and each.node_id in nodes and each not in (controller, leader)]
+    free = [node for node in active_nodes(world) if node not in nodes]
+    if not followers:
         it.left_out("nobody could lead without knowing")
         return
-    heir, place = it.random.choice(heirs), cluster_map.placement(partition).index
-    world.network.cut(controller, heir)
-    world.network.cut(heir, controller)
-    if comers:
-        source = it.random.choice([node for node in nodes if node != heir.node_id])
-        _order(it, "partition move", partition=str(partition), source=source, target=it.random.choice(comers))
+    follower, place = it.random.choice(followers), cluster_map.placement(partition).index
+    world.network.cut(controller, follower)
+    world.network.cut(follower, controller)
+    if free:
+        source = it.random.choice([node for node in nodes if node != follower.node_id])
+        _order(it, "partition move", partition=str(partition), source=source, target=it.random.choice(free))
     else:
         _order(it, "partition transfer", partition=str(partition), node=nodes[-1])
     healings, until_us = world.healings, world.now_us + OUTRUN_US
@@ -238,13 +238,13 @@ def outrun(it: Misfortune) -> None:
     def look() -> None:
         if healings != world.healings:
             return
-        replica, leads = world.replica(heir, partition), world.leader(partition)
+        replica, leads = world.replica(follower, partition), world.leader(partition)
         led = world.replica(leads, partition) if leads is not None else None
         if world.now_us >= until_us:
-            world.network.mend(controller, heir)
-            world.network.mend(heir, controller)
+            world.network.mend(controller, follower)
+            world.network.mend(follower, controller)
             return
-        if replica is not None and led is not None and leads is not heir and replica.raft.membership.place > place:
+        if replica is not None and led is not None and leads is not follower and replica.raft.membership.place > place:
             assert leads is not None
             assert leads.node is not None
             led.raft.transfer(replica.raft.replica, leads.monotonic_us)
@@ -261,7 +261,7 @@ def upgrade(it: Misfortune) -> None:
 
 
 def upgrade_host(host: Host) -> None:
-    """Have a newer program on a host: at once, or as soon as the node there has stopped."""
+    """Upgrade a host's program, and restart its node if it is running."""
     if host.level < feature_levels.PROGRAM:
         host.level = feature_levels.PROGRAM
         host.stop(UPGRADE_US)
@@ -271,7 +271,7 @@ def upgrade_host(host: Host) -> None:
 
 
 def settle_down(world: World) -> None:
-    """Do what operators do when all is over: upgrade what is old, remove what is dead, undrain the others."""
+    """Clean up as an operator would after the faults: upgrade old nodes, remove dead ones, undrain the others."""
     for host in world.hosts:
         if host.up and not host.paused and host.level < feature_levels.PROGRAM:
             upgrade_host(host)

@@ -1,12 +1,11 @@
-"""Faults of identity: copies of disks beside their originals, hosts that move, clients that use another's numbers.
+"""Identity faults: cloned disks beside their originals, hosts that change address, reused sequence numbers.
 
-They are drawn from a source of their own, and only for seeds beyond those that were run before there were such faults:
-whatever was recorded of a seed stays true.
+They have their own random source and are drawn only from `FIRST_SEED` on, so earlier seeds are unaffected.
 
-A copy starts while its original is connected to all others that are up. One that comes first while the original is away
-cannot be told from a host that has moved: then it would be right to lose data. Once the original has been met, it may
-do whatever it likes, for the copy must not come back in its place. One seed stays where it is, else clients that start
-anew would know nobody.
+A clone starts while its original is connected to all other nodes. A clone that starts while the original is away is
+indistinguishable from a host that has moved, and data loss would be legitimate. Once the clone has met the original,
+anything can happen to the original, because the clone must not take its place. One seed node keeps its address, so that
+restarted clients find the cluster.
 """
 
 from itertools import count
@@ -51,7 +50,7 @@ def _draw(random: Random, hosts: int, duration_us: int, kind: str) -> Fault:
 
 
 def borrow(it: Misfortune) -> None:
-    """Append to streams of nobody's under the numbers that a client's next appends will have."""
+    """Append to unused streams with the sequence numbers of a client's next appends."""
     client = it.random.choice(it.world.clients)
     epoch = it.random.randrange(1 << 20)
     for (context, partition), writer in client.core._writers.by_place.items():
@@ -71,7 +70,7 @@ def _stream_in(world: World, partition: int) -> str:
 
 
 def copy(it: Misfortune) -> None:
-    """Start a copy of a host's disk beside it, under addresses of its own."""
+    """Start a clone of a host's disk beside it, at its own addresses."""
     if not _is_known(it.world, it.host):
         it.left_out("not everybody knows the original")
         return
@@ -81,7 +80,7 @@ def copy(it: Misfortune) -> None:
 
 
 def move(it: Misfortune) -> None:
-    """Let hosts come back under other addresses; the old machine may start again, too, with the disk as it was."""
+    """Restart hosts at other addresses; the old machine can start again too, with the old disk."""
     for host in it.hosts:
         if host.founding is None or not host.up:
             it.left_out("it is down, or no cluster has been founded on it")

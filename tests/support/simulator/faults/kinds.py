@@ -1,8 +1,8 @@
-"""Faults: what kinds there are, how they are drawn, how each is done, and how all of them end.
+"""The kinds of faults: how they are drawn, applied and healed.
 
-Whatever else a fault decides follows from its `choice`, so that it means the same when others are taken away. A fault
-that cannot be done when its time comes (its host is down, the promises would not hold beyond it) is left out, which the
-trace says.
+A fault's other decisions follow from its `choice`, so it behaves the same when other faults are removed. A fault that
+is impossible when it is due (its host is down, or it would exceed the guarantees) is skipped, and the trace records
+that.
 """
 
 from collections.abc import Callable, Mapping
@@ -72,7 +72,7 @@ _ALL = (
 _PAIRS = ("cut", "cut-one-way", "drop-connections")
 FAULTS_MIN, FAULTS_MAX = 6, 16
 LONG_US = 6_000_000
-MEMBERSHIP_STEPS = 4  # more than other kinds, for a change takes several
+MEMBERSHIP_STEPS = 4  # more than other kinds, because a change takes several
 
 
 def draw_faults(random: Random, shape: "Shape", weights: Mapping[str, float] = FAULT_KINDS) -> list["Fault"]:
@@ -97,7 +97,7 @@ def _draw(random: Random, shape: "Shape", kind: str) -> "Fault":
 
 
 def apply(world: World, fault: "Fault") -> None:
-    """Let a fault happen now."""
+    """Apply a fault now."""
     world.note("fault", fault=fault.kind, nodes=fault.nodes, for_us=fault.for_us)
     _DOINGS[fault.kind](Misfortune(world, fault))
 
@@ -108,7 +108,7 @@ def _wipe(it: Misfortune) -> None:
 
 
 def heal_all(world: World) -> None:
-    """End all faults: what is down starts, what is cut off is reached, disks and clocks do as they should."""
+    """Heal all faults: start stopped hosts, remove cuts, and restore disks and clocks."""
     world.note("heal")
     world.healings += 1
     world.network.mend_all()

@@ -1,4 +1,4 @@
-"""How each kind of fault is done. `simulator.faults.kinds` says which kinds there are."""
+"""The action of each kind of fault. `simulator.faults.kinds` lists the kinds."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -31,7 +31,7 @@ BREACHED, EXHAUSTED, BRIMFUL = (0.26, 0.95), (0.02, 0.24), (0.0, 0.005)  # free 
 
 
 class Misfortune:
-    """One fault as it is done: the hosts it strikes, and a source for whatever it decides."""
+    """A fault that is being applied: the hosts it hits, and a random source for its decisions."""
 
     def __init__(self, world: World, fault: "Fault") -> None:
         self.world = world
@@ -41,11 +41,11 @@ class Misfortune:
 
     @property
     def host(self) -> Host:
-        """The first host it strikes."""
+        """The first host that it hits."""
         return self.hosts[0]
 
     def left_out(self, why: str) -> None:
-        """Note that this cannot be done now."""
+        """Record that this fault is skipped."""
         self.world.note("left-out", fault=self.fault.kind, why=why)
 
     def finally_(self, undo: Callable[[], None]) -> None:
@@ -101,7 +101,7 @@ def _crash_for(host: Host, for_us: int, notice: bool, torn: bool) -> None:
 
 
 def stop(it: Misfortune) -> None:
-    """Stop a host's node in good order."""
+    """Shut a host's node down gracefully."""
     it.host.stop(it.fault.for_us)
 
 
@@ -111,7 +111,7 @@ def pause(it: Misfortune) -> None:
 
 
 def wipe(it: Misfortune) -> None:
-    """Take everything from a host."""
+    """Erase a host's disk."""
     if not may_lose(it.world, it.host):
         it.left_out("too much would be lost")
         return
@@ -144,7 +144,7 @@ def cut_pair(it: Misfortune) -> None:
 
 
 def cut_one_way(it: Misfortune) -> None:
-    """Let nothing get from one host to another; the way back stays open."""
+    """Drop all traffic from one host to another; the other direction stays open."""
     _cut(it, [(it.hosts[0], it.hosts[1])])
 
 
@@ -180,7 +180,7 @@ def cut_in_two(it: Misfortune) -> None:
 
 
 def cut_ring(it: Misfortune) -> None:
-    """Let each host reach its neighbours in a ring or a row alone, so that reaching is not transitive."""
+    """Connect each host only to its neighbours in a ring or a row, so that reachability is not transitive."""
     row = [*it.hosts, it.hosts[0]] if len(it.hosts) > 3 else it.hosts
     neighbours = {frozenset((one.number, other.number)) for one, other in pairwise(row)}
     pairs: list[tuple[Machine, Machine]] = [
@@ -193,7 +193,7 @@ def cut_ring(it: Misfortune) -> None:
 
 
 def forsake(it: Misfortune) -> None:
-    """Let the leader of partition 1 lose its peers, who know at once and elect another; clients still reach it."""
+    """Cut the leader of partition 1 off from its peers, who notice at once and elect another; clients reach it."""
     leader = it.world.leader(1)
     if leader is None:
         it.left_out("nobody leads")
@@ -213,10 +213,10 @@ def cut_client(it: Misfortune) -> None:
 
 
 def drop_connections(it: Misfortune) -> None:
-    """Drop the connections of a host with another or with the clients; both ends, one, or neither is told.
+    """Drop a host's connections with another host or with the clients; both ends, one or neither notices.
 
-    Or the one that dialled gives a connection up on which one way or both stood still: what it was sent there is lost,
-    and what it has sent arrives after what it sends on the next one.
+    Alternatively the dialler abandons a stalled connection: what was sent to it there is lost, and what it sent arrives
+    after its messages on the next connection.
     """
     network = it.world.network
     others: list[Machine] = [it.hosts[1]] if it.random.random() < 0.5 else [*it.world.clients]
@@ -236,14 +236,14 @@ def drop_connections(it: Misfortune) -> None:
 
 
 def slow_network(it: Misfortune) -> None:
-    """Let everything take much longer."""
+    """Multiply all network delays."""
     network = it.world.network
     network.slowness = it.random.randint(*SLOW_NETWORK)
     it.finally_(network.restore)
 
 
 def bad_network(it: Misfortune) -> None:
-    """Let much get lost, come twice or out of order."""
+    """Lose, duplicate and reorder many messages."""
     network, random = it.world.network, it.random
     network.disturb(loss=random.uniform(0, 0.3), duplication=random.uniform(0, 0.3), reordering=random.uniform(0, 0.5))
     it.finally_(network.restore)
@@ -253,7 +253,7 @@ def bad_network(it: Misfortune) -> None:
 
 
 def slow_disk(it: Misfortune) -> None:
-    """Let a host's commits take much longer."""
+    """Slow a host's commits down."""
     engine = it.host.engine
     engine.slowness = it.random.randint(*SLOW_DISK)
 
@@ -264,7 +264,7 @@ def slow_disk(it: Misfortune) -> None:
 
 
 def stuck_disk(it: Misfortune) -> None:
-    """Let a host's next commit end only when this is over."""
+    """Block a host's next commit until the fault ends."""
     it.host.engine.stuck_until_us = it.world.now_us + it.fault.for_us
 
 
@@ -336,7 +336,7 @@ def flip_row(it: Misfortune) -> None:
 
 
 def flip_state(it: Misfortune) -> None:
-    """Damage a replica's term, vote or membership: it is out of service for good as soon as it is loaded."""
+    """Corrupt a replica's term, vote or membership: once loaded, it is permanently out of service."""
     engine = it.host.engine
     rows = [(RAFT, number, U16.pack(number)) for number in _partitions(it) if U16.pack(number) in engine.rows(RAFT)]
     _flip(it, rows, (0, None))
@@ -373,22 +373,22 @@ def clock_jump(it: Misfortune) -> None:
 
 
 def transfer(it: Misfortune) -> None:
-    """Let a leader hand over."""
+    """Transfer a leadership."""
     changes.transfer(it.world, it.random)
 
 
 def hound(it: Misfortune) -> None:
-    """Let trouble follow a partition's leadership about."""
+    """Inject faults at each election of a partition."""
     Hounding(it).begin()
 
 
 def swing(it: Misfortune) -> None:
-    """Let who leads a partition hang on one voter that comes and goes."""
+    """Make a partition's elections depend on one voter that comes and goes."""
     Swing(it).begin()
 
 
 def figure_eight(it: Misfortune) -> None:
-    """Let two leaders in turn hold what nobody else does, as in figure 8 of the Raft paper."""
+    """Give two successive leaders entries that no other replica has, as in figure 8 of the Raft paper."""
     FigureEight(it).begin()
 
 

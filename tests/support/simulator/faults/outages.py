@@ -1,6 +1,6 @@
 """Outages: faults that last longer than a node may take to notice them, so that `simulator.health` can judge it.
 
-Other faults mostly end within a few seconds, which is too soon to tell a node that is late from one that is wrong.
+Most other faults end within a few seconds, too soon to distinguish a late report from a wrong one.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,8 @@
-"""What a cluster is promised to survive: no fault takes away more, else it would be right to lose data.
+"""The limits of fault tolerance. No fault exceeds them, because data loss would then be legitimate.
 
-A replica is missing where its host has lost its data, where its vote or membership is damaged, and as long as a damaged
-byte of it is not repaired. Of the voters of every partition a majority must be left, by every membership that any host
-may still go by. Nor may a majority of the voters that it is about to have lose their disks at once.
+A replica is missing if its host has lost its data, if its vote or membership is corrupt, and while it has unrepaired
+corruption. A majority of every partition's voters must remain, in every membership that any host might still use. Nor
+may a majority of its next voters lose their disks at once.
 """
 
 from collections.abc import Iterator
@@ -29,9 +29,10 @@ def partition_of(flip: Flip) -> int:
 
 
 def is_missing(host: Host, partition: int) -> bool:
-    """Return whether a host's replica of a partition does not count, now or for good.
+    """Return whether a host's replica of a partition does not count, temporarily or permanently.
 
-    One emptied before the founding may yet be founded on as it was: it is not sure to count until that is over.
+    A host that was wiped before the bootstrap can still enter the bootstrap record under its old ID, so it does not
+    count until the bootstrap is over.
     """
     if host.lost or (host.wiped and host.world.founding is None):
         return True
@@ -54,7 +55,7 @@ def may_lose(world: World, host: Host) -> bool:
 
 
 def may_lose_at_once(world: World, host: Host) -> bool:
-    """Return whether a host may lose its disk beside those lost so lately that leaders still count on them."""
+    """Return whether a host may lose its disk, given the recent losses that leaders have not noticed yet."""
     lost = {node for node, at_us in world.lost_us.items() if world.now_us - at_us < UNNOTICED_US}
     among = (nodes for nodes in _next_voters(world) if host.node_id in nodes)
     return not lost or all(2 * len(nodes & {*lost, host.node_id}) < len(nodes) for nodes in among)
@@ -101,7 +102,7 @@ def _replica_id(host: Host, partition: int) -> int | None:
 
 
 def memberships(world: World, partition: int) -> Iterator[Membership]:
-    """Yield the memberships of a partition that a host goes by, or may go by again."""
+    """Yield the memberships of a partition that a host uses, or might use again."""
     founding = world.founding
     if founding is None:
         nodes = [_prospect(host) for host in world.hosts if host.is_seed]
@@ -112,7 +113,7 @@ def memberships(world: World, partition: int) -> Iterator[Membership]:
     if world.shape.elastic:
         leader = world.leader(partition)
         if leader is None:
-            yield Membership({})  # nobody can tell what may be lost, so nothing may
+            yield Membership({})  # the membership is unknown, so nothing may be lost
         else:
             yield from _stored(leader, partition)
         return

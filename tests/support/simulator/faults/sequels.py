@@ -1,4 +1,4 @@
-"""Faults that follow a move: the replica returns to the log that it left, or forgets its vote where it has come."""
+"""Faults after a move: the replica returns to the node that it left, or loses its vote on the new node."""
 
 from collections.abc import Callable, Generator, Iterator, Mapping
 
@@ -15,7 +15,7 @@ LOOK_US = 100_000
 
 
 def play(it: Misfortune) -> None:
-    """Let a sequel go on at each look, until it is over or all is healed."""
+    """Advance the fault's script at each poll, until it ends or all faults are healed."""
     world, healings = it.world, it.world.healings
     steps = SEQUELS[it.fault.kind](it, it.random.randint(1, world.shape.partitions))
 
@@ -41,7 +41,7 @@ def _there_and_back(it: Misfortune, partition: int) -> Iterator[None]:
 
 
 def _newcomer_forgets(it: Misfortune, partition: int) -> Iterator[None]:
-    """Move a replica, and damage its vote there: its leader goes on writing to an ID that the map agrees with."""
+    """Move a replica and corrupt its vote there, so that its leader keeps sending to an ID that is in the map."""
     world, key = it.world, U16.pack(partition)
     source, target = yield from _ends(world, partition)
     yield from _move(world, partition, source, target)

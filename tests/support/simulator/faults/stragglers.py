@@ -1,6 +1,6 @@
-"""Requests and answers of clients that come late or not at all, while nothing else is wrong.
+"""Delayed and lost client requests and replies, in an otherwise healthy cluster.
 
-What a client sends again has then often taken effect, or has been refused, and copies of it come after their answer.
+A retried request has then often been applied or refused already, and duplicates arrive after its reply.
 """
 
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ ROLL_DOWN_US = (10_000, 500_000)
 
 
 def late_requests(it: "Misfortune") -> None:
-    """Let a client give up all its connections, and what it has sent on them arrive after what it sends on new ones."""
+    """Make a client abandon its connections, and delay what it sent on them until after its new requests."""
     world, random = it.world, it.random
     client = random.choice(world.clients)
     give_up_us = world.now_us + random.randint(*GIVE_UP_US)
@@ -32,9 +32,9 @@ def late_requests(it: "Misfortune") -> None:
 
 
 def late_answers(it: "Misfortune") -> None:
-    """Let all that a leader tells clients come late, and let it hand over meanwhile, which others tell them at once.
+    """Delay a leader's replies and transfer its leadership meanwhile, which clients learn at once from other nodes.
 
-    The others are slow, so that old answers come while what was sent again is still under way.
+    The other nodes are slowed, so that the old replies arrive while the retries are still in flight.
     """
     world, random = it.world, it.random
     partition = random.randint(1, world.shape.partitions)
@@ -65,7 +65,7 @@ def late_answers(it: "Misfortune") -> None:
 
 
 def roll(it: "Misfortune") -> None:
-    """Stop all nodes in good order and start them again, one after the other; clients may not hear a word meanwhile."""
+    """Do a graceful rolling restart of all nodes; replies to clients can stall meanwhile."""
     world, random = it.world, it.random
     if random.random() < 0.7:
         for host in it.hosts:

@@ -12,14 +12,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus knows no node: the name of their job must begin with `rewind`"
+          summary: "Prometheus scrapes no Rewind node: the job name must begin with `rewind`"
 
       - alert: RewindNodeDown
         expr: up{job=~"rewind.*"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer: it is down, cut off, or refuses Prometheus' token"
+          summary: "{{ $labels.instance }} cannot be scraped: it is down, unreachable, or rejects Prometheus' token"
 
       - alert: RewindNodeHangs
         # The HTTP process of a hung node keeps serving the last metrics that it received.
@@ -27,7 +27,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} hangs: look at its disk, and restart it"
+          summary: "{{ $labels.instance }} hangs: check its disk, and restart it"
 
       - alert: RewindNodeNotReady
         expr: rewind_ready == 0
@@ -71,14 +71,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is asked for more than it can do: add nodes, or ask for less"
+          summary: "{{ $labels.instance }} is overloaded: add nodes, or reduce the load"
 
       - alert: RewindDescriptorsRunOut
         expr: rewind_process_open_fds / rewind_process_max_fds > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} will soon keep new clients out: end idle ones, or raise LimitNOFILE"
+          summary: "{{ $labels.instance }} is low on file descriptors: close idle clients, or raise LimitNOFILE"
 
       - alert: RewindDiskSlow
         expr: rate(rewind_store_commit_seconds_sum[5m]) / rate(rewind_store_commit_seconds_count[5m]) > 0.1
@@ -98,7 +98,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} is full within a day, or nearly is: then appends are refused"
+          summary: "the disk of {{ $labels.instance }} is nearly full, or will be full within a day: appends will be refused"
 
       - alert: RewindLeadersUnsteady
         # Every restart moves leaderships, but three changes per partition are more than a rolling upgrade causes.
@@ -107,17 +107,17 @@ groups:
           > on(job) group_left() 3 * sum by (job) (rewind_partitions_led)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} sees leaders change again and again: look at the network and the disks"
+          summary: "{{ $labels.instance }} sees frequent leader changes: check the network and the disks"
 
       - alert: RewindEventsParked
         expr: sum by (job, group) (rewind_group_parked_events) > 0
         labels: {severity: warning}
         annotations:
-          summary: "the consumer group {{ $labels.group }} has given up events: `rewind group parked`"
+          summary: "the consumer group {{ $labels.group }} has parked (dead-lettered) events: `rewind group parked`"
 
       - alert: RewindGroupIdle
         expr: sum by (job, group) (rewind_group_partitions_idle) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "nobody consumes for the group {{ $labels.group }}: are its programs running?"
+          summary: "partitions are unassigned in the consumer group {{ $labels.group }}: are its members running?"

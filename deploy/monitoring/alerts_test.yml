@@ -29,7 +29,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: "Prometheus knows no node: the name of their job must begin with `rewind`"}
+            exp_annotations: {summary: "Prometheus scrapes no Rewind node: the job name must begin with `rewind`"}
 
   - name: a machine that dies is told, and a restart is not
     interval: 1m
@@ -41,7 +41,7 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a does not answer: it is down, cut off, or refuses Prometheus' token"}
+            exp_annotations: {summary: "a cannot be scraped: it is down, unreachable, or rejects Prometheus' token"}
 
   - name: a loop that stands still is told, and one long turn is not
     interval: 1m
@@ -54,7 +54,7 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a hangs: look at its disk, and restart it"}
+            exp_annotations: {summary: "a hangs: check its disk, and restart it"}
 
   - name: a node that does not serve is told, and an election is not
     interval: 1m
@@ -128,7 +128,7 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a, reason: overloaded}
-            exp_annotations: {summary: "a is asked for more than it can do: add nodes, or ask for less"}
+            exp_annotations: {summary: "a is overloaded: add nodes, or reduce the load"}
 
   - name: connections that pile up are told before clients are kept out
     interval: 1m
@@ -141,7 +141,7 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a will soon keep new clients out: end idle ones, or raise LimitNOFILE"}
+            exp_annotations: {summary: "a is low on file descriptors: close idle clients, or raise LimitNOFILE"}
 
   - name: a disk that has become slow is told
     interval: 1m
@@ -167,7 +167,7 @@ tests:
         eval_time: 7h
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "the disk of a is full within a day, or nearly is: then appends are refused"}
+            exp_annotations: {summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"}
 
   - name: a disk that is nearly full is told without a forecast
     interval: 1m
@@ -179,7 +179,7 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "the disk of a is full within a day, or nearly is: then appends are refused"}
+            exp_annotations: {summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"}
 
   - name: leaders that never rest are told
     interval: 1m
@@ -193,7 +193,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a sees leaders change again and again: look at the network and the disks"}
+            exp_annotations: {summary: "a sees frequent leader changes: check the network and the disks"}
 
   - name: parked events are told once for the group
     interval: 1m
@@ -206,7 +206,7 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
-            exp_annotations: {summary: "the consumer group default/mailer has given up events: `rewind group parked`"}
+            exp_annotations: {summary: "the consumer group default/mailer has parked (dead-lettered) events: `rewind group parked`"}
 
   - name: consumers that are gone are told once for the group, and their restart is not
     interval: 1m
@@ -219,4 +219,4 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
-            exp_annotations: {summary: "nobody consumes for the group default/mailer: are its programs running?"}
+            exp_annotations: {summary: "partitions are unassigned in the consumer group default/mailer: are its members running?"}

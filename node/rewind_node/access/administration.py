@@ -22,7 +22,7 @@ from rewind_node.connections.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.state import State
 
-PATIENCE_US = 3_000_000  # for other nodes to apply a change; a slower one is unreachable or stopped
+APPLY_TIMEOUT_US = 3_000_000  # for other nodes to apply a change; a slower one is unreachable or stopped
 LISTS = ("user list", "user log", "token list")
 ACCESS_VERBS = frozenset((*VERBS, *LISTS, "unsecure"))
 
@@ -52,25 +52,25 @@ class Administration:
     ) -> None:
         """Queue a request, and reply when it is done. `fail` sends an error reply."""
 
-        def told(code: Code, text: str) -> None:
+        def done(code: Code, text: str) -> None:
             now_us = self._state.now_us
             if code is not Code.OK:
                 fail(code, text)
             elif message.dry_run or message.verb in LISTS:
                 self._answer(client, message, [])
             else:
-                until_us = now_us + min(PATIENCE_US, (message.deadline_us - now_us) // 2)
+                until_us = now_us + min(APPLY_TIMEOUT_US, (message.deadline_us - now_us) // 2)
                 self._waiting.append(_Waiting(client, message, self._access.index, until_us))
 
         if control.map.first_changes():
-            fail(Code.NOT_READY, "the cluster is being founded")
+            fail(Code.NOT_READY, "the cluster is bootstrapping")
         elif message.verb == "unsecure" and (unheard := control.map.nodes.keys() - current_reports(self._state).keys()):
             names = ", ".join(sorted(map(self._state.name_of, unheard)))  # a node that has just started reports soon
-            fail(Code.NOT_READY, f"all nodes must be up, and nothing is heard of {names}")
+            fail(Code.NOT_READY, f"all nodes must be up, and there is no report from {names}")
         else:
-            control.change(lambda: self._judge(client, message), told)
+            control.change(lambda: self._validate(client, message), done)
 
-    def _judge(self, client: Client, message: Operate) -> Sequence[Change]:
+    def _validate(self, client: Client, message: Operate) -> Sequence[Change]:
         state = self._state
         assert state.map is not None
         if message.verb in LISTS:
@@ -142,13 +142,15 @@ class Administration:
 
     def _answer(self, client: Client, message: Operate, away: list[str]) -> None:
         name = message.arguments.get("name", "clients")
-        does = f"serves {name}" if message.verb.endswith("remove") else "goes by what it knew before"
+        does = f"serves {name}" if message.verb.endswith("remove") else "uses its previous users and tokens"
         lines = [f"{node} is away and {does} until it is back" for node in away]
         if message.verb == "user revoke" and name in self._access.users and not message.dry_run:
             lines += _still_allowed(self._access.users[name], message.arguments["grants"])
-        self._state.outbox.send(client, OperateDone(message.request, lines, {"away": away, **self._told(message.verb)}))
+        self._state.outbox.send(
+            client, OperateDone(message.request, lines, {"away": away, **self._reply_fields(message.verb)})
+        )
 
-    def _told(self, verb: str) -> dict[str, Any]:
+    def _reply_fields(self, verb: str) -> dict[str, Any]:
         state, access = self._state, self._access
         assert state.map is not None
         if verb == "user list":

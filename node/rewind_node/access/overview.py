@@ -15,16 +15,16 @@ from rewind_node.keys.key_usage import AccessReport
 from rewind_node.state import State
 
 _IF_OURS = "if that is the cluster to join; otherwise take the address out of `seeds`"
-_SEED_REBUFFS = {
+_SEED_FAILURES = {
     HandshakeFailure.WANTS_KEY: "{address} wants the cluster key, and {me} has none: "
     "copy cluster.key from there and give --key, " + _IF_OURS,
     HandshakeFailure.OTHER_KEY: "{me} has another cluster key than {address}: copy cluster.key from there, " + _IF_OURS,
     HandshakeFailure.PLAIN: "{address} does not encrypt, and {me} wants it: give that node --key, without --insecure",
-    HandshakeFailure.FOREIGN: "{address} is no node: something answers there that speaks no ZeroMQ; check the address",
+    HandshakeFailure.FOREIGN: "{address} is not a node: the server there does not speak ZeroMQ; check the address",
 }
 # A member's address can have passed to another cluster, so never advise a node with data to copy the key from there.
 _IF_MEMBER = "if {other} still runs there, give both nodes this cluster's current key file"
-_MEMBER_REBUFFS = _SEED_REBUFFS | {
+_MEMBER_FAILURES = _SEED_FAILURES | {
     HandshakeFailure.WANTS_KEY: "{address} wants the cluster key, and {me} has none: " + _IF_MEMBER,
     HandshakeFailure.OTHER_KEY: "{me} has another cluster key than {address}: " + _IF_MEMBER,
     HandshakeFailure.PLAIN: "{address} does not encrypt, and {me} wants it: if {other} still runs there, "
@@ -36,9 +36,9 @@ def rebuff_lines(state: State) -> list[str]:
     """Return why handshakes fail: with the seeds until this node has a cluster, then with its members only."""
     rebuffs, me = state.keyring.rebuffs, state.me.name
     if state.map is None:
-        return [_SEED_REBUFFS[rebuffs[address]].format(address=address, me=me) for address in sorted(rebuffs)]
+        return [_SEED_FAILURES[rebuffs[address]].format(address=address, me=me) for address in sorted(rebuffs)]
     return sorted(
-        _MEMBER_REBUFFS[rebuffs[node.peer_address]].format(address=node.peer_address, me=me, other=node.name)
+        _MEMBER_FAILURES[rebuffs[node.peer_address]].format(address=node.peer_address, me=me, other=node.name)
         for node in state.map.nodes.values()
         if node.peer_address in rebuffs and node.id != state.me.id and not state.peers.is_up(node.id)
     )
@@ -86,20 +86,20 @@ def security_lines(state: State) -> list[str]:
         rotation = step.lines
     else:  # a file that lacks the only key also trusts a dropped one
         rotation = files.missing_key_lines(state.keyring.public) or files.dropped_key_lines()
-    return [*_of_going_over(state, reports), *rotation, *files.stale_server_lines(), *files.plain_lines()]
+    return [*_migration_lines(state, reports), *rotation, *files.stale_server_lines(), *files.plain_lines()]
 
 
-def _of_going_over(state: State, reports: dict[str, AccessReport]) -> Iterator[str]:
+def _migration_lines(state: State, reports: dict[str, AccessReport]) -> Iterator[str]:
     assert state.map is not None
     head = "not secure" if state.map.access.secure else "not secure yet"
     most = max(reports.values(), key=lambda report: report.keyless)  # each client connects to all nodes
     if most.keyless:
         yield f"{head}: {most.keyless} of {most.clients} clients have no credentials: {', '.join(most.keyless_named)}"
     if unlocked := [state.name_of(node) for node, report in reports.items() if report.in_file and not report.locked]:
-        yield f"{head}: everybody is let in at {named(unlocked)}: take `insecure` out"
+        yield f"{head}: clients need no key at {named(unlocked)}: remove `insecure`"
     keyed = {node for node, report in reports.items() if report.in_file}
     if not state.map.access.secure and (others := [state.name_of(node) for node in state.map.nodes.keys() - keyed]):
-        yield f"{head}: no key is known of {named(others)}: start each node with one"
+        yield f"{head}: no key was reported by {named(others)}: start each node with one"
 
 
 def key_attention(state: State) -> list[str]:

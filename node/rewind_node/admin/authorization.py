@@ -25,7 +25,7 @@ from rewind_node.config.options import HttpOptions
 ASK_BROWSER = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
 ASK_PAGE = 'Bearer realm="Rewind"'  # the browser does not prompt, so the page can ask for a better token
 UNKNOWN_NAME = (
-    "nothing is told under this name, which no node of the cluster has: open the page by a node's own address, "
+    "this host name belongs to no node of the cluster: open the page by a node's own address, "
     "or through HTTPS, or give the name to a node as --http-advertise"
 )
 NO_CERTIFICATE = (
@@ -109,7 +109,7 @@ class HttpAuthorizer:
         if token is None and _secret(request) and snapshot["tokens_behind"]:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
         if token is None:
-            why = "this node does not know the token" if _secret(request) else "this wants a token"
+            why = "this node does not know the token" if _secret(request) else "this request needs a token"
             text = f"{why}; an administrator makes one: {command}"
             self._refuse(request, HTTPStatus.UNAUTHORIZED, text, {"WWW-Authenticate": challenge})
         return token

@@ -19,7 +19,7 @@ from rewind_cluster import wire
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stream_name
-from rewind_node.admin.asking import Asking
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import EventRow, FindContexts, FindEvents, FindStreams, FindVersions
 
 PAGE = 50  # streams or events per response
@@ -36,12 +36,12 @@ def context_of(query: Query) -> str:
     return _checked("context", query.get("context", DEFAULT_CONTEXT), check_context_name)
 
 
-async def contexts(node: Asking, may_read: Callable[[str], bool]) -> dict[str, Any]:
+async def contexts(node: LookupClient, may_read: Callable[[str], bool]) -> dict[str, Any]:
     """Return the names of the contexts that may be read."""
     return {"contexts": sorted(name for name, *_ in await node.ask(FindContexts, None) if may_read(name))}
 
 
-async def streams(node: Asking, query: Query) -> dict[str, Any]:
+async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
     """Return a page of the streams that begin with `prefix` and sort after `after`, and the unreachable partitions."""
     context = context_of(query)
     prefix, after = (_checked(key, query[key]) if query.get(key) else "" for key in ("prefix", "after"))
@@ -71,7 +71,7 @@ async def streams(node: Asking, query: Query) -> dict[str, Any]:
     }
 
 
-async def events(node: Asking, query: Query) -> dict[str, Any]:
+async def events(node: LookupClient, query: Query) -> dict[str, Any]:
     """Return a page of a stream's events from `version` down, each with the beginning of its data."""
     context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
     found: list[EventRow] = []
@@ -86,7 +86,7 @@ async def events(node: Asking, query: Query) -> dict[str, Any]:
     return {"partition": partition, "version": head, "events": list(map(_event, found)), "more": version > 0}
 
 
-async def event(node: Asking, query: Query) -> dict[str, Any]:
+async def event(node: LookupClient, query: Query) -> dict[str, Any]:
     """Return the complete event with this `version`, or the newest event."""
     context, stream, version = context_of(query), _checked("stream", query.get("stream", "")), _version(query)
     partition, head, rows = await node.ask(FindEvents, context, stream, version, 1, True)

@@ -18,8 +18,8 @@ from rewind_node.keys.certificates import Certificate
 
 CONNECTIONS_MAX = 64  # active ones, and as many that have not sent a byte; beyond that the stalest is closed
 KEEP_ALIVE_S = 5  # from a response to the next request
-QUESTION_S = 5  # for the first byte and the handshake, and again for the first request
-ANSWER_S = 30  # for producing a response, and again for the client to read it
+REQUEST_TIMEOUT_S = 5  # for the first byte and the handshake, and again for the first request
+RESPONSE_TIMEOUT_S = 30  # for producing a response, and again for the client to read it
 ACCEPT_RETRY_S = 0.1  # after `accept` fails for lack of file descriptors or memory
 TLS_HANDSHAKE = b"\x16"  # no HTTP method begins with this byte
 
@@ -33,7 +33,7 @@ class Connection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
         """Register the connection, and evict the stalest one if there are too many."""
         super().connection_made(transport)
-        self._end_after(QUESTION_S)
+        self._abort_after(REQUEST_TIMEOUT_S)
         if len(self.connections) > CONNECTIONS_MAX:
             oldest = min(self.connections, key=lambda each: getattr(each, "answered_s", 0.0))
             self.connections.discard(oldest)
@@ -44,11 +44,11 @@ class Connection(H11Protocol):
         before = self.cycle
         super().handle_events()
         if self.cycle is not before:
-            self._end_after(ANSWER_S)
+            self._abort_after(RESPONSE_TIMEOUT_S)
 
     def on_response_complete(self) -> None:
         """Restart the timeout, for the client to read the response and send its next request."""
-        self._end_after(ANSWER_S)
+        self._abort_after(RESPONSE_TIMEOUT_S)
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -57,7 +57,7 @@ class Connection(H11Protocol):
             self._timer.cancel()
         super().connection_lost(exc)
 
-    def _end_after(self, seconds: float) -> None:
+    def _abort_after(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self.answered_s = self.loop.time()
@@ -81,7 +81,7 @@ class Server(uvicorn.Server):
         )
         super().__init__(config)
         self._certificate = certificate
-        self._newcomers: dict[socket.socket, asyncio.Task[None]] = {}  # the oldest first
+        self._pending: dict[socket.socket, asyncio.Task[None]] = {}  # the oldest first
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -104,16 +104,16 @@ class Server(uvicorn.Server):
                 except OSError:
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
-                if len(self._newcomers) >= CONNECTIONS_MAX:
-                    self._newcomers.pop(next(iter(self._newcomers))).cancel()
-                self._newcomers[accepted] = tasks.create_task(self._greet(accepted))
+                if len(self._pending) >= CONNECTIONS_MAX:
+                    self._pending.pop(next(iter(self._pending))).cancel()
+                self._pending[accepted] = tasks.create_task(self._set_up(accepted))
                 await asyncio.sleep(0)  # let it proceed before a flood of later connections evicts it
 
-    async def _greet(self, accepted: socket.socket) -> None:
+    async def _set_up(self, accepted: socket.socket) -> None:
         try:
             with suppress(OSError), ExitStack() as closing:  # it closed, timed out, or rejects the certificate
                 closing.enter_context(accepted)
-                async with asyncio.timeout(QUESTION_S):
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     is_tls = await _first_byte(accepted) == TLS_HANDSHAKE
                     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     closing.pop_all()  # the transport owns the socket from here on
@@ -123,7 +123,7 @@ class Server(uvicorn.Server):
                         ssl=self._certificate.current() if is_tls and self._certificate else None,
                     )
         finally:
-            self._newcomers.pop(accepted, None)
+            self._pending.pop(accepted, None)
 
 
 async def _first_byte(accepted: socket.socket) -> bytes:

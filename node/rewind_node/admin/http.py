@@ -17,9 +17,9 @@ from contextlib import suppress
 
 import msgpack
 
-from rewind_node.admin.asking import Asking
 from rewind_node.admin.channel import LENGTH
 from rewind_node.admin.connections import Server
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.routes import Application, State
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.config.options import HttpOptions
@@ -29,7 +29,7 @@ MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means t
 UNSENT_BYTES_MAX = 1024 * 1024  # buffered for a node that does not read; further messages are dropped
 
 
-async def take_messages(reader: asyncio.StreamReader, take: Callable[[bytes], None]) -> None:
+async def read_messages(reader: asyncio.StreamReader, take: Callable[[bytes], None]) -> None:
     """Pass each message from the parent to `take`, until the stream closes."""
     with suppress(asyncio.IncompleteReadError, ConnectionError):
         while True:
@@ -41,7 +41,7 @@ async def take_messages(reader: asyncio.StreamReader, take: Callable[[bytes], No
 
 async def take_snapshots(state: State, reader: asyncio.StreamReader) -> None:
     """Read snapshots from the parent's pipe until it closes."""
-    await take_messages(reader, lambda packed: state.take(msgpack.unpackb(packed, strict_map_key=False)))
+    await read_messages(reader, lambda packed: state.take(msgpack.unpackb(packed, strict_map_key=False)))
 
 
 async def serve(listening: socket.socket, channel: socket.socket, options: HttpOptions) -> None:
@@ -54,10 +54,10 @@ async def serve(listening: socket.socket, channel: socket.socket, options: HttpO
         if lookups.transport.get_write_buffer_size() < UNSENT_BYTES_MAX:
             lookups.write(LENGTH.pack(len(packed)) + packed)
 
-    state, node = State(), Asking(send)
+    state, node = State(), LookupClient(send)
     certificate = Certificate(*options.tls, node.log) if options.tls else None
     server = Server(Application(state, node, options, os.getppid()), certificate)
-    jobs = (server.serve_at(listening), take_snapshots(state, snapshots), take_messages(answers, node.take))
+    jobs = (server.serve_at(listening), take_snapshots(state, snapshots), read_messages(answers, node.take))
     done, _ = await asyncio.wait([asyncio.create_task(job) for job in jobs], return_when=asyncio.FIRST_COMPLETED)
     for task in done:
         task.result()

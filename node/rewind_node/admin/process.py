@@ -39,8 +39,8 @@ from rewind_node.transport.listening import listen
 PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
 BACKLOG = 128  # connections that wait while the process starts again
 RESTART_INTERVAL_S = 5.0  # limits the loop time that a crash loop can waste
-STOP_PATIENCE_S = 1.0  # it has nothing to save, so it is killed if it does not end at once
-BIND_PATIENCE_S = 3.0  # the HTTP process of a node that was just killed takes a moment to release the port
+STOP_TIMEOUT_S = 1.0  # it has nothing to save, so it is killed if it does not end at once
+BIND_TIMEOUT_S = 3.0  # the HTTP process of a node that was just killed takes a moment to release the port
 BIND_RETRY_S = 0.05
 # The module keeps this name, because a running node starts it again after another version was installed over its own.
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node.admin.http")
@@ -48,9 +48,9 @@ PROGRAM = (sys.executable, "-P", "-m", "rewind_node.admin.http")
 log = structlog.get_logger()
 
 
-def bind(address: str, patience_s: float = BIND_PATIENCE_S) -> socket.socket:
+def bind(address: str, timeout_s: float = BIND_TIMEOUT_S) -> socket.socket:
     """Return a socket listening on `host:port`, or raise `AddressUnavailableError` or `UsageError`."""
-    give_up = time.monotonic() + patience_s
+    give_up = time.monotonic() + timeout_s
     while True:
         try:
             return listen("--http-listen", address, BACKLOG)
@@ -71,7 +71,7 @@ class AdminProcess:
         *,
         program: Sequence[str] = PROGRAM,
         now: Callable[[], float] = time.monotonic,
-        bind_patience_s: float = BIND_PATIENCE_S,
+        bind_timeout_s: float = BIND_TIMEOUT_S,
     ) -> None:
         """Check the certificate and bind the address first, so that mistakes are reported early, then start."""
         if options.tls:
@@ -79,7 +79,7 @@ class AdminProcess:
         self._options = options
         self._program = program
         self._now = now
-        self._socket = bind(join(host, port), bind_patience_s)
+        self._socket = bind(join(host, port), bind_timeout_s)
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
         self._unsent = memoryview(b"")  # the rest of a partly written snapshot
@@ -132,8 +132,8 @@ class AdminProcess:
         self._started_at = self._now()
         self._unsent = memoryview(b"")
         try:
-            with self.channel.open() as asking:
-                sockets = [self._socket.fileno(), asking.fileno()]
+            with self.channel.open() as child_end:
+                sockets = [self._socket.fileno(), child_end.fileno()]
                 self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
                     [*self._program, *map(str, sockets), json.dumps(asdict(self._options))],
                     stdin=subprocess.PIPE,
@@ -169,7 +169,7 @@ class AdminProcess:
         with suppress(OSError):
             process.stdin.close()
         try:
-            process.wait(STOP_PATIENCE_S)
+            process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

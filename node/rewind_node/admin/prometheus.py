@@ -24,7 +24,7 @@ class SnapshotCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield every metric of the snapshot, and how fresh it is."""
         snapshot, age_s = self._read()
-        age = "Seconds since the node's loop reported; a loop that turns stays below two."
+        age = "Seconds since the node's loop reported; below two while the loop runs."
         yield GaugeMetricFamily(PREFIX + "snapshot_age_seconds", age, age_s)
         if snapshot is None:
             return

@@ -32,8 +32,8 @@ from starlette.routing import Route
 from starlette.types import Message, Receive, Scope, Send
 
 from rewind_node.admin import browsing
-from rewind_node.admin.asking import SILENT, Asking
 from rewind_node.admin.authorization import HttpAuthorizer
+from rewind_node.admin.lookup_client import NO_REPLY, LookupClient
 from rewind_node.admin.prometheus import SnapshotCollector
 from rewind_node.admin.throughput import STEP_S, Throughput
 from rewind_node.config.options import HttpOptions
@@ -46,7 +46,7 @@ SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this i
 STATUS_WAIT_S = 1.0  # for a status document that was asked for; an idle loop takes 0.1 s to notice
 BROWSING_MAX = 8  # concurrent requests for streams and events: more would only queue, as lookups are throttled
 BROWSING_S = 25.0  # the timeout of one such request, shorter than its connection's
-BUSY = "too many are looking at events through this node: try again in a moment"
+BUSY = "too many concurrent requests for events on this node: try again in a moment"
 HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": NOTHING_ALLOWED,
@@ -54,7 +54,7 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 
-Browse = Callable[[Asking, browsing.Query], Awaitable[dict[str, Any]]]
+Browse = Callable[[LookupClient, browsing.Query], Awaitable[dict[str, Any]]]
 
 
 class Page(NamedTuple):
@@ -139,10 +139,10 @@ class State:
 class Application:
     """The ASGI application. It serves from `state`, and requests events from `node`."""
 
-    def __init__(self, state: State, node: Asking, options: HttpOptions, node_pid: int) -> None:
+    def __init__(self, state: State, node: LookupClient, options: HttpOptions, node_pid: int) -> None:
         self._state = state
         self._node = node
-        self._guard = HttpAuthorizer(options, lambda: state.snapshot, node.log)
+        self._authorizer = HttpAuthorizer(options, lambda: state.snapshot, node.log)
         self._page = dashboard("https" if options.tls else "http")
         self._browsing = asyncio.Semaphore(BROWSING_MAX)
         self._registry = CollectorRegistry()
@@ -184,20 +184,20 @@ class Application:
             reasons = [str(reason) for reason in snapshot["reasons"]] or ["not ready"]
         return self._probe(request, reasons, "not ready")
 
-    def _probe(self, request: Request, reasons: list[str], to_strangers: str) -> Response:
+    def _probe(self, request: Request, reasons: list[str], public_text: str) -> Response:
         if not reasons:
             return PlainTextResponse("ok\n")
-        text = "\n".join(reasons) if self._guard.trusts(request) else to_strangers
+        text = "\n".join(reasons) if self._authorizer.trusts(request) else public_text
         return PlainTextResponse(text + "\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
     async def _metrics(self, request: Request) -> Response:
-        self._guard.check_metrics(request)
+        self._authorizer.check_metrics(request)
         await self._state.refresh_status(self._node.request_status)
         encode, media_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encode(self._registry), media_type=media_type)
 
     async def _status(self, request: Request) -> Response:
-        self._guard.check_status(request)
+        self._authorizer.check_status(request)
         state = self._state
         await state.refresh_status(self._node.request_status)
         document = state.snapshot["status"] if state.snapshot else {}
@@ -209,25 +209,25 @@ class Application:
         return JSONResponse(body)
 
     async def _throughput(self, request: Request) -> Response:
-        self._guard.check_status(request)
+        self._authorizer.check_status(request)
         return JSONResponse({"step_s": STEP_S, "events_per_s": self._state.throughput.rates()})
 
     async def _dashboard(self, request: Request) -> Response:
-        self._guard.check_page(request)
+        self._authorizer.check_page(request)
         return HTMLResponse(self._page.html, headers={"Content-Security-Policy": self._page.policy})
 
     async def _contexts(self, request: Request) -> Response:
-        token = self._guard.check_reader(request)
-        async with self._turn_to_browse():
+        token = self._authorizer.check_reader(request)
+        async with self._browsing_slot():
             return JSONResponse(await browsing.contexts(self._node, lambda name: token is None or token.may_read(name)))
 
     async def _browse(self, browse: Browse, request: Request) -> Response:
-        self._guard.check_events(request, browsing.context_of(request.query_params))
-        async with self._turn_to_browse():
+        self._authorizer.check_events(request, browsing.context_of(request.query_params))
+        async with self._browsing_slot():
             return JSONResponse(await browse(self._node, request.query_params))
 
     @asynccontextmanager
-    async def _turn_to_browse(self) -> AsyncIterator[None]:
+    async def _browsing_slot(self) -> AsyncIterator[None]:
         if self._state.complaint:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.complaint)
         if self._browsing.locked():
@@ -236,7 +236,7 @@ class Application:
             async with self._browsing, asyncio.timeout(BROWSING_S):
                 yield
         except TimeoutError:
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, SILENT) from None
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NO_REPLY) from None
 
 
 async def _refusal(request: Request, error: Exception) -> Response:

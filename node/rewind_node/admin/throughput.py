@@ -31,7 +31,7 @@ class Throughput:
         if self._first_step is None and counts:
             self._first_step = self._now_us // STEP_US + 1
         oldest = self._end - STEPS
-        self._counts = {node: told for node, told in {**self._counts, **counts}.items() if told[1] >= oldest * STEP_US}
+        self._counts = {node: last for node, last in {**self._counts, **counts}.items() if last[1] >= oldest * STEP_US}
         self._events = {step: events for step, events in self._events.items() if step >= oldest}
 
     def rates(self) -> list[float]:

@@ -95,7 +95,7 @@ def _too_few_voters(
     way_out = (
         "the others are being made"
         if places_replicas
-        else "nodes that came after the founding get some once all nodes are upgraded"
+        else "nodes that joined after bootstrap get replicas once all nodes are upgraded"
     )
     if 0 < copies < wanted:
         events = "each event has" if max(voters.values()) == copies else "some events have"
@@ -148,7 +148,7 @@ def _not_up(row: NodeStatus, *, places_replicas: bool) -> str:
     if row["state"] == "unresponsive":
         return f"{line}: it accepts connections, but sends no reports; see its log, and whether it can dial the others"
     if places_replicas and row["state"] == "down" and row["replicas"] == 0 and not row["former"]:
-        return f"{line}, and has no replicas: start it, or say: rewind node remove {row['name']}"
+        return f"{line}, and has no replicas: start it, or run: rewind node remove {row['name']}"
     return line
 
 

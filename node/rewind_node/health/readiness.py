@@ -12,7 +12,7 @@ from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
 from rewind_node.access.overview import rebuff_lines
 from rewind_node.connections.peers import REPORT_AGE_MAX_US
-from rewind_node.health.work import told_names
+from rewind_node.health.work import display_names
 from rewind_node.state import State
 from rewind_node.trackers.in_sync import FRESH_US
 
@@ -22,10 +22,10 @@ NOT_ADDED = "this node is not a member of the cluster yet: the leader of partiti
 def reasons_not_ready(state: State) -> list[str]:
     """Return why this node is not ready, a line each."""
     if state.founding is None:
-        return rebuff_lines(state) + [f"waiting to found or join a cluster: {line}" for line in state.obstacles]
+        return rebuff_lines(state) + [f"waiting to bootstrap or join a cluster: {line}" for line in state.obstacles]
     lines = [line for line in (state.joining, state.conflict) if line]
     if state.draining:
-        lines.append("this node is handing its leaderships over, to stop")
+        lines.append("this node is shutting down and transferring its leaderships")
     if state.storage_full:
         lines.append("too little free disk space: appends are refused; free some")
     if state.crowded:
@@ -124,5 +124,5 @@ def _takeover_reasons(state: State) -> list[str]:
 
 def _unconnected(state: State) -> str:
     assert state.map is not None
-    names = told_names(state.map)
+    names = display_names(state.map)
     return ", ".join(sorted(names[node] for node in names if node != state.me.id and not state.peers.is_up(node)))

@@ -18,7 +18,7 @@ from rewind_cluster.planning.obstacles import LEVEL_HELD, obstacles_of
 
 # Versions by feature level, for nodes that do not report theirs.
 RELEASES = {feature_levels.FIRST: "0.1"} | dict.fromkeys(range(feature_levels.PLACES, feature_levels.MARKS + 1), "0.2")
-UNREAD = "this node has not read yet what the cluster knows of itself: another one can tell what is under way"
+UNREAD = "this node has not read the cluster's metadata yet: ask another node for the work in progress"
 
 Copied = Callable[[int, str], int]  # percent of a partition's log that a node has
 
@@ -41,7 +41,7 @@ def work_of(situation: Situation, copied: Copied) -> Work:
     grows = any(len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions)
     if not (cluster_map.moving or leave or grows or situation.silent_us or cluster_map.settings.balance):
         return Work()
-    return _Teller(Layout(situation), copied).tell()
+    return _WorkDescriber(Layout(situation), copied).describe()
 
 
 def _upgrade(cluster_map: ClusterMap) -> list[str]:
@@ -89,7 +89,7 @@ def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
     return (staying or namesakes)[-1].id != node.id
 
 
-def told_names(cluster_map: ClusterMap) -> dict[str, str]:
+def display_names(cluster_map: ClusterMap) -> dict[str, str]:
     """Return display names by node ID. If two nodes share a name, as after a disk loss, one is "the former"."""
     return {
         node.id: f"the former {node.name}" if is_former(cluster_map, node) else node.name
@@ -101,34 +101,34 @@ def _plural(text: str) -> str:
     return text.replace("waits", "wait", 1) if text.startswith("waits") else text
 
 
-class _Teller:
+class _WorkDescriber:
     """Describes the operations in progress."""
 
     def __init__(self, layout: Layout, copied: Copied) -> None:
         self._layout = layout
         self._copied = copied
         self._map = layout.situation.map
-        self._names = told_names(layout.situation.map)
+        self._names = display_names(layout.situation.map)
         spare = {partition for partition, nodes in layout.places.items() if len(nodes) > layout.settings.replicas}
         self._waits = {partition: why for partition, why in obstacles_of(layout).items() if partition not in spare}
         self._copies = {partition: nodes for partition, nodes in layout.comers.items() if nodes}
         self._work = Work()
 
-    def tell(self) -> Work:
+    def describe(self) -> Work:
         """Return the complete description."""
         for partition in self._layout.moving:
             self._work.partitions[partition] = self._moving(partition)
         self._work.partitions |= {partition: f"waits: {why}" for partition, why in self._waits.items()}
-        told: set[int] = set()
+        mentioned: set[int] = set()
         for node, state in self._layout.states.items():
             if state is NodeState.LEAVING:
-                told |= self._leaving(node)
-        self._filling(told)
+                mentioned |= self._leaving(node)
+        self._filling(mentioned)
         self._others()
         if self._layout.settings.balance and not self._work.lines:
             self._work.lines.append(self._balancing())
         if self._work.lines:
-            self._cuts()
+            self._network_partitions()
         return self._work
 
     def _moving(self, partition: int) -> str:
@@ -174,7 +174,7 @@ class _Teller:
             missing += self._layout.situation.sizes.get(partition, 0) * (100 - percent) // 100
         return shown_transfer_time(missing, pace)
 
-    def _filling(self, told: set[int]) -> None:
+    def _filling(self, mentioned: set[int]) -> None:
         """Describe the nodes that receive replicas, in separate lines for copies that no earlier line has mentioned."""
         comers: dict[str, list[int]] = defaultdict(list)
         for partition, nodes in self._copies.items():
@@ -183,7 +183,7 @@ class _Teller:
         for node, partitions in comers.items():
             copies = [f"partition {partition} {self._copied(partition, node)} %" for partition in partitions]
             self._work.nodes.setdefault(node, f"filling: {', '.join(copies)}")
-            if others := [self._copy(partition) for partition in partitions if partition not in told]:
+            if others := [self._copy(partition) for partition in partitions if partition not in mentioned]:
                 self._work.lines.append(f"{self._names[node]} gets replicas: {', '.join(others)}")
 
     def _others(self) -> None:
@@ -195,7 +195,7 @@ class _Teller:
         for text, partitions in alike.items():
             self._work.lines.append(f"{partition_list(partitions)} {text if len(partitions) == 1 else _plural(text)}")
 
-    def _cuts(self) -> None:
+    def _network_partitions(self) -> None:
         """Describe network partitions, which block moves that would leave voters unable to elect a leader."""
         known = [pair for pair in self._layout.situation.cuts if set(pair) <= self._names.keys()]
         if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):

@@ -34,7 +34,7 @@ def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
     """Return a TLS server context for these files, or raise `UsageError`."""
 
     def refuse_password() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
-        raise UsageError(f"--http-key: {key} wants a password; take it off: openssl pkey -in FILE -out NEW")
+        raise UsageError(f"--http-key: {key} needs a password; remove it: openssl pkey -in FILE -out NEW")
 
     for flag, path in (("--http-cert", certificate), ("--http-key", key)):
         try:

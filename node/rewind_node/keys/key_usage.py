@@ -15,7 +15,7 @@ KEYLESS_NAMED_MAX = 5
 PROGRAM_SHOWN_MAX = 64  # characters
 
 
-class Sighting(msgspec.Struct, array_like=True):
+class KeyUse(msgspec.Struct, array_like=True):
     """When a user's key was last in use, in seconds since the epoch, from where, and what its file held."""
 
     seen_s: int
@@ -35,14 +35,14 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
     clients: int
     keyless: int
     keyless_named: list[str]
-    sightings: dict[str, Sighting]  # by key
+    sightings: dict[str, KeyUse]  # by key
     # Nodes of 0.2.0 neither send nor read the rest.
     new: str = ""  # the key that is being rotated in
     revision: int = 0  # of the key file
     certificate_expires_s: int | None = None
 
 
-class Heard(NamedTuple):
+class ReceivedReport(NamedTuple):
     """Another node's report, and the nonce of the process that has sent it."""
 
     report: AccessReport
@@ -53,16 +53,16 @@ class KeyUsage:
     """The key usage on this node, and in `heard` the other nodes' reports, by node ID."""
 
     def __init__(self) -> None:
-        self._by_key: dict[str, Sighting] = {}
+        self._by_key: dict[str, KeyUse] = {}
         self.own: AccessReport | None = None
-        self.heard: dict[str, Heard] = {}
+        self.heard: dict[str, ReceivedReport] = {}
 
     def saw(self, client: Client, keyring: Keyring, wall_us: int) -> str:
         """Record a connected client, and return its key, or "" if it has no key of a known user."""
         key = client.caller.key or (client.file.key if client.file else "")
         if keyring.user_of(key) is None:
             return ""
-        self._by_key[key] = Sighting(wall_us // 1_000_000, client.caller.host, client.file)
+        self._by_key[key] = KeyUse(wall_us // 1_000_000, client.caller.host, client.file)
         return key
 
     def count(self, clients: Iterable[Client], keyring: Keyring, wall_us: int) -> AccessReport:
@@ -92,11 +92,11 @@ class KeyUsage:
     def hear(self, node_id: str, nonce: bytes, packed: bytes) -> None:
         """Record another node's report, or raise `ProtocolError`."""
         try:
-            self.heard[node_id] = Heard(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
+            self.heard[node_id] = ReceivedReport(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ProtocolError(f"a report about keys cannot be read: {error}") from error
 
-    def of(self, key: str) -> list[Sighting]:
+    def of(self, key: str) -> list[KeyUse]:
         """Return the last use of a key on each node, the latest first."""
         seen = (each.sightings[key] for each in self._reports() if key in each.sightings)
         return sorted(seen, key=lambda each: -each.seen_s)

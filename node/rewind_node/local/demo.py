@@ -130,7 +130,7 @@ def _import(command: Client, file: Path, total: int, loss: LeaderLoss, console: 
         arguments += ["--rate", str(rate)]
     summary: dict[str, Any] = {}
     with command.running(*arguments) as output, _progress_bar(console) as progress:
-        bar = progress.add_task("Taking events in", total=total)
+        bar = progress.add_task("Importing events", total=total)
         for message in _messages(output):
             if message.get("kind") == "summary":
                 summary = message
@@ -171,7 +171,7 @@ def _messages(output: IO[bytes]) -> Iterator[dict[str, Any]]:
         try:
             yield json.loads(line)
         except ValueError:
-            raise DemoError(f"rewind import printed what is no JSON: {line[:80]!r}") from None
+            raise DemoError(f"rewind import printed invalid JSON: {line[:80]!r}") from None
 
 
 def _read_lines(output: IO[bytes], lines: "SimpleQueue[bytes]") -> None:

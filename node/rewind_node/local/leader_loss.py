@@ -11,9 +11,9 @@ from typing import Any
 from rewind_node.base.exits import NodeExit
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
-STRIKE_AT = 1 / 3  # of the events acknowledged
+KILL_AT = 1 / 3  # of the events acknowledged
 CONTROL = 0  # the partition without events
-LOOK_INTERVAL_S = 0.2
+POLL_INTERVAL_S = 0.2
 TAKEOVER_TIMEOUT_S = 60.0
 
 
@@ -26,10 +26,10 @@ class LeaderLoss:
 
     def __init__(self, cluster: LocalCluster, total: int, say: Callable[[str], None]) -> None:
         self._cluster = cluster
-        self._strike_at = total * STRIKE_AT
+        self._kill_at = total * KILL_AT
         self._say = say
         self._victim: LocalNode | None = None
-        self._looked_at = 0.0
+        self._polled_at = 0.0
         self._replaced = False
         self.led: tuple[int, ...] = ()  # the partitions with events that the killed node led
 
@@ -41,24 +41,24 @@ class LeaderLoss:
     def advance(self, acknowledged: int) -> None:
         """Kill the leader once enough events are acknowledged; after that, `tick`."""
         if self._victim is None:
-            if acknowledged >= self._strike_at:
-                self._strike(acknowledged)
+            if acknowledged >= self._kill_at:
+                self._kill_leader(acknowledged)
             return
         self.tick()
 
     def tick(self) -> None:
         """Restart the killed node if its partitions have new leaders."""
-        if self._victim is None or self._replaced or time.monotonic() - self._looked_at < LOOK_INTERVAL_S:
+        if self._victim is None or self._replaced or time.monotonic() - self._polled_at < POLL_INTERVAL_S:
             return
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         status = self._cluster.status(but=self._victim)
         leaders = leaders_of(status) if status else {}
         if not all(leaders.get(partition) not in (None, self._victim.name) for partition in self.led):
             return
         self._replaced = True
         self._cluster.start_node(self._victim)
-        heirs = ", ".join(sorted({str(leaders[partition]) for partition in self.led}))
-        self._say(f"  {heirs} took over; {self._victim.name} is started again.")
+        new_leaders = ", ".join(sorted({str(leaders[partition]) for partition in self.led}))
+        self._say(f"  {new_leaders} took over; {self._victim.name} is started again.")
 
     def finish(self) -> None:
         """Wait until the partitions have new leaders and the killed node is ready again."""
@@ -68,12 +68,12 @@ class LeaderLoss:
         while not self._replaced:
             if time.monotonic() > give_up:
                 raise NoTakeoverError(f"nobody took over from {self._victim.name} within {TAKEOVER_TIMEOUT_S:.0f} s")
-            time.sleep(LOOK_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)
             self.tick()
         self._cluster.wait_ready()
         self._say(f"  {self._victim.name} has caught up and serves again.")
 
-    def _strike(self, acknowledged: int) -> None:
+    def _kill_leader(self, acknowledged: int) -> None:
         status = self._cluster.status()
         leaders = leaders_of(status) if status else {}
         names = [leader for partition, leader in leaders.items() if leader is not None and partition != CONTROL]

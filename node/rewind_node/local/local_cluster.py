@@ -29,9 +29,9 @@ HOST = "127.0.0.1"
 PORTS_PER_NODE = 100
 READY_TIMEOUT_S = 60.0  # bootstrap takes a second or two; a busy machine with one core can take far longer
 POLL_INTERVAL_S = 0.05
-STOP_PATIENCE_S = 10.0  # leadership transfer takes well under a second
+STOP_TIMEOUT_S = 10.0  # leadership transfer takes well under a second
 HTTP_TIMEOUT_S = 2.0
-LAST_WORDS_BYTES = 4096
+LOG_TAIL_BYTES = 4096
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node")
 
 _http = build_opener(ProxyHandler({}))  # ignore the environment's proxy, which cannot reach local nodes
@@ -90,7 +90,7 @@ class LocalNode:
     def last_words(self) -> str:
         """Return the last line of its log."""
         with suppress(OSError), self.log_file.open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES))
+            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
             lines = log.read().decode(errors="replace").split("\n")
             return next((line.strip() for line in reversed(lines) if line.strip()), "")
         return ""
@@ -161,7 +161,7 @@ class LocalCluster:
         assert node.process is not None
         node.process.terminate()
         try:
-            return node.process.wait(STOP_PATIENCE_S)
+            return node.process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             node.process.kill()
             return node.process.wait()
@@ -171,7 +171,7 @@ class LocalCluster:
         running = [node.process for node in self.nodes if node.process]
         for process in running:
             process.terminate()
-        give_up = time.monotonic() + STOP_PATIENCE_S
+        give_up = time.monotonic() + STOP_TIMEOUT_S
         try:
             for process in running:
                 process.wait(max(0.0, give_up - time.monotonic()))

@@ -1,4 +1,4 @@
-"""Node cores with a key, on simulated time: what the sockets would have proved of a client is given by hand."""
+"""Node cores with a key, on simulated time: tests supply the identity that the sockets would authenticate."""
 
 import msgspec
 import pytest

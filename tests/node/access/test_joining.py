@@ -1,4 +1,4 @@
-"""A node whose map is not current says "not ready", never that a key, right, token or context is unknown."""
+"""A node whose map is not current says "not ready", never that a key, grant, token or context is unknown."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ from http_by_hand import application, request
 
 from rewind_cluster.access.keys import new_secret
 from rewind_cluster.client_messages import Code, FindContext, Hello, Refused
-from rewind_node.admin.finding import find_contexts
+from rewind_node.admin.lookup_execution import find_contexts
 from rewind_node.admin.lookups import FindContexts
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import State
@@ -57,7 +57,7 @@ def behind(request, three):
     return host, shop
 
 
-def test_a_node_that_is_behind_lets_a_user_wait_and_denies_a_stranger_only_once_it_has_caught_up(three, behind):
+def test_a_lagging_node_lets_a_user_wait_and_denies_an_unknown_key_only_after_catching_up(three, behind):
     host, shop = behind
     stranger = three.cluster.client("stranger")
     stranger.caller = Caller(new_secret(), "192.0.2.8")
@@ -70,7 +70,7 @@ def test_a_node_that_is_behind_lets_a_user_wait_and_denies_a_stranger_only_once_
     assert (refusal(stranger, host), http_answers(host)) == ("access", (401, 404))
 
 
-def test_a_right_that_was_granted_while_a_node_was_cut_off_is_not_denied_there(three):
+def test_a_permission_granted_while_a_node_was_isolated_is_not_denied_there(three):
     cluster, shop = three.cluster, three.user("shop")
     host = next(each for each in cluster.hosts if each is not cluster.leader(0))
     shop.hello(host)

@@ -134,7 +134,7 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     assert "payroll" not in str(told)
 
 
-def test_who_comes_by_anothers_route_does_not_get_its_state(keyed):
+def test_a_caller_that_reuses_a_route_does_not_inherit_its_state(keyed):
     thief = keyed.user("thief")
     keyed.admin.caller = thief.caller
 
@@ -144,7 +144,7 @@ def test_who_comes_by_anothers_route_does_not_get_its_state(keyed):
 
 
 @pytest.mark.parametrize("key", ["", "cd" * 32])
-def test_a_hello_is_refused_whose_key_is_nobodys_whatever_it_claims(keyed, key):
+def test_a_hello_with_an_unknown_key_is_refused_whatever_it_claims(keyed, key):
     stranger = keyed.cluster.client("stranger")
     stranger.caller = Caller(key)
 
@@ -175,7 +175,7 @@ def test_a_session_goes_on_at_a_port_that_was_opened_meanwhile(keyed, named):
 
 
 @pytest.mark.parametrize(("verb", "arguments"), [("user remove", {}), ("user revoke", {"grants": "read default"})])
-def test_a_read_that_waits_is_not_answered_once_the_right_has_ended(three, named, verb, arguments):
+def test_a_waiting_read_is_not_answered_after_the_permission_is_revoked(three, named, verb, arguments):
     follower = next(host for host in three.cluster.hosts if host is not three.cluster.leader(1))
     readers = [three.user(name, "read default") for name in ("goes", "stays")]
     for reader in readers:

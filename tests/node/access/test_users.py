@@ -1,4 +1,4 @@
-"""Users and tokens as the cluster keeps them: what is refused, what may be asked twice, and who is waited for."""
+"""User and token administration: refusals, idempotency, and waiting for other nodes."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from rewind_node.health.status import status
 ONE, TWO, THREE = (digit * 64 for digit in "123")
 
 
-def test_a_change_is_answered_when_all_nodes_have_it_and_names_who_is_away(three):
+def test_a_change_is_acknowledged_when_all_live_nodes_have_it_and_names_the_others(three):
     three.user("mailer")
     assert all("mailer" in host.state.map.access.users for host in three.cluster.hosts)
     away = next(host for host in three.cluster.hosts if host is not three.cluster.leader(0))
@@ -60,7 +60,7 @@ def test_a_node_does_not_lock_out_nodes_that_cannot_encrypt(cluster):
         host.start()
 
 
-def test_each_change_may_be_asked_for_twice_and_is_logged_once(keyed):
+def test_each_change_is_idempotent_and_is_logged_once(keyed):
     steps = [
         ("user add", {"key": ONE, "grants": "read a"}),
         ("user grant", {"grants": "append a"}),
@@ -112,7 +112,7 @@ def test_an_administrator_who_ends_its_own_access_still_gets_the_answer(keyed, v
     assert keyed.host.state.map.access.index > index
 
 
-def test_what_cannot_be_is_refused_with_its_reason(keyed):
+def test_an_invalid_request_is_refused_with_its_reason(keyed):
     keyed.operate("user add", name="x", key=ONE, grants="read a*")
     many = ",".join(f"read c{number}" for number in range(64))
 
@@ -148,7 +148,7 @@ def test_an_old_key_needs_attention_and_goes_on_working(keyed):
     assert reader.version("a") == 0
 
 
-def test_who_revokes_a_right_is_told_if_another_grant_still_gives_it(keyed):
+def test_revoking_a_permission_reports_another_grant_that_still_gives_it(keyed):
     keyed.user("mailer", "read orders,append orders,consume ord*/mail")
 
     answer = keyed.operate("user revoke", name="mailer", grants="read orders,append orders")
@@ -166,7 +166,7 @@ def test_no_rolling_restart_is_advised_where_a_secret_was_dropped_too_early(thre
     assert "lost the secret in use at n1, n2, n3: copy the file from before" in line
 
 
-def test_a_node_that_hears_its_leader_but_does_not_get_in_there_is_not_ready(three):
+def test_a_node_that_hears_its_leader_but_is_refused_by_it_is_not_ready(three):
     leader = three.cluster.await_leader(0).state.me
     state = next(host.state for host in three.cluster.hosts if host.state.me != leader)
     three.cluster.until(lambda: status(state)["ready"])
@@ -178,7 +178,7 @@ def test_a_node_that_hears_its_leader_but_does_not_get_in_there_is_not_ready(thr
     assert "has another cluster key" in "".join(status(state)["reasons"])
 
 
-def test_going_back_waits_for_a_node_that_is_not_heard_of(three):
+def test_unsecure_waits_for_a_node_that_has_not_reported(three):
     away = next(host for host in three.cluster.hosts if host is not three.cluster.leader(0))
     away.crash()
 

@@ -62,7 +62,7 @@ def page(browser, nodes) -> Iterator[Page]:
     assert faults == []
 
 
-def test_the_cluster_is_shown_with_its_rate_its_room_and_its_groups(page):
+def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
     expect(page.locator(".node")).to_contain_text(["free"] * 4)
     expect(page.locator("#groups [data-column=parked]")).to_have_text("1")
     expect(page.locator("#groups [data-column=members]")).to_have_text("0")
@@ -103,7 +103,7 @@ def test_text_stays_text(page):
     expect(page.locator("img")).to_have_count(0)
 
 
-def test_the_longest_names_and_the_largest_event_fit_a_telephone_and_can_be_saved(page):
+def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(page):
     page.set_viewport_size({"width": 320, "height": 600})
     largest = f"#events?{urlencode({'stream': 'W' * 255, 'version': 1})}"
 
@@ -122,11 +122,11 @@ def test_the_page_asks_for_a_token_where_the_node_wants_one(page):
         if route.request.headers.get("authorization") == "Bearer reading":
             route.fallback()
         else:
-            route.fulfill(status=401, json={"error": "this wants a token"})
+            route.fulfill(status=401, json={"error": "this request needs a token"})
 
     page.route("**/api/{contexts,streams}*", guard)
     page.click("#to-events")
-    expect(page.locator("#refusal")).to_have_text("this wants a token")
+    expect(page.locator("#refusal")).to_have_text("this request needs a token")
 
     page.fill("#token", " reading ")
     page.press("#token", "Enter")

@@ -79,7 +79,7 @@ def test_a_loop_that_hangs_is_noticed_after_five_seconds(app: ASGIApp, state: St
     assert answer(app, "/readyz") == after
 
 
-def test_status_is_what_the_node_said_with_its_age(app: ASGIApp, state: State, clock: Clock) -> None:
+def test_the_status_is_served_with_its_age(app: ASGIApp, state: State, clock: Clock) -> None:
     state.take(snapshot(nodes=[{"name": "n1"}]))
     clock.now_s += 1.5
 
@@ -89,7 +89,7 @@ def test_status_is_what_the_node_said_with_its_age(app: ASGIApp, state: State, c
     assert json.loads(body) == {"cluster_id": "c1", "nodes": [{"name": "n1"}], "partitions": [], "age_ms": 1500}
 
 
-def test_old_status_is_shown_but_not_as_the_truth(app: ASGIApp, state: State, clock: Clock) -> None:
+def test_a_stale_status_is_served_with_an_error(app: ASGIApp, state: State, clock: Clock) -> None:
     state.take(snapshot())
     clock.now_s += 60
 
@@ -163,7 +163,7 @@ def test_supervisors_are_answered_under_any_name(app: ASGIApp, state: State, hos
         *("a.db.example", "rewind.example.", "REWIND.example:80", ""),
     ],
 )
-def test_the_status_is_told_under_every_name_of_the_cluster_s_own(app: ASGIApp, state: State, host: str) -> None:
+def test_the_status_is_served_under_every_host_name_of_the_cluster(app: ASGIApp, state: State, host: str) -> None:
     state.take(snapshot(nodes=NODES))
 
     assert answer(app, "/api/status", host=host)[0] == 200
@@ -210,7 +210,7 @@ def port() -> int:
 
 @pytest.fixture
 def admin(port: int, clock: Clock) -> Iterator[AdminProcess]:
-    with AdminProcess("127.0.0.1", port, now=clock, bind_patience_s=0) as process:
+    with AdminProcess("127.0.0.1", port, now=clock, bind_timeout_s=0) as process:
         yield process
 
 
@@ -270,7 +270,7 @@ def test_a_process_that_died_is_started_again_but_not_at_once(admin: AdminProces
 
 @pytest.mark.processes
 def test_a_program_that_cannot_be_started_does_not_hurt_the_loop(port: int) -> None:
-    with AdminProcess("127.0.0.1", port, program=["/none"], bind_patience_s=0) as admin:
+    with AdminProcess("127.0.0.1", port, program=["/none"], bind_timeout_s=0) as admin:
         assert not admin.publish(snapshot())
 
 
@@ -296,21 +296,21 @@ def test_signals_for_the_node_leave_its_admin_process_alone(admin: AdminProcess,
 
 @pytest.mark.processes
 def test_closing_frees_the_address(port: int) -> None:
-    AdminProcess("127.0.0.1", port, bind_patience_s=0).close()
+    AdminProcess("127.0.0.1", port, bind_timeout_s=0).close()
 
     bind(f"127.0.0.1:{port}", 0).close()
 
 
-def test_an_address_in_use_is_told_before_anything_is_started(port: int) -> None:
+def test_an_address_in_use_is_reported_before_anything_is_started(port: int) -> None:
     with (
         socket.create_server(("127.0.0.1", port)),
         pytest.raises(AddressUnavailableError, match=f"127.0.0.1:{port} is in use"),
     ):
-        AdminProcess("127.0.0.1", port, bind_patience_s=0)
+        AdminProcess("127.0.0.1", port, bind_timeout_s=0)
 
 
 @pytest.mark.processes
-def test_a_node_killed_outright_takes_its_admin_process_along(port: int, tmp_path: Path) -> None:
+def test_the_admin_process_exits_when_its_node_is_killed(port: int, tmp_path: Path) -> None:
     program = tmp_path / "node.py"
     program.write_text(
         "import signal\nfrom rewind_node.admin.process import AdminProcess\n"
@@ -322,4 +322,4 @@ def test_a_node_killed_outright_takes_its_admin_process_along(port: int, tmp_pat
         assert get(port, "/livez")[0] == 503
         node.kill()
 
-    bind(f"127.0.0.1:{port}").close()  # with the patience that a node's restart has, not more
+    bind(f"127.0.0.1:{port}").close()  # within the bind timeout of a node's restart

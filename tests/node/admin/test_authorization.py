@@ -1,4 +1,4 @@
-"""Who is answered over HTTP. What goes through all routes does so for a new one, too."""
+"""HTTP authentication and authorization. Tests that loop over all routes also cover new ones."""
 
 import asyncio
 import base64
@@ -7,7 +7,7 @@ import pytest
 from http_by_hand import application, request, snapshot
 
 from rewind_cluster.access.users import Token, token_digest
-from rewind_node.admin.asking import LOG_INTERVAL_S, LOG_LINES_MAX, Asking
+from rewind_node.admin.lookup_client import LOG_INTERVAL_S, LOG_LINES_MAX, LookupClient
 from rewind_node.admin.lookups import LogLine
 from rewind_node.admin.routes import State
 from rewind_node.base.exits import UsageError
@@ -23,7 +23,7 @@ EVENTS = {"/api/contexts", "/api/streams", "/api/events", "/api/event"}
 
 
 class Node:
-    """HTTP with these options, and what it says to its node."""
+    """The HTTP application with these options, and the messages that it sends to its node."""
 
     def __init__(self, **options):
         self.state, self.said = State(lambda: 0.0), []
@@ -34,7 +34,7 @@ class Node:
         return asyncio.run(request(self.app, target, **how))
 
     def refusals(self, context="orders", **how):
-        """Return the routes that refuse, by status. Who is told that there is no such stream was let in."""
+        """Return the routes that refuse, by status. A "no such stream" error means that access was granted."""
         refusals = {}
         for route in self.app.routes:
             status = self.get(f"{route.path}?context={context}&stream=private", **how).status
@@ -43,11 +43,11 @@ class Node:
         return refusals
 
 
-def test_every_route_is_of_a_kind_that_is_tried_here():
+def test_every_route_is_covered_by_these_tests():
     assert {route.path for route in Node().app.routes} == PROBES | CLUSTER | EVENTS
 
 
-def test_an_open_node_wants_no_token_but_a_name_of_its_own():
+def test_an_open_node_requires_no_token_but_a_known_host_name():
     assert Node().refusals() == Node(beyond_loopback=True, clients_beyond_loopback=True).refusals() == {}
     assert Node().refusals(host="x.example") == {421: (CLUSTER | EVENTS) - {"/", "/metrics"}}
 
@@ -56,7 +56,7 @@ def test_an_open_node_shows_no_events_beyond_where_it_serves_clients():
     assert Node(beyond_loopback=True).refusals() == {403: EVENTS}
 
 
-def test_on_loopback_a_secure_node_wants_a_token_for_events_alone():
+def test_on_loopback_a_secure_node_requires_a_token_only_for_events():
     node = Node(is_secure=True)
 
     assert node.refusals() == {401: EVENTS}
@@ -65,7 +65,7 @@ def test_on_loopback_a_secure_node_wants_a_token_for_events_alone():
 
 
 @pytest.mark.parametrize(("tls", "way_out"), [(None, "--http-cert"), (TLS, "https://")])
-def test_beyond_loopback_no_token_is_taken_or_asked_for_in_plain(tls, way_out):
+def test_beyond_loopback_no_token_is_accepted_or_requested_without_tls(tls, way_out):
     node = Node(**CLOSED, tls=tls)
 
     assert node.refusals() == node.refusals(**READER) == {403: CLUSTER | EVENTS}
@@ -81,7 +81,7 @@ def test_open_metrics_open_nothing_else():
 
 
 @pytest.mark.parametrize("given", ["", "Bearer", "Bearer readin", "Bearer ü", "Other reading", "Basic ü", "Basic Ov8="])
-def test_beyond_loopback_all_but_probes_wants_a_token(given):
+def test_beyond_loopback_everything_but_probes_requires_a_token(given):
     node = Node(**CLOSED, tls=TLS)
 
     assert node.refusals(scheme="https", authorization=given) == {401: CLUSTER | EVENTS}
@@ -116,7 +116,7 @@ def test_a_removed_token_is_refused_from_the_next_snapshot_on():
     assert node.refusals(scheme="https", **READER) == {401: CLUSTER | EVENTS}
 
 
-def test_a_probe_tells_strangers_no_reasons():
+def test_a_probe_hides_its_reasons_from_unauthenticated_clients():
     node = Node(**CLOSED, tls=TLS)
 
     node.state.take(snapshot(tokens=TOKENS, reasons=("no connection to n2",)))
@@ -126,14 +126,14 @@ def test_a_probe_tells_strangers_no_reasons():
 
 
 @pytest.mark.parametrize("path", sorted({*PROBES, *CLUSTER, *EVENTS, "/nothing"}))
-def test_no_answer_may_be_framed_sniffed_or_kept(path):
+def test_no_response_may_be_framed_sniffed_or_cached(path):
     headers = Node(is_secure=True).get(path).headers
 
     assert "frame-ancestors 'none'" in headers["content-security-policy"]
     assert (headers["x-content-type-options"], headers["cache-control"]) == ("nosniff", "no-store")
 
 
-def test_the_log_tells_once_who_reads_and_who_is_refused_but_no_token_and_no_stream():
+def test_reads_and_refusals_are_logged_once_without_secrets_or_stream_names():
     node = Node(is_secure=True)
 
     node.refusals(**READER)
@@ -147,7 +147,7 @@ def test_the_log_tells_once_who_reads_and_who_is_refused_but_no_token_and_no_str
 
 def test_refusals_neither_flood_the_log_nor_keep_other_lines_out():
     lines, now_s = [], 0.0
-    node = Asking(lines.append, lambda: now_s)
+    node = LookupClient(lines.append, lambda: now_s)
 
     for number in range(2 * LOG_LINES_MAX):
         node.log("refused", address=number)

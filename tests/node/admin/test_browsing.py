@@ -14,12 +14,12 @@ from http_by_hand import request
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError
-from rewind_node.admin import asking, finding
-from rewind_node.admin.asking import Asking
+from rewind_node.admin import lookup_client, lookup_execution
 from rewind_node.admin.browsing import PAGE
 from rewind_node.admin.channel import LENGTH, Channel
-from rewind_node.admin.finding import PREVIEW_BYTES
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.lookup_execution import PREVIEW_BYTES
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, Found
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import BROWSING_MAX, Application, State
@@ -27,15 +27,15 @@ from rewind_node.config.options import HttpOptions
 from rewind_node.connections.peers import LOOKUPS_MAX
 from rewind_node.health.status import status
 
-REPORTED_TURNS = 1100  # until each node has told the others
+REPORTED_TURNS = 1100  # until each node has reported to the others
 
 
 class Web:
-    """A host's HTTP process, and its desk."""
+    """A host's HTTP process, and its lookup scheduler."""
 
     def __init__(self, host):
         self.host, self.asked, self.answers = host, [], 0
-        self.node, state = Asking(self.asked.append), State(lambda: 0.0)
+        self.node, state = LookupClient(self.asked.append), State(lambda: 0.0)
         state.take(snapshot(host.state))
         self.app = Application(state, self.node, HttpOptions(), os.getpid())
         self.desk = LookupDesk(host.state, self, lambda: host.cluster.now_us)
@@ -102,9 +102,9 @@ def test_streams_of_all_partitions_are_found_by_prefix_in_order_page_by_page(alo
     assert (first["more"], second["more"]) == (True, False)
 
 
-@pytest.mark.parametrize("opened_bytes", [1, finding.OPENED_BYTES_MAX])
+@pytest.mark.parametrize("opened_bytes", [1, lookup_execution.OPENED_BYTES_MAX])
 def test_a_stream_is_read_from_its_end_page_by_page(alone, named, monkeypatch, opened_bytes):
-    monkeypatch.setattr(finding, "OPENED_BYTES_MAX", opened_bytes)
+    monkeypatch.setattr(lookup_execution, "OPENED_BYTES_MAX", opened_bytes)
     client, stream = alone.cluster.client(), "../ü &?#+%2F"
     for first in range(1, 71, 7):
         client.append(stream, named(*map(str, range(first, first + 7))))
@@ -153,7 +153,7 @@ def test_the_deepest_metadata_is_shown_as_far_as_people_read(alone):
         *(("event", {"stream": "s", "version": each}, 400, "version: ") for each in (0, -1, "²", 2**64)),
     ],
 )
-def test_what_cannot_be_found_is_told_with_the_reason(alone, named, path, query, code, text):
+def test_a_failed_lookup_returns_the_reason(alone, named, path, query, code, text):
     alone.cluster.client().append("s", named("a"))
 
     answer = get(alone, path, **query)
@@ -162,7 +162,7 @@ def test_what_cannot_be_found_is_told_with_the_reason(alone, named, path, query,
     assert text in answer.json["error"]
 
 
-def test_a_node_shows_what_only_another_one_has(apart):
+def test_a_node_shows_events_that_only_another_node_has(apart):
     _, other = apart
 
     assert get(other, "streams").json["streams"] == [{"stream": "by", "version": 1}, {"stream": "far", "version": 3}]
@@ -182,7 +182,7 @@ def test_a_node_knows_the_counts_and_the_groups_of_partitions_that_it_does_not_h
     ]
 
 
-def test_what_is_out_of_reach_is_said_to_be_and_the_rest_is_shown(apart):
+def test_unreachable_partitions_are_named_and_the_rest_is_shown(apart):
     holder, other = apart
 
     holder.crash()
@@ -190,7 +190,7 @@ def test_what_is_out_of_reach_is_said_to_be_and_the_rest_is_shown(apart):
     listed = get(other, "streams").json
     assert listed["streams"] == [{"stream": "by", "version": 1}]
     assert listed["missing_partitions"] == [other.cluster.partition_of("far")]
-    assert "no sound replica" in get(other, "events", stream="far").text
+    assert "no healthy replica" in get(other, "events", stream="far").text
 
 
 def test_a_node_of_a_version_without_lookups_is_not_asked(apart):
@@ -211,7 +211,7 @@ def test_events_are_shown_without_a_majority(cluster, named):
     assert versions(get(cluster.hosts[0], "events", stream="s")) == [1]
 
 
-def test_damage_that_a_lookup_meets_ends_the_replica_and_not_the_node(alone, monkeypatch):
+def test_corruption_found_by_a_lookup_stops_the_replica_and_not_the_node(alone, monkeypatch):
     replica = alone.state.replicas[alone.cluster.partition_of("s")]
 
     def damaged(*_, **__):
@@ -230,7 +230,7 @@ def test_lookups_take_a_twentieth_of_the_time_however_many_ask(alone, monkeypatc
         cluster.now_us += 1000
         return []
 
-    monkeypatch.setattr(finding, "_read", a_millisecond)
+    monkeypatch.setattr(lookup_execution, "_read", a_millisecond)
     end_us = cluster.now_us + 1_000_000
 
     while cluster.now_us < end_us:
@@ -242,7 +242,7 @@ def test_lookups_take_a_twentieth_of_the_time_however_many_ask(alone, monkeypatc
     assert len(alone.state.peers.lookups) <= LOOKUPS_MAX
 
 
-def test_a_desk_that_nobody_asks_does_not_wake_the_loop(alone):
+def test_an_idle_lookup_scheduler_does_not_wake_the_loop(alone):
     desk = Web(alone).desk
 
     desk.work()
@@ -250,7 +250,7 @@ def test_a_desk_that_nobody_asks_does_not_wake_the_loop(alone):
     assert desk.deadline_us > alone.core.deadline_us
 
 
-def test_what_is_no_lookup_of_another_node_is_passed_over(alone):
+def test_a_peer_message_that_is_not_a_lookup_is_ignored(alone):
     alone.state.peers.lookups.extend((b"\0peer", each) for each in (b"", b"\xc1", LOOKUP_CODEC.encode(Found(1, []))))
     alone.state.peers.found.append(b"\xc1")
 
@@ -258,8 +258,8 @@ def test_what_is_no_lookup_of_another_node_is_passed_over(alone):
 
 
 @pytest.mark.asyncio
-async def test_requests_to_a_silent_node_end_and_do_not_pile_up(alone, monkeypatch):
-    monkeypatch.setattr(asking, "PATIENCE_S", 0)
+async def test_requests_to_an_unresponsive_node_time_out_and_do_not_pile_up(alone, monkeypatch):
+    monkeypatch.setattr(lookup_client, "TIMEOUT_S", 0)
     app = Web(alone).app
 
     answers = await asyncio.gather(*(request(app, "/api/contexts") for _ in range(BROWSING_MAX + 1)))

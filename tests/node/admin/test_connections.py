@@ -1,4 +1,4 @@
-"""HTTP's port: connections that do not do their part, TLS, and certificates that are renewed."""
+"""The HTTP port: idle and slow connections, TLS, and certificate renewal."""
 
 import asyncio
 import codecs
@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from http_by_hand import LIVEZ, OK, PATIENCE_S, Http, application, snapshot, until_closed
 
 from rewind_node.admin import connections
-from rewind_node.admin.asking import Asking
 from rewind_node.admin.connections import CONNECTIONS_MAX, TLS_HANDSHAKE
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.routes import Application, State
@@ -66,8 +66,8 @@ def http(state, issued, logged) -> Http:
 
 @pytest.mark.asyncio
 @unfinished
-async def test_idle_connections_keep_nobody_from_an_answer(http, issued, monkeypatch, said):
-    monkeypatch.setattr(connections, "QUESTION_S", 3600)
+async def test_idle_connections_do_not_block_other_requests(http, issued, monkeypatch, said):
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 3600)
 
     async with http:
         idle = []
@@ -83,8 +83,8 @@ async def test_idle_connections_keep_nobody_from_an_answer(http, issued, monkeyp
 
 @pytest.mark.asyncio
 @unfinished
-async def test_a_connection_without_a_question_is_closed(http, monkeypatch, said):
-    monkeypatch.setattr(connections, "QUESTION_S", 0.05)
+async def test_a_connection_without_a_request_is_closed(http, monkeypatch, said):
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 0.05)
 
     async with http:
         reader, writer = await http.connect()
@@ -94,10 +94,10 @@ async def test_a_connection_without_a_question_is_closed(http, monkeypatch, said
 
 
 @pytest.mark.asyncio
-async def test_a_question_that_waits_for_the_node_outlasts_the_time_for_asking(state, monkeypatch):
-    monkeypatch.setattr(connections, "QUESTION_S", 2)
+async def test_a_request_that_waits_for_the_node_outlasts_the_request_timeout(state, monkeypatch):
+    monkeypatch.setattr(connections, "REQUEST_TIMEOUT_S", 2)
     lookups = asyncio.Queue()
-    node = Asking(lookups.put_nowait)
+    node = LookupClient(lookups.put_nowait)
 
     async with Http(Application(state, node, HttpOptions(), os.getpid())) as http:
         asking = asyncio.create_task(http.ask(LIVEZ.replace(b"livez", b"api/contexts")))
@@ -111,14 +111,14 @@ async def test_a_question_that_waits_for_the_node_outlasts_the_time_for_asking(s
 
 @pytest.mark.asyncio
 async def test_a_connection_that_does_not_read_its_answer_is_closed(state, monkeypatch):
-    monkeypatch.setattr(connections, "ANSWER_S", 0.05)
+    monkeypatch.setattr(connections, "RESPONSE_TIMEOUT_S", 0.05)
     state.take(snapshot(cluster_id="x" * 10_000_000))
 
     async with Http(application(state)) as http:
         reader, writer = await http.connect()
         writer.write(STATUS)
         await asyncio.wait_for(reader.readexactly(1), PATIENCE_S)
-        while http.open_count:  # noqa: ASYNC110 - uvicorn tells nobody
+        while http.open_count:  # noqa: ASYNC110 - uvicorn has no event for this
             await asyncio.sleep(0.01)
 
 
@@ -165,7 +165,7 @@ def lock(key: Path) -> None:
         (Path.unlink, "--http-key: .* cannot be read: No such file"),
         (lambda key: key.write_text("nothing"), "not a certificate and its key"),
         (lambda key: Issued(key.parent / "other").key.replace(key), "key values mismatch"),
-        (lock, "wants a password"),
+        (lock, "needs a password"),
     ],
 )
 def test_a_node_does_not_start_with_files_that_it_cannot_use(issued, spoil, complaint):

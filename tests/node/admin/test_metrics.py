@@ -30,11 +30,11 @@ def test_counters_gauges_and_counts_by_reason_are_exposed() -> None:
     assert 'rewind_refusals_total{reason="overloaded"} 2.0' in lines
 
 
-def test_what_needs_attention_is_counted() -> None:
+def test_attention_lines_are_counted() -> None:
     assert "rewind_attention_lines 2.0" in exposed(Metrics())
 
 
-def test_reasons_that_can_come_are_exposed_before_they_do() -> None:
+def test_known_reasons_are_exposed_before_they_occur() -> None:
     lines = exposed(Metrics())
 
     for reason in ("storage_full", "overloaded", "wrong_version", "not_leader"):

@@ -7,7 +7,7 @@ import pytest
 from http_by_hand import request
 
 from rewind_node.admin import routes
-from rewind_node.admin.asking import Asking
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import Application, State
@@ -20,7 +20,7 @@ class Web:
     def __init__(self, host, age_s):
         self.host, self.now_s, self.asked = host, 0.0, []
         self.state = State(lambda: self.now_s)
-        self.app = Application(self.state, Asking(self.asked.append), HttpOptions(), os.getpid())
+        self.app = Application(self.state, LookupClient(self.asked.append), HttpOptions(), os.getpid())
         self.desk = LookupDesk(host.state, self, lambda: host.cluster.now_us)
         self.state.take({**snapshot(host.state), "status": {"attention": ["old"]}})
         self.now_s = age_s

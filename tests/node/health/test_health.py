@@ -1,4 +1,4 @@
-"""Readiness and `all is well` in whole clusters, held against what the nodes really have."""
+"""Readiness and `all is well` in whole clusters, checked against the nodes' actual state."""
 
 import pytest
 from msgspec.structs import replace
@@ -172,7 +172,7 @@ def test_a_node_stays_ready_while_another_one_fails(well, failure):
 
 
 @pytest.mark.parametrize("failure", ["crash", "freeze"])
-def test_a_node_stays_ready_though_two_others_take_the_majority_of_its_partition_with_them(make_cluster, failure):
+def test_a_node_stays_ready_when_two_failures_cost_its_partition_the_quorum(make_cluster, failure):
     cluster = start(make_cluster, hosts=5, partitions=5)
     holders = [host for host in cluster.hosts if 1 in host.state.replicas]
     running = [host for host in cluster.hosts if host not in holders[1:]]
@@ -184,7 +184,7 @@ def test_a_node_stays_ready_though_two_others_take_the_majority_of_its_partition
     assert "partition 1 has no leader" in lines(holders[0])
 
 
-def test_a_node_that_is_cut_off_from_all_others_is_not_ready(well):
+def test_an_isolated_node_is_not_ready(well):
     alone, *others = well.hosts
 
     for other in others:

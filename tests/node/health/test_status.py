@@ -1,4 +1,4 @@
-"""What a node tells of the cluster: its own state, and what the others have said of theirs."""
+"""The status document: a node's own state, and the other nodes' reports."""
 
 import pytest
 
@@ -12,11 +12,11 @@ FULL = "too little free disk space: appends are refused; free some"
 
 
 def reasons_by(host):
-    """Return why each node is not ready, by the word of one host."""
+    """Return why each node is not ready, according to one host."""
     return {row["name"]: row["reasons"] for row in status(host.state)["nodes"]}
 
 
-def test_every_node_tells_which_nodes_are_not_ready_and_why(cluster):
+def test_every_node_shows_which_nodes_are_not_ready_and_why(cluster):
     full = cluster.hosts[2]
 
     full.full = True
@@ -83,13 +83,13 @@ def test_of_many_long_reasons_a_few_are_kept_and_cut(cluster):
 
 
 def says(host, other, reasons):
-    """Have a host be told of another node's state by that node."""
+    """Deliver another node's report to a host."""
     route = next(route for route, node_id in host.state.peers.routes.items() if node_id == other.node_id)
     status = PeerStatus(host.state.cluster_id, 1, "up", [], reasons)
     host.core.peer_protocol.received(route, [PEER_CODEC.encode(status)])
 
 
-def test_a_dead_node_is_not_said_to_lack_what_its_leader_has_not_heard_of(cluster):
+def test_no_lag_is_shown_for_a_dead_node_that_its_leader_has_not_heard_from(cluster):
     dead = cluster.leader(1)
 
     dead.crash()
@@ -101,7 +101,7 @@ def test_a_dead_node_is_not_said_to_lack_what_its_leader_has_not_heard_of(cluste
     assert set(replicas.values()) == {leader.state.replicas[1].raft.log.last_index}
 
 
-def test_events_with_fewer_copies_than_there_should_be_are_told_with_the_way_out(make_cluster):
+def test_under_replication_is_reported_with_the_remedy(make_cluster):
     cluster = make_cluster(1).start()
     founder = cluster.hosts[0]
     cluster.until(lambda: status(founder.state)["well"])
@@ -111,6 +111,6 @@ def test_events_with_fewer_copies_than_there_should_be_are_told_with_the_way_out
 
     cluster.until(lambda: len(founder.state.map.nodes) == 3)
     assert (
-        "each event has 1 copy, not 3: nodes that came after the founding get some once all nodes are upgraded"
+        "each event has 1 copy, not 3: nodes that joined after bootstrap get replicas once all nodes are upgraded"
         in status(founder.state)["attention"]
     )

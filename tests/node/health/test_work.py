@@ -1,4 +1,4 @@
-"""What a status tells of the work that is under way, and of what does not advance."""
+"""The status lines about operations in progress, and about blocked ones."""
 
 import pytest
 from placed_cluster import PlacedCluster, node
@@ -28,11 +28,11 @@ def four() -> PlacedCluster:
     return cluster
 
 
-def test_where_all_is_in_its_place_there_is_no_work(four: PlacedCluster) -> None:
+def test_a_converged_placement_has_no_work(four: PlacedCluster) -> None:
     assert told(four) == Work()
 
 
-def test_nodes_that_do_not_hear_each_other_are_told_of_beside_work_only(four: PlacedCluster) -> None:
+def test_a_network_partition_is_mentioned_only_while_there_is_work(four: PlacedCluster) -> None:
     four.cuts = {("n3", "n4"), ("n1", "n3"), ("n1", "removed")}
     idle = told(four)
 
@@ -42,7 +42,7 @@ def test_nodes_that_do_not_hear_each_other_are_told_of_beside_work_only(four: Pl
     assert told(four).lines[1:] == ["that may wait for the network: no connection between n1 and n3, or n3 and n4"]
 
 
-def test_a_node_that_leaves_is_told_of_with_what_is_on_its_way(four: PlacedCluster) -> None:
+def test_a_leaving_node_is_shown_with_its_moves_in_progress(four: PlacedCluster) -> None:
     operate(four, "node remove", node="n2")
     four.step()
 
@@ -69,7 +69,7 @@ def test_partitions_that_wait_for_the_same_share_a_line() -> None:
     assert told(cluster).lines == ["partitions 1-12 wait: no other node can take over from n2; start another node"]
 
 
-def test_a_copy_that_is_for_no_node_that_leaves_has_its_own_line(four: PlacedCluster) -> None:
+def test_a_copy_unrelated_to_a_leaving_node_has_its_own_line(four: PlacedCluster) -> None:
     operate(four, "partition move", partition="2", source="n2", target="n1")
 
     assert told(four).lines == ["n1 gets replicas: partition 2 at 62 %"]
@@ -81,7 +81,7 @@ def test_a_partition_that_only_changes_its_leader_says_so(four: PlacedCluster) -
     assert told(four).lines == ["partition 2 will be led by n4"]
 
 
-def test_balancing_that_waits_for_a_silent_node_names_it(four: PlacedCluster) -> None:
+def test_rebalancing_that_waits_for_an_unresponsive_node_names_it(four: PlacedCluster) -> None:
     operate(four, "balance")
     four.silent = {"n3": 60 * 10**6}
 

@@ -1,4 +1,4 @@
-"""The file of a cluster's key, as people treat it; and the log of refusals."""
+"""The cluster key file: rotation steps and operators' mistakes. Also the audit log of refusals."""
 
 import os
 import stat
@@ -21,7 +21,7 @@ def path(tmp_path):
     return tmp_path / "cluster.key"
 
 
-def test_what_follows_from_a_secret_never_changes():
+def test_the_keys_derived_from_a_secret_never_change():
     key = ClusterKey.of("ab" * 32)
 
     pairs = key.clients_port, key.peers_port, key.node, key.administrator

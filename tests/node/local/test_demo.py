@@ -44,7 +44,7 @@ def test_the_same_events_make_the_same_histories_however_streams_are_interleaved
         ([], Comparison(lost=2, duplicated=0, out_of_order=0)),
     ],
 )
-def test_what_differs_is_counted(actual: list[tuple[str, str, object]], difference: Comparison) -> None:
+def test_differences_are_counted(actual: list[tuple[str, str, object]], difference: Comparison) -> None:
     expected = histories(("a", "T", 1), ("a", "T", 2))
 
     found = expected.compare(histories(*actual))
@@ -65,7 +65,7 @@ def test_data_is_the_same_as_json_and_as_base64_of_its_compact_bytes() -> None:
     "line",
     ["{", "[]", "3", '{"stream":"a"}', '{"stream":"a","type":"T"}', '{"stream":"a","type":"T","data_base64":"?"}'],
 )
-def test_a_line_that_is_no_event_is_named(tmp_path: Path, line: str) -> None:
+def test_a_line_that_is_not_an_event_is_named(tmp_path: Path, line: str) -> None:
     file = tmp_path / "events.jsonl"
     file.write_text('{"stream":"a","type":"T","data":1}\n\n' + line)
 
@@ -81,7 +81,7 @@ def test_a_file_without_events_is_refused(tmp_path: Path) -> None:
         Histories.of_file(file)
 
 
-def test_the_events_made_up_are_believable_and_the_same_each_time(tmp_path: Path) -> None:
+def test_the_generated_events_are_realistic_and_deterministic(tmp_path: Path) -> None:
     count = write_events(tmp_path / "one.jsonl")
     write_events(tmp_path / "other.jsonl")
 
@@ -128,7 +128,7 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    monkeypatch.setattr(leader_loss, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(leader_loss, "POLL_INTERVAL_S", 0)
     return Cluster({0: "n1", 1: "n2", 2: "n3", 3: "n2", 4: None})
 
 
@@ -221,7 +221,7 @@ def test_the_demo_fails_where_what_comes_back_differs(
 
 
 @pytest.mark.processes
-def test_an_import_that_fails_ends_the_demo_with_its_last_words(events: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_import_ends_the_demo_with_its_last_error_line(events: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_CLIENT", "fail")
 
     with pytest.raises(DemoError, match="import ended with exit code 1: rewind: order-1 holds other events"):

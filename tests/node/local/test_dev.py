@@ -1,4 +1,4 @@
-"""What `rewind-node dev` tells people to type."""
+"""The commands and hints that `rewind-node dev` prints."""
 
 import socket
 import sys
@@ -38,7 +38,7 @@ def test_a_command_is_named_as_the_shell_finds_it(clone: Path, monkeypatch: pyte
 
 
 @pytest.mark.processes
-def test_a_second_cluster_is_told_how_to_get_ports_of_its_own(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_port_conflict_with_a_second_cluster_suggests_other_ports(capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
 

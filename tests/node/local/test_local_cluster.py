@@ -61,7 +61,9 @@ def test_the_pid_is_the_node_s_own_and_no_wrapper_s(cluster: LocalCluster) -> No
     assert command[:3] == [*FAKE_NODE, "run"]
 
 
-def test_settings_of_whoever_starts_it_do_not_leak_in(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_settings_of_the_parent_do_not_leak_in(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("REWIND_PARTITIONS", "99")
 
     cluster.start()
@@ -99,7 +101,7 @@ def test_without_a_living_node_there_is_no_status(cluster: LocalCluster) -> None
     assert cluster.status() is None
 
 
-def test_a_node_that_ends_by_itself_is_told_with_its_code_and_last_words(
+def test_a_node_that_exits_is_reported_with_its_code_and_last_log_line(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for node, fate in zip(cluster.nodes, ("unready", "address in use", "unready"), strict=True):
@@ -111,7 +113,7 @@ def test_a_node_that_ends_by_itself_is_told_with_its_code_and_last_words(
     assert caught.value.code == 3
 
 
-def test_a_node_that_is_not_ready_in_time_is_told_with_its_reasons(
+def test_a_node_that_is_not_ready_in_time_is_reported_with_its_reasons(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FAKE_NODE", "unready")
@@ -122,7 +124,7 @@ def test_a_node_that_is_not_ready_in_time_is_told_with_its_reasons(
         cluster.wait_ready(0)
 
 
-def test_stopping_ends_every_node_in_good_order(cluster: LocalCluster) -> None:
+def test_stopping_shuts_every_node_down_gracefully(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     processes = [node.process for node in cluster.nodes]
@@ -132,9 +134,9 @@ def test_stopping_ends_every_node_in_good_order(cluster: LocalCluster) -> None:
     assert [process and process.returncode for process in processes] == [0, 0, 0]
 
 
-def test_a_node_deaf_to_sigterm_is_killed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_ignores_sigterm_is_killed(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_NODE", "deaf")
-    monkeypatch.setattr(local_cluster, "STOP_PATIENCE_S", 0.2)
+    monkeypatch.setattr(local_cluster, "STOP_TIMEOUT_S", 0.2)
     cluster.start()
     cluster.wait_ready()
     processes = [node.process for node in cluster.nodes]
@@ -168,7 +170,7 @@ def test_ports_beyond_the_last_are_refused(tmp_path: Path) -> None:
 
 
 class Watched:
-    """A `Watch` that is looked at step by step, and what it said."""
+    """A `Watch` that is run step by step, and its output."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.console = Console(record=True, file=open(os.devnull, "w"))  # noqa: SIM115, PTH123 - closed below

@@ -1,6 +1,6 @@
 // The cluster view: health, work in progress, nodes, consumer groups, partitions, settings and recent changes.
 
-const INTERVAL_MS = 2000, STATUS_PATIENCE_MS = 5000;
+const INTERVAL_MS = 2000, STATUS_TIMEOUT_MS = 5000;
 const TIGHT = 0.85; // the used share of a node's disk space above which the bar warns
 const CERTIFICATE_WARNING_S = 30 * 86400;
 const NOTICES = { // headings, by field of the status
@@ -131,8 +131,8 @@ function partitionRow(partition, status) {
 }
 
 function health({error, partitions, attention, work}) {
-  if (error) return ["down", "No news from this node"];
-  if (!partitions.length) return ["down", "Not founded yet"];
+  if (error) return ["down", "No status from this node"];
+  if (!partitions.length) return ["down", "Not bootstrapped yet"];
   const leaderless = partitions.filter(partition => partition.leader == null).length;
   if (leaderless && attention.length) return ["down", `${counted(leaderless, "partition")} without a leader`];
   if (attention.length) return ["attention", "Serving, and needs attention"];
@@ -189,12 +189,12 @@ function showStatus(status) {
 }
 
 async function watchCluster() {
-  const [status, throughput] = await Promise.all(["status", "throughput"].map(path => get(path, STATUS_PATIENCE_MS)));
+  const [status, throughput] = await Promise.all(["status", "throughput"].map(path => get(path, STATUS_TIMEOUT_MS)));
   if (status.status !== 401) setTimeout(watchCluster, INTERVAL_MS); // else the browser would ask for a token each time
   if (status.nodes) showStatus({...status, at: performance.now() - status.age_ms});
   if (!throughput.error) seen.throughput = throughput;
   showFigures();
-  const [state, words] = health(status), old = seen.status ? " What you see is the last that it said." : "";
+  const [state, words] = health(status), old = seen.status ? " This is its last known status." : "";
   fill("health", [element("span", `dot ${state}`), element("span", "", words)]);
   fill("silence", status.error ? [element("p", "", `${status.error}.${old}`)] : []);
   find("cluster").classList.toggle("stale", Boolean(status.error));

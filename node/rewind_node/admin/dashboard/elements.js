@@ -3,14 +3,14 @@
 
 const UNKNOWN = "–";
 const BASE = location.origin + location.pathname.replace(/\/?$/, "/"); // a proxy may serve the page below a path
-const COMMANDING = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g; // control and bidi characters
+const CONTROL_CHARACTERS = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g; // control and bidi characters
 
 const find = id => document.getElementById(id);
 const sum = values => values.reduce((all, value) => all + (value ?? 0), 0);
 const number = value => value == null ? UNKNOWN : value.toLocaleString("en");
 const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 const hex = (value, digits) => value.toString(16).padStart(digits, "0");
-const visible = text => text.replace(COMMANDING, character => `\\u${hex(character.charCodeAt(0), 4)}`);
+const visible = text => text.replace(CONTROL_CHARACTERS, character => `\\u${hex(character.charCodeAt(0), 4)}`);
 const named = text => element("bdi", "", visible(text));
 const fact = (name, value, className) => element("div", "", element("dt", "", name), element("dd", className, value));
 
@@ -41,9 +41,9 @@ function fill(id, children) {
 }
 
 // Returns the node's response with its HTTP `status`, and with an `error` if the request failed.
-async function get(path, patienceMs, headers = {}) {
+async function get(path, timeoutMs, headers = {}) {
   try {
-    const response = await fetch(`${BASE}api/${path}`, {headers, signal: AbortSignal.timeout(patienceMs)});
+    const response = await fetch(`${BASE}api/${path}`, {headers, signal: AbortSignal.timeout(timeoutMs)});
     return {...await response.json(), status: response.status};
   } catch {
     return {error: `${location.host} does not answer`};

@@ -1,6 +1,6 @@
 // The browser of streams and events. Its state is in the URL, so that Back works and links can be shared.
 
-const READ_PATIENCE_MS = 30_000;
+const READ_TIMEOUT_MS = 30_000;
 let token = ""; // in memory only, because behind a proxy other pages share this one's storage
 let shown = {}; // the last query of each pane, and the readable contexts
 
@@ -14,7 +14,7 @@ function here() {
 }
 
 async function read(path, query) {
-  const answer = await get(`${path}?${queryOf(query)}`, READ_PATIENCE_MS, token ? {Authorization: `Bearer ${token}`} : {});
+  const answer = await get(`${path}?${queryOf(query)}`, READ_TIMEOUT_MS, token ? {Authorization: `Bearer ${token}`} : {});
   if (answer.status === 401 || answer.status === 403) find("unlock").hidden = false;
   return answer;
 }

@@ -71,7 +71,7 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
         if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
             return Found(lookup.request, rows)
         state.touch(replica)  # it has found corruption
-    text = f"no sound replica of partition {partition} is within reach: see which nodes are down"
+    text = f"no healthy replica of partition {partition} is reachable: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
 
 

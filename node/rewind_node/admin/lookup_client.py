@@ -14,14 +14,14 @@ from starlette.exceptions import HTTPException
 from rewind_cluster.errors import ProtocolError
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound, StatusWanted
 
-OPEN_MAX = 32  # lookups in flight; others wait here, where they cost the node nothing
-PATIENCE_S = 10.0  # enough for the last lookup in the queue of a node under full load
+IN_FLIGHT_MAX = 32  # lookups in flight; others wait here, where they cost the node nothing
+TIMEOUT_S = 10.0  # enough for the last lookup in the queue of a node under full load
 LOG_INTERVAL_S = 60.0  # an identical line is logged at most once per interval
 LOG_LINES_MAX = 100  # per message text and interval, because unauthenticated clients can cause log lines
-SILENT = "the node that has these events does not answer: try again, or see which nodes are down"
+NO_REPLY = "the node that has these events does not answer: try again, or see which nodes are down"
 
 
-class Asking:
+class LookupClient:
     """A client for lookups. `send` sends a packed message to the node; `now` is a monotonic clock in seconds."""
 
     def __init__(self, send: Callable[[bytes], None], now: Callable[[], float] = time.monotonic) -> None:
@@ -29,20 +29,20 @@ class Asking:
         self._now = now
         self._numbers = itertools.count(secrets.randbits(62))  # replies to the previous process can still arrive
         self._open: dict[int, asyncio.Future[Found | NotFound]] = {}
-        self._places = asyncio.Semaphore(OPEN_MAX)
+        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
         self._logged: dict[str, dict[bytes, float]] = {}  # by message text: when each line was logged
 
     async def ask(self, kind: type[Any], *fields: Any) -> list[Any]:
         """Return the rows that a lookup finds, or raise `HTTPException`."""
-        async with self._places:
+        async with self._slots:
             number = next(self._numbers)
             self._open[number] = asyncio.get_running_loop().create_future()
             try:
                 self._send(LOOKUP_CODEC.encode(kind(number, *fields)))
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     answer = await self._open[number]
             except TimeoutError:
-                raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, SILENT) from None
+                raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NO_REPLY) from None
             finally:
                 del self._open[number]
         if isinstance(answer, NotFound):
@@ -64,7 +64,7 @@ class Asking:
     def log(self, text: str, *, is_warning: bool = False, **details: object) -> None:
         """Send a line to the node's log, unless it was logged recently."""
         line, now = LOOKUP_CODEC.encode(LogLine(is_warning, text, details)), self._now()
-        lately = {each: at for each, at in self._logged.get(text, {}).items() if now - at < LOG_INTERVAL_S}
-        if line not in lately and len(lately) < LOG_LINES_MAX:
-            self._logged[text] = {**lately, line: now}
+        recent = {each: at for each, at in self._logged.get(text, {}).items() if now - at < LOG_INTERVAL_S}
+        if line not in recent and len(recent) < LOG_LINES_MAX:
+            self._logged[text] = {**recent, line: now}
             self._send(line)

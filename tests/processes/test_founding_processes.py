@@ -24,7 +24,7 @@ def wait_waiting(cluster: RealCluster, number: int) -> None:
     """Wait until a node says that it waits for the others: it is up and has not bootstrapped."""
     node = cluster.nodes[number]
     eventually(
-        lambda: "waiting to found or join" in (complaint_of(node) or ""), f"{node.name} waits for the other seeds"
+        lambda: "waiting to bootstrap or join" in (complaint_of(node) or ""), f"{node.name} waits for the other seeds"
     )
 
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
-from rewind_node.admin.asking import Asking
 from rewind_node.admin.connections import Server
+from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, Found, LogLine, NotFound
 from rewind_node.admin.routes import Application, State
 from rewind_node.base.metrics import Metrics
@@ -45,7 +45,7 @@ def application(state: State, overhear: Callable[[Any], None] = lambda _: None, 
         elif not isinstance(said, LogLine):
             node.take(LOOKUP_CODEC.encode(NotFound(said.request, 404, "nothing")))
 
-    node = Asking(send, lambda: 0.0)
+    node = LookupClient(send, lambda: 0.0)
     return Application(state, node, HttpOptions(**options), os.getpid())
 
 

@@ -297,7 +297,7 @@ def test_a_replaced_node_loses_its_vote_in_partition_0_as_soon_as_its_replicas(e
     assert voters(elastic, CONTROL) == {host.name for host in elastic.hosts if host is not dead}
     assert status(fourth.state)["attention"] == [
         (
-            f"node {dead.name} at {dead.address} is down, and has no replicas: start it, or say: "
+            f"node {dead.name} at {dead.address} is down, and has no replicas: start it, or run: "
             f"rewind node remove {dead.name}"
         )
     ]

@@ -85,7 +85,7 @@ def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):
             assert gets_in(cluster, "")
             assert "wants credentials" in command("--servers", cluster.nodes[0].peer_address, "status").err
 
-            wait_for_security_line(cluster, "everybody is let in at n1, n2, n3")
+            wait_for_security_line(cluster, "clients need no key at n1, n2, n3")
             cluster.admin("unsecure")
             cluster.roll(cluster.half_open, go_on)
             cluster.roll([], go_on)

@@ -1,6 +1,6 @@
-"""One append on its way through the core, and how several are packed into the runs that are sent.
+"""The state of one append in the core, and the packing of appends into runs.
 
-A run is what a node decodes, judges, stores and answers as a whole, see `rewind_cluster.columns`.
+A run is a record batch that a node decodes, validates, stores and answers as a whole, see `rewind_cluster.columns`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,7 +19,7 @@ from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.columns import Counts, Events, pack_events
 from rewind_cluster.fast import shortcut
 
-RUN_BYTES_TARGET = 64 * 1024  # a run past this is closed: a node that reads one event of it opens it all
+RUN_BYTES_TARGET = 64 * 1024  # a larger run is closed, because a node decodes a whole run to read one event
 NAMES_SHOWN_MAX = 3  # streams and marks in an error text; an append may have thousands
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
@@ -47,17 +47,17 @@ class AppendAttempt:
 
 
 class Deduplicator(Protocol):
-    """Who knows an append again that is made once more."""
+    """Recognizes an application's retry of an append."""
 
     def told(self, append: "Append", caller: object) -> None:
-        """Take in that a caller is told that an append's outcome is unknown."""
+        """Record that a caller got `OutcomeUnknown` for an append."""
 
 
 class Append(Call):
     """One append, of about `size` bytes. `many`: its result is a list, one item per part.
 
-    Nearly all are of one event. Such a one is `single`, a row that becomes part of columns only when it is sent; the
-    others have `parts`. `given`: that one as the caller has it, or what is given for each part.
+    Nearly all appends have one event. It is kept in `single`, as a row that is put into columns only when it is sent.
+    Other appends have `parts`. `given`: the caller's object for the single event, or its objects for each part.
     """
 
     __slots__ = (
@@ -77,7 +77,7 @@ class Append(Call):
         "size",
     )
 
-    # Nearly every event makes one, so this does what `Call` does, too: asking it would take as long as all the rest.
+    # This runs for nearly every event, so it inlines `Call.__init__`: calling that would double its cost.
     def __init__(
         self,
         parts: tuple[Part, ...],
@@ -90,9 +90,7 @@ class Append(Call):
         given: NewEvent | tuple[Given, ...] = (),
     ) -> None:
         self.future = self.told = self.result = self.error = self.trace = None
-        self.asker: tuple[Deduplicator, object] | None = (
-            None  # of one with a future: who is to know it again, and from whom
-        )
+        self.asker: tuple[Deduplicator, object] | None = None  # if it has a future: its deduplicator and its caller
         self.timeout_us = timeout_us
         self.deadline_us = 0
         self.partition = partition
@@ -104,14 +102,14 @@ class Append(Call):
         self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given
-        self.repeats: AppendAttempt | None = None  # the one before, whose outcome its caller was told is unknown
+        self.repeats: AppendAttempt | None = None  # the earlier attempt, which ended with `OutcomeUnknown`
         self.sequence = 0
-        self.open: tuple[int, ...] = ()  # epochs of the copies that may have been taken
+        self.open: tuple[int, ...] = ()  # epochs of the attempts that are in doubt
         self.refusal: tuple[int, str] | None = None  # code and text of the last one
 
     @property
     def parts(self) -> tuple[Part, ...]:
-        """What goes to which stream."""
+        """The stream, expected version and events of each part."""
         if self.single is None:
             return self._parts
         stream, expected, event_id, kind, data, metadata = self.single
@@ -124,22 +122,22 @@ class Append(Call):
 
     @property
     def key(self) -> Key:
-        """What another attempt at the same append has, too, and no other append."""
+        """The deduplication key, which all attempts at this append share and no other append has."""
         if self.single is not None:
             return self.single[:3]
         return tuple(chain.from_iterable([(stream, expected, events.ids) for stream, expected, events in self._parts]))
 
     @property
     def is_conditional(self) -> bool:
-        """Whether it expects a version of each stream: nodes then know it again by its IDs."""
+        """Whether it expects a version of each stream, so that nodes deduplicate it by its event IDs."""
         return all(expected != ANY_VERSION for _, expected, _ in self.parts)
 
     def is_late(self, now_us: int) -> bool:
-        """Return whether an answer may well not come in time: less is left than it may take, or than a tenth of all."""
+        """Return whether too little time is left for an answer: less than `ANSWER_US` and a tenth of the timeout."""
         return self.deadline_us - now_us < min(ANSWER_US, self.timeout_us // 10)
 
     def what(self) -> str:
-        """Return what was asked for, for people."""
+        """Return a description for error messages."""
         streams = [f"stream {stream!r}" for stream, _, _ in self.parts]
         return "append to " + first_few([*streams, *(f"mark {name!r}" for name in self.marks or ())])
 
@@ -154,9 +152,9 @@ def first_few(names: Sequence[str]) -> str:
 def results_of(
     versions: list[int], position: Any, timestamp: Any, counts: Counts, partition: int, origin: Origin
 ) -> list[AppendResult]:
-    """Return where each part of a run stands, from a node's answer."""
+    """Return the result of each part of a run, from a node's answer."""
     count = len(versions)
-    if type(position) is not list:  # else of events that stood there already, in any places
+    if type(position) is not list:  # a list is for deduplicated events, whose positions are arbitrary
         ahead = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
         position, timestamp = map(add, repeat(position), ahead), map(add, repeat(timestamp), ahead)
     partitions, origins = repeat(partition, count), repeat(origin, count)

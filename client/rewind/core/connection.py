@@ -1,10 +1,10 @@
-"""One node's connection, without the socket: greeting, pings, and the requests that wait for an answer on it.
+"""The state of one connection, without the socket: handshake, pings, and requests in flight.
 
-A connection goes from down to greeting (our `Hello` is out) to ready (its `Welcome` is here), and back whenever the
-socket drops or the node no longer knows it. What was sent before such a break may or may not have arrived.
+A connection goes from down to greeting (`Hello` was sent) to ready (`Welcome` has arrived), and back whenever the
+socket disconnects or the node no longer knows it. Messages sent before such a break may or may not have arrived.
 
-An answer that is owed is waited for as long as bytes of a message move, as the kernel tells: ZeroMQ delivers a message
-whole or not at all, so a large one on a slow line silences all else on its connection.
+The client waits for a pending answer as long as the kernel reports that bytes are moving. ZeroMQ delivers only whole
+messages, so a large one on a slow link blocks everything else on its connection.
 """
 
 from dataclasses import dataclass
@@ -19,17 +19,17 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
 if TYPE_CHECKING:
     from rewind.errors import RewindError
 
-HELLO_AGAIN_US = 1_000_000  # a greeting without an answer, or one that was refused, is repeated this often
-SILENCE_US = 300_000  # owing an answer this long, a node may be stopped or cut off: others are asked who leads
+HELLO_AGAIN_US = 1_000_000  # retry interval of an unanswered or refused `Hello`
+SILENCE_US = 300_000  # a node this late with an answer may be down or partitioned: ask others who leads
 PING_INTERVAL_MIN_US = 10_000  # whatever a node asks for
-TRAFFIC_US = 200_000  # owing an answer this long, a node may be sending a large one: the kernel is asked, and again
+TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the kernel at this interval
 QUIET_US = 2_000_000  # without a byte: three heartbeats did not come, and one had perhaps just been there
-FLOWING_BYTES = 1024  # pings and heartbeats are far less in the time between two looks
-STUCK_US = 4_000_000  # what was flowing may pause for longer than a heartbeat stays away: a slow line loses packets
+FLOWING_BYTES = 1024  # pings and heartbeats amount to far less between two polls
+STUCK_US = 4_000_000  # a transfer can pause for longer than `QUIET_US`, because a slow link loses packets
 
 
 class Phase(Enum):
-    """Where a connection stands."""
+    """The phase of a connection."""
 
     DOWN = "not connected"
     GREETING = "connected, but the node does not answer"
@@ -39,10 +39,10 @@ class Phase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """What the kernel has seen on a connection.
+    """The kernel's statistics of a connection.
 
-    `quiet_us`: since when nothing came. `received`, `delivered`: bytes that came, and that got there, in all.
-    `is_jammed`: more waits to be sent than the line takes.
+    `quiet_us`: the time since data last arrived. `received`, `delivered`: total bytes received, and acknowledged by the
+    peer. `is_jammed`: more is queued for sending than the link carries.
     """
 
     quiet_us: int
@@ -61,21 +61,21 @@ class Connection:
         self.node_id = ""
         self.name = ""
         self.refusal_code = ""  # of the last refusal
-        self.level = feature_levels.FIRST  # that the node's program knows
+        self.level = feature_levels.FIRST  # the feature level that the node supports
         self.refusal = ""
-        self.obstacle = ""  # why it cannot be made, as far as is known
-        self.rebuff: tuple[type[RewindError], str] | None = None  # why it does not get in, and as which error
-        self.suspect = False  # nothing is believed but a `Welcome` that proves the node
+        self.obstacle = ""  # why connecting fails, if known
+        self.rebuff: tuple[type[RewindError], str] | None = None  # error class and text of a failed handshake
+        self.suspect = False  # ignore its messages until a `Welcome` authenticates the node
         self.outbox: list[tuple[Frame, ...]] = []
         self.requests: dict[int, Request] = {}
         self._next_request = 1
         self._time_ahead_us = 0  # the node's monotonic clock minus ours
         self._heard_us = 0
         self.asked_us = 0  # when the first thing was sent since it was last heard from
-        self.flowed_us = 0  # when part of a message was last seen on its way, while an answer was owed
-        self._looked_us = 0  # when the kernel was last asked
-        self._seen = Traffic(0, 0, 0, is_jammed=False)  # what it said then, or when it had last moved on by enough
-        self._doubted_us = 0  # `asked_us` as it was then: of another silence that says nothing
+        self.flowed_us = 0  # when a partial message last made progress while an answer was pending
+        self._polled_us = 0  # when the kernel was last asked
+        self._seen = Traffic(0, 0, 0, is_jammed=False)  # its statistics then, or at the last sufficient progress
+        self._polled_wait_us = 0  # `asked_us` at that poll: `_seen` is valid only for the same wait
         self._pings_unanswered = 0
         self.next_ping_us = 0  # or, while greeting, the next `Hello`
         self._ping_interval_us = PING_INTERVAL_US
@@ -87,7 +87,7 @@ class Connection:
 
     @property
     def trouble(self) -> str:
-        """Why the connection is not ready, for people."""
+        """Why the connection is not ready, for error messages."""
         if self.rebuff is not None:
             return self.rebuff[1]
         obstacle = self.obstacle if self.phase is Phase.DOWN else ""
@@ -105,11 +105,11 @@ class Connection:
             self.asked_us = now_us
 
     def tell(self, *frames: Frame) -> None:
-        """Queue one message that nothing answers."""
+        """Queue one message that gets no answer."""
         self.outbox.append(frames)
 
     def node_time_us(self, time_us: int) -> int:
-        """Return what the node's clock shows at `time_us` of ours; early rather than late."""
+        """Convert `time_us` from our clock to the node's, erring on the early side."""
         return min(UINT_MAX, max(0, time_us + self._time_ahead_us))
 
     def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
@@ -122,7 +122,7 @@ class Connection:
         self.send(now_us, CLIENT_CODEC.encode(hello))
 
     def welcomed(self, welcome: Welcome, now_us: int) -> None:
-        """Take in that the node took us in."""
+        """Record that the node has accepted the handshake."""
         self.phase = Phase.READY
         self.rebuff = None
         self.refusal = ""
@@ -135,13 +135,13 @@ class Connection:
         self.next_ping_us = now_us + self._ping_interval_us
 
     def refused(self, why: str, now_us: int) -> None:
-        """Take in that the node will not have us; it is asked again later."""
+        """Record that the node has refused the handshake, which is retried later."""
         self.phase = Phase.REFUSED
         self.refusal = why
         self.next_ping_us = now_us + HELLO_AGAIN_US
 
     def dropped(self) -> None:
-        """Take in that the socket has lost the node."""
+        """Record that the socket has disconnected."""
         self.rebuff = None
         self.phase = Phase.DOWN
         self.outbox.clear()
@@ -149,13 +149,13 @@ class Connection:
         self._pings_unanswered = 0
 
     def heard(self, now_us: int) -> None:
-        """Take in that the node said something."""
+        """Record that a message has arrived."""
         self._heard_us = now_us
         self.asked_us = 0
         self._pings_unanswered = 0
 
     def ponged(self, pong: Pong, now_us: int) -> None:
-        """Take in the node's clock again."""
+        """Update the offset of the node's clock."""
         self._time_ahead_us = pong.time_us - now_us
 
     def ping(self, now_us: int, clock: int) -> bool:
@@ -168,22 +168,22 @@ class Connection:
         return True
 
     def next_look_us(self) -> int | None:
-        """Return when the kernel is to be asked about this connection, if the node owes an answer."""
-        return max(self.asked_us, self._looked_us) + TRAFFIC_US if self.asked_us else None
+        """Return when to poll the kernel's statistics, if an answer is pending."""
+        return max(self.asked_us, self._polled_us) + TRAFFIC_US if self.asked_us else None
 
     def is_alive(self, traffic: Traffic | None, now_us: int) -> bool:
-        """Return whether the other end is there, by what the kernel has seen while the node owes an answer.
+        """Return whether the node is alive, judging by the kernel's statistics while an answer is pending.
 
-        Heartbeats prove that the node's machine and process are there. That its program is, only its answers prove, or
-        that part of a message moves: then pings without an answer count for nothing.
+        Heartbeats prove that the node's machine and process exist. Only an answer, or progress of a partial message,
+        proves that its program runs. Such progress resets the count of unanswered pings.
         """
-        self._looked_us = now_us
+        self._polled_us = now_us
         if traffic is None:
-            return True  # for all that is known
-        if self._doubted_us != self.asked_us:
-            self._doubted_us = self.asked_us
+            return True  # there is no evidence to the contrary
+        if self._polled_wait_us != self.asked_us:
+            self._polled_wait_us = self.asked_us
             self._seen = traffic
-        # What gets there proves nothing by itself: the kernel of a stopped program takes small messages for long.
+        # Delivery alone proves nothing: the kernel of a stopped process accepts small messages for a long time.
         elif traffic.received >= self._seen.received + FLOWING_BYTES or (
             traffic.is_jammed and traffic.delivered >= self._seen.delivered + FLOWING_BYTES
         ):
@@ -194,11 +194,11 @@ class Connection:
         return traffic.quiet_us < QUIET_US or (flowed and now_us - self.flowed_us < STUCK_US)
 
     def silent_us(self, now_us: int) -> int:
-        """Return how long the node has owed an answer, if it owes one, and nothing of it was on its way."""
+        """Return how long an answer has been pending without any progress."""
         return now_us - max(self.asked_us or self._heard_us, self.flowed_us)
 
     def ask(self, request: Request, now_us: int, until_us: int) -> None:
-        """Send a request, which the node is to refuse where it cannot serve it until then."""
+        """Send a request, which the node must refuse if it cannot serve it by `until_us`."""
         number = self.number()
         self.requests[number] = request
         request.sent(self.node_id, now_us)

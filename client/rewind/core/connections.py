@@ -1,8 +1,9 @@
-"""All connections of a client: which addresses to dial, who is greeted and pinged, and which one leads to a node.
+"""The connection pool: which addresses to dial, handshakes and pings, and which connection leads to a node.
 
-The rule: one connection to every node of the map, so that any can take over at once. It goes to the address that the
-node advertises where that leads to it, else by a seed that does: behind a gateway or in containers nodes may advertise
-what only they reach. So seeds are dialled until every node of the map is reached, and one connection to each stays.
+The client keeps one connection to every node of the map, so that failover is immediate. It uses the node's advertised
+address if that works, and otherwise a seed that leads to the node: behind a gateway or in containers, nodes can
+advertise addresses that only they reach. So seeds are dialled until every node of the map is connected, and one
+connection to each is kept.
 """
 
 import logging
@@ -28,11 +29,11 @@ logger = logging.getLogger("rewind.client")
 
 
 class Work(Struct):
-    """What the shell is to do, in this order.
+    """The I/O that the shell must do, in this order.
 
-    `sockets`: the addresses to have a socket for, each with the generation of that socket, or None for no change. One
-    of another generation, or of an address that is not named, is closed. `batches` go to the consumers of
-    their subscriptions; those of `ended` get no more.
+    `sockets`: the addresses that need a socket, each with the socket's generation, or None for no change. The shell
+    closes a socket whose generation differs or whose address is not listed. `batches` go to the consumers of their
+    subscriptions. The subscriptions in `ended` get no more.
     """
 
     sockets: dict[str, int] | None = None
@@ -43,10 +44,10 @@ class Work(Struct):
 
 
 class Connections:
-    """The connections `by_address`, without those that were hung up.
+    """The open connections, `by_address`.
 
-    `lose` is called with each that lets go of what was sent on it. `cluster_id`: the only cluster to deal with, "" for
-    that of the first node that answers.
+    `lose` is called with a connection when its messages in flight are lost. `cluster_id`: the only cluster to accept,
+    or "" for that of the first node that answers.
     """
 
     def __init__(
@@ -75,8 +76,8 @@ class Connections:
         self._changed = False
         self._led_to: dict[str, str] = {}  # the node that a seed last led to, by address
         self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
-        self._alone_us: int | None = 0  # since when a call has waited for any node, if so; None once that was told
-        self.traffic: Callable[[str], Traffic | None] | None = None  # what the kernel says of an address's connection
+        self._alone_us: int | None = 0  # since when a call has waited for any node, or 0; None once logged
+        self.traffic: Callable[[str], Traffic | None] | None = None  # the kernel's statistics, by address
         self.dial_wanted()
 
     def __iter__(self) -> Iterator[Connection]:
@@ -85,7 +86,7 @@ class Connections:
     # ── dialling ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def dial_wanted(self) -> None:
-        """Dial and hang up so that the connections are those that are wanted."""
+        """Open the connections that are needed and close the others."""
         advertised = set(self._routing.addresses.values())
         wanted = advertised | self._seeds_needed(advertised)
         unwanted = self.by_address.keys() - wanted
@@ -119,13 +120,13 @@ class Connections:
         return known if are_all_reached else known | (set(self._seeds) - self._led_to.keys())
 
     def redial(self, connection: Connection) -> None:
-        """Drop a connection's socket and dial anew."""
+        """Close a connection's socket and reconnect."""
         connection.generation = next(self._generations)
         self._changed = True
         self.dropped(connection)
 
     def dropped(self, connection: Connection) -> None:
-        """Take in that a connection's socket has lost its node."""
+        """Handle the disconnection of a socket."""
         if connection.ready:
             logger.info("lost the connection to node %s at %s", connection.name, connection.address)
         connection.dropped()
@@ -136,21 +137,21 @@ class Connections:
     # ── greeting and pinging ────────────────────────────────────────────────────────────────────────────────────────
 
     def greet(self, connection: Connection, now_us: int) -> None:
-        """Begin anew on a connection: whatever was sent on it may have arrived or not."""
+        """Restart a connection's handshake. Its messages in flight may or may not have arrived."""
         self._lose(connection)
         connection.greet(
             now_us, self.cluster_id, self._program, self._clock.latest, self._client_id, self._keychain.said
         )
 
     def tick(self, now_us: int) -> None:
-        """Repeat greetings, ping, and drop those that answer no pings or are cut off."""
+        """Retry handshakes, send pings, and reconnect to nodes that are unresponsive or unreachable."""
         if self._has_lingering:
             self.dial_wanted()
         for connection in list(self.by_address.values()):
             if connection.phase is Phase.DOWN:
                 continue
             if not self._is_alive(connection, now_us):
-                logger.info("nothing comes from %s any more; connecting again", connection.address)
+                logger.info("no traffic from %s; connecting again", connection.address)
                 self.redial(connection)
                 continue
             if now_us < connection.next_ping_us:
@@ -167,7 +168,7 @@ class Connections:
         return connection.is_alive(self.traffic(connection.address), now_us)
 
     def complain(self, now_us: int, *, is_waited_for: bool) -> None:
-        """Say once, and soon, that no node is reached and why: a call that waits for one says so only at its end."""
+        """Log once, and early, why no node is reachable: a waiting call reports that only at its deadline."""
         if not is_waited_for or any(each.phase is not Phase.DOWN and not each.is_starting for each in self):
             self._alone_us = 0
         elif self._alone_us == 0:
@@ -193,10 +194,10 @@ class Connections:
             due.extend(look_us for each in up if (look_us := each.next_look_us()) is not None)
         return min(due, default=None)
 
-    # ── not getting in ──────────────────────────────────────────────────────────────────────────────────────────────
+    # ── handshake failures ──────────────────────────────────────────────────────────────────────────────────────────
 
     def rebuffed(self, connection: Connection, rebuff: HandshakeFailure | None) -> bool:
-        """Take in why a node does not let this client in, None if that is not known; return whether it is news."""
+        """Record why a handshake has failed (None if unknown), and return whether the reason has changed."""
         before, connection.rebuff = connection.rebuff, None
         if rebuff is not None:
             error = Unavailable if rebuff is HandshakeFailure.FOREIGN else AccessDenied
@@ -206,7 +207,7 @@ class Connections:
         return connection.rebuff != before
 
     def believes(self, connection: Connection, message: object, now_us: int) -> bool:
-        """Return whether a message on a suspect connection is to be taken in."""
+        """Return whether to accept a message from a node that is not yet authenticated."""
         if isinstance(message, Welcome):
             connection.suspect = not self._keychain.is_consent(message.consent, self._client_id)
             if connection.suspect:
@@ -215,11 +216,11 @@ class Connections:
         return not connection.suspect or isinstance(message, Refused)
 
     def shut_out(self) -> tuple[type[RewindError], str] | None:
-        """Return how calls fail, if every address refuses and none will change its mind within a call's time."""
+        """Return the error for all calls, if every address rejects this client and a retry would not help."""
         rebuffs = [each.rebuff for each in self if each.rebuff is not None]
         if len(rebuffs) < len(self.by_address):
             return None
-        # What stands where a node was, such as a proxy's apology, may be gone in a moment.
+        # Something else at a node's address, such as a proxy's error page, may be gone in a moment.
         return next((each for each in rebuffs if each[0] is not Unavailable or not self.cluster_id), None)
 
     # ── finding ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -248,13 +249,13 @@ class Connections:
         return fit[int(self._random() * len(fit))] if fit else None
 
     def troubles(self) -> str:
-        """Return what is wrong with the connections, for people."""
+        """Return the state of all connections, for error messages."""
         bad = [connection.trouble for connection in self.by_address.values() if not connection.ready]
         good = [f"{each.address}: connected to node {each.name}" for each in self.ready()]
         return "; ".join(sorted(bad) + sorted(good))
 
     def add_leader(self, troubles: str, partition: int) -> str:
-        """Return `troubles`, and first that no leader of a partition is within reach, where that is so."""
+        """Return `troubles`, prefixed with a note if the partition's leader is unreachable."""
         leader = self._routing.leader(partition).node_id
         if self.to_node(leader) is not None:
             return troubles

@@ -1,8 +1,8 @@
-"""The client's core without input and output: every decision about where to send what, when, and what an answer means.
+"""The client's state machine, without I/O: it decides what to send where and when, and what an answer means.
 
-It is told what happens (`connected`, `disconnected`, `received`) and what is wanted (`append`, `request`), always with
-the time. `take` hands out what is to be done: addresses to hang up and to dial, messages to send, calls that ended. It
-opens no socket, starts no thread and reads no clock, so that a simulator can run it as it is.
+Its inputs are network events (`connected`, `disconnected`, `received`) and calls (`append`, `request`), each with the
+current time. `take` returns its output: sockets to close and open, messages to send, and completed calls. It opens no
+socket, starts no thread and reads no clock, so a simulator can run it unchanged.
 
 The blocking store and the asyncio store are shells around it. Neither decides anything.
 """
@@ -42,10 +42,10 @@ from rewind_cluster.errors import ProtocolError as FrameError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
-LOOK_US = 50_000  # how often a core that waits for something looks for silent nodes and unknown leaders
+LOOK_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
 CALM_LOOK_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
-DEADLINE_GRAIN_US = 5_000  # deadlines are looked at no more often: each look is at all that is under way
-# Messages that can change more than the one request that they answer.
+DEADLINE_GRAIN_US = 5_000  # minimum interval of deadline checks, because each scans all calls in flight
+# Messages that can change more than the request that they answer.
 NEWS = frozenset(
     (ClusterKeysAre, EventsAre, Failed, HelloRequired, LeaderIs, MapIs, Pong, Refused, SubscriptionEnded, Welcome)
 )
@@ -54,10 +54,10 @@ logger = logging.getLogger("rewind.client")
 
 
 class Core:
-    """One client's dealings with one cluster.
+    """The state of one client of one cluster.
 
-    `random` gives numbers from 0 up to 1; `program` is for nodes' logs; `client_id`, which no other client has, is what
-    the nodes know the client's sessions by. `cluster_id`: the cluster, where it is known.
+    `random` returns numbers in [0, 1). `program` appears in the nodes' logs. `client_id` is unique, and the nodes
+    identify the client's sessions by it. `cluster_id`: the cluster's ID, if known.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Core:
         self.routing = Routing()
         self.clock = HybridClock()
         self.wake_us = 0  # when `take` is due though nothing happens
-        self._stirred = True  # more has happened than that appends and requests were sent and answered
+        self._dirty = True  # dirty flag: something other than plain sends and answers has happened
         self._work = Work()
         self._connections = Connections(
             seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
@@ -88,23 +88,23 @@ class Core:
         self._under_way = 0
         self._has_new_requests = False  # since requests were last dispatched
         self._look_us = 0
-        self._deadline_us: int | None = None  # no deadline of what is under way is earlier
+        self._deadline_us: int | None = None  # no call in flight has an earlier deadline
         self._map_backoff = Backoff(random)
         self._map_due_us = 0
         self._map_wanted = False
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's ID, "" until a node told it."""
+        """The cluster's ID, "" until a node has reported it."""
         return self._connections.cluster_id
 
-    # ── what is wanted ──────────────────────────────────────────────────────────────────────────────────────────────
+    # ── calls ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def append(self, append: Append, now_us: int) -> None:
-        """Take an append."""
+        """Submit an append."""
         deadline_us = append.deadline_us = append.deadline_us or now_us + append.timeout_us
         if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
-            self._stirred = True
+            self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         if append.idempotent and not self._idempotent.is_step(append):
             self._idempotent.add(append, now_us)
@@ -116,10 +116,10 @@ class Core:
         writers.dirty[writer] = None
 
     def request(self, request: Request, now_us: int) -> None:
-        """Take a request."""
+        """Submit a request."""
         deadline_us = request.deadline_us = now_us + request.timeout_us
         if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
-            self._stirred = True
+            self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         self._under_way += 1
         self._requests.waiting.append(request)
@@ -134,21 +134,21 @@ class Core:
 
     @property
     def writing(self) -> bool:
-        """Whether an append, or anything else that writes, is under way."""
+        """Whether an append or another write is in flight."""
         return bool(self._idempotent.queues) or self._writers.busy or self._requests.writing
 
     @property
     def all_answered(self) -> bool:
-        """Whether calls have ended and no other is in flight: to put `take` off would gather nothing more."""
+        """Whether calls have completed and no other is in flight, so that delaying `take` would gain nothing."""
         return 0 < self._under_way == len(self._work.completed)
 
     def missing(self) -> dict[tuple[int, int], int]:
-        """Return how many appends to which context and partition make `take` due before `wake_us`; else one does."""
+        """Return how many more appends make `take` due early, by context and partition; one for those not listed."""
         return self._writers.missing()
 
     def abandon(self) -> None:
-        """End every call now, telling what is known of it: the store closes."""
-        self._stirred = True
+        """Fail every call now with what is known of its outcome, because the store is closing."""
+        self._dirty = True
         self._end_queued(self._idempotent.abandon())
         self._writers.abandon(self._work.completed, "the store was closed")
         for request in self._requests.take_all():
@@ -157,41 +157,41 @@ class Core:
         for consumers in (self.feeds, self.groups):
             consumers.end_all(lambda what: Closed(f"{what}: the store was closed meanwhile"))
 
-    # ── what happens ────────────────────────────────────────────────────────────────────────────────────────────────
+    # ── network events ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def connected(self, address: str, now_us: int) -> None:
-        """Take in that the socket to `address` has reached a node."""
+        """Handle the connection of the socket to `address`."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
             connection.rebuff, connection.suspect = None, self.keychain.wants_consent(address)
             self._connections.greet(connection, now_us)
 
     def disconnected(self, address: str, now_us: int) -> None:
-        """Take in that the socket to `address` has lost its node; it goes on trying to connect."""
+        """Handle the disconnection of the socket to `address`, which keeps trying to reconnect."""
         connection = self._connections.by_address.get(address)
         if connection is not None and connection.phase is not Phase.DOWN:
             self._connections.dropped(connection)
             self._want_map(now_us)
 
     def unreachable(self, address: str, why: str) -> None:
-        """Take in why the socket to `address` reaches no node; it goes on trying."""
+        """Record why the socket to `address` cannot connect. It keeps trying."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
             connection.obstacle = why
 
     def rebuffed(self, address: str, rebuff: HandshakeFailure | None) -> bool:
-        """Take in why handshakes at `address` fail, None if that is not known; return whether `take` is due."""
+        """Record why handshakes at `address` fail (None if unknown), and return whether `take` is due."""
         connection = self._connections.by_address.get(address)
         is_news = connection is not None and self._connections.rebuffed(connection, rebuff)
-        self._stirred |= is_news
+        self._dirty |= is_news
         return is_news
 
     def watch(self, traffic: Callable[[str], Traffic | None]) -> None:
-        """Judge silent connections by what `traffic` says of an address: else those that answer no pings are left."""
+        """Detect dead connections by the kernel's statistics from `traffic`. Without them only pings are used."""
         self._connections.traffic = traffic
 
     def received(self, address: str, frames: Sequence[Frame], now_us: int) -> None:
-        """Take in a message."""
+        """Handle a message from a node."""
         connection = self._connections.by_address.get(address)
         if connection is None or not frames:
             return
@@ -199,18 +199,18 @@ class Core:
         try:
             message = CLIENT_CODEC.decode(frames[0])
             if connection.suspect and not self._connections.believes(connection, message, now_us):
-                self._stirred = True
+                self._dirty = True
                 return
             if type(message) is AppendsDone:
                 self._writers.answered(message, self._work.completed, now_us)
                 return
-            if connection.ready:  # else another cluster may say it
-                self.clock.observe(getattr(message, "clock", 0))  # before anybody can write because of what it tells
+            if connection.ready:  # otherwise it may come from another cluster
+                self.clock.observe(getattr(message, "clock", 0))  # before any write can depend on the message
             if type(message) not in NEWS:
                 self._requests.answered(connection, message, frames[1:], now_us)
-                self._stirred |= bool(self._requests.waiting)  # it may have been put off
+                self._dirty |= bool(self._requests.waiting)  # it may be waiting for a retry
                 return
-            self._stirred = True
+            self._dirty = True
             if isinstance(message, EventsAre | SubscriptionEnded):
                 self.feeds.told(connection, message, frames[1:], now_us)
             elif isinstance(message, ClusterKeysAre):
@@ -222,26 +222,26 @@ class Core:
             self._connections.redial(connection)
 
     def take(self, now_us: int) -> Work:
-        """Judge the time, and return what is to be done. Messages that have arrived must have been told before."""
+        """Run the timers and return the I/O to do. Pass all messages that have arrived to `received` first."""
         if now_us >= self.wake_us:
-            self._judge_time(now_us)
+            self._run_timers(now_us)
         writers, idempotent = self._writers, self._idempotent
         if idempotent.queues:
             self._continue_idempotent(now_us)
         writers.send(self._under_way, self._work.completed, now_us)
         has_consumers = self.feeds.tails or self.groups.members
-        if self._has_new_requests and not (self._stirred or writers.stirred or has_consumers):
+        if self._has_new_requests and not (self._dirty or writers.stirred or has_consumers):
             self._dispatch_requests(now_us)
-            self._stirred |= bool(self._requests.waiting)
-        if (self._stirred or writers.stirred) and (shut_out := self._connections.shut_out()):
+            self._dirty |= bool(self._requests.waiting)
+        if (self._dirty or writers.stirred) and (shut_out := self._connections.shut_out()):
             self._fail_all(*shut_out)
         if idempotent.queues and self._work.completed:  # steps that have failed just now
             self._continue_idempotent(now_us)
         work, self._work = self._work, Work()
         self._under_way -= len(work.completed)
-        # Who makes one call at a time waits for all that is done here: so only for what can have changed.
-        if self._stirred or writers.stirred or has_consumers or self._has_new_requests:
-            self._see_to_others(work, now_us)
+        # A caller that makes one call at a time waits for all of this, so skip it unless something has changed.
+        if self._dirty or writers.stirred or has_consumers or self._has_new_requests:
+            self._process_others(work, now_us)
         self._connections.take_work(work)
         return work
 
@@ -256,12 +256,12 @@ class Core:
         completed[:] = self._idempotent.advance(completed, now_us)
         self._under_way += len(completed) - before  # only their steps were counted
 
-    def _see_to_others(self, work: Work, now_us: int) -> None:
-        """Look after all but appends, and find out when to look again."""
+    def _process_others(self, work: Work, now_us: int) -> None:
+        """Process everything except appends, and compute the next wakeup."""
         self.groups.look(now_us)
         self.feeds.dispatch(now_us)  # which may add requests
         self._dispatch_requests(now_us)
-        unsent, self._work.completed = self._work.completed, []  # that no node would have understood
+        unsent, self._work.completed = self._work.completed, []  # which the node was too old for
         self._under_way -= len(unsent)
         work.completed.extend(unsent)
         self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.feeds.replicaless
@@ -270,7 +270,7 @@ class Core:
         self.feeds.take_work(work)
         self._connections.complain(now_us, is_waited_for=self._under_way > 0)
         self.wake_us = self._next_wake_us(now_us)
-        self._stirred = self._writers.stirred = self._writers.leaderless = False
+        self._dirty = self._writers.stirred = self._writers.leaderless = False
 
     # ── messages ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -297,7 +297,7 @@ class Core:
         pinned = self._connections.cluster_id
         if pinned and welcome.cluster_id != pinned:
             text = f"it belongs to cluster {welcome.cluster_id}, and this client to {pinned}"
-            logger.warning("node %s at %s: %s; it is left alone", welcome.name, connection.address, text)
+            logger.warning("node %s at %s: %s; ignoring it", welcome.name, connection.address, text)
             self._refused(connection, "cluster", text, now_us)
             return
         self._connections.cluster_id = welcome.cluster_id
@@ -319,8 +319,8 @@ class Core:
             connection.rebuff = error and (error, f"{connection.address}: {connection.refusal}")
 
     def _fail_all(self, error: type[RewindError], why: str) -> None:
-        """End every call: no node lets this client in. What was sent and not answered stays unknown."""
-        self._stirred = True
+        """Fail every call because no node admits this client. Unanswered writes stay in doubt."""
+        self._dirty = True
         self._end_queued(self._idempotent.deny(error, why))
         for writer in self._writers:
             writer.deny(self._work.completed, error, why)
@@ -351,7 +351,7 @@ class Core:
             self._leader_changed(partition)
 
     def _leader_changed(self, partition: int) -> None:
-        """Turn to a partition's new leader, without waiting for what the old one has not answered."""
+        """Switch to a partition's new leader, without waiting for the old one's pending answers."""
         self._map_backoff.reset()
         self._writers.leader_changed(partition)
         self._requests.leader_changed(partition)
@@ -362,32 +362,32 @@ class Core:
             or self.feeds.answered(request)
             or self.groups.answered(request)
         ):
-            self._stirred = True
+            self._dirty = True
             self._under_way -= 1
         else:
             self._work.completed.append(request)
 
     def _lose(self, connection: Connection) -> None:
-        """Let go of what was sent on a connection: it may have arrived or not, and no answer will come."""
-        self._stirred = True
+        """Requeue a connection's messages in flight: they may or may not have arrived, and no answer will come."""
+        self._dirty = True
         self._requests.lost(connection)
         self.feeds.lost(connection)
         self._writers.lost(connection)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _judge_time(self, now_us: int) -> None:
-        self._stirred = True
+    def _run_timers(self, now_us: int) -> None:
+        self._dirty = True
         self._look_us = 0
         self._connections.tick(now_us)
-        self._look_for_silence(now_us)
+        self._check_unresponsive(now_us)
         self.feeds.look(now_us)
         self._writers.look(now_us)
         if self._deadline_us is not None and self._deadline_us <= now_us:
             self._expire(now_us)
 
-    def _look_for_silence(self, now_us: int) -> None:
-        """Ask others who leads where a node owes answers and says nothing: it may be stopped, or cut off from them."""
+    def _check_unresponsive(self, now_us: int) -> None:
+        """Ask other nodes who leads if a node is unresponsive: it may be stopped, or partitioned from them."""
         for connection in self._owing():
             silent_us = connection.silent_us(now_us)
             if silent_us > SILENCE_US:
@@ -420,7 +420,7 @@ class Core:
         self._deadline_us = max(min(left), now_us + DEADLINE_GRAIN_US) if left else None
 
     def _next_wake_us(self, now_us: int) -> int:
-        """Return when to look again. What is due does not move away because something else happens meanwhile."""
+        """Return the time of the next wakeup. Other activity never postpones a timer that is already set."""
         if self._under_way:
             self._look_us = self._next_look_us(now_us)
         due = [self._look_us or now_us + LOOK_US * 20]
@@ -433,9 +433,9 @@ class Core:
         return min(due)
 
     def _next_look_us(self, now_us: int) -> int:
-        """Return when to look for silent nodes and unknown leaders: later while no call is stalled and no node is late.
+        """Return when to check for unresponsive nodes and unknown leaders: later if nothing is stalled or late.
 
-        A program with many stores would spend much of its time on looks that find nothing.
+        Otherwise a program with many stores would spend much of its time on checks that find nothing.
         """
         soon_us = now_us + LOOK_US
         if self._requests.waiting or self._writers.stalled:

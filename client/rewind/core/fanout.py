@@ -180,7 +180,7 @@ class Index:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """What a shared feed asks a node for. `prefix` is "" unless it serves the subscriptions of a single stream."""
+    """The parameters of a shared feed. `prefix` is "" unless it serves the subscriptions of a single stream."""
 
     origin: Origin
     partition: int

@@ -1,16 +1,15 @@
-"""A subscription: where it begins, and the feeds that make it up, one for each partition.
+"""The state of a subscription: its start position, and its feeds, one cursor for each partition.
 
-It begins at the start, at a checkpoint, or now. Now is when the partitions' leaders were asked, which is before
-`subscribe` returns: whatever is appended after that is seen. A checkpoint is held against the leaders' positions, for
-one that is beyond them is a mistake that would otherwise look like a context in which nothing happens.
-It may also begin at a time or a position, see `rewind.core.seek`; a position that is yet to come is waited for.
+A subscription starts at the beginning, at a checkpoint, or now. "Now" is when the partitions' leaders were asked, which
+is before `subscribe` returns, so every later append is delivered. A checkpoint is validated against the leaders'
+positions, because one beyond them would otherwise look like an idle context. A subscription can also start at a time or
+a position, see `rewind.core.seek`. It waits for a position that does not exist yet.
 
-A feed keeps the one promise that matters: what it hands on joins what it handed on before. It believes no range that
-leaves a hole or overlaps, holds something else than was asked for, or cannot be read; then it begins anew after
-`through`.
+A feed guarantees that the ranges it delivers are contiguous. It rejects a range that leaves a gap, overlaps, does not
+match the filter or cannot be decoded, and then resubscribes after `through`.
 
-Credit bounds memory: a node sends no more than a window beyond what it was told is consumed. Whatever begins anew waits
-until half a window is free, so a feed holds one and a half of them at most, and a row.
+Credit-based flow control bounds memory: a node sends at most one window beyond what was reported as consumed. A feed
+resubscribes only when half a window is free, so it holds at most one and a half windows and a row.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -34,7 +33,7 @@ from rewind_cluster.wire import Frame
 WINDOWS_BYTES = 4 * 1024 * 1024  # of a subscription's feeds together: 40,000 small events, a tenth of a second's work
 WINDOW_BYTES_MIN = 64 * 1024  # of one feed, for subscriptions to very many partitions
 MESSAGE_BYTES = 512  # what a message counts beside its rows, as nodes count it
-STEADY_US = 5_000_000  # a feed that a node served this long is in order: longer than nodes keep up appearances
+STEADY_US = 5_000_000  # a feed served this long is healthy: a failing node does not appear to work for so long
 
 
 class Producer(Protocol):
@@ -55,9 +54,9 @@ class FeedProgress(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """A range that a feed hands on.
+    """A range of events that a feed delivers.
 
-    `head`: the context's newest position at the replica, where this is the first that it sent; else None.
+    `head`: the context's newest position at the replica if this is the replica's first range, otherwise None.
     `progress`: until the next batch, the range extends to the position that this publishes.
     """
 
@@ -70,26 +69,26 @@ class Batch:
 
     @property
     def consumer(self) -> "BatchConsumer":
-        """Who gets it."""
+        """The consumer of the batch's subscription."""
         assert self.feed.tail.consumer is not None
         return self.feed.tail.consumer
 
 
 class BatchConsumer(Protocol):
-    """Who takes what a subscription brings; the shell's to provide."""
+    """The receiver of a subscription's batches, provided by the shell."""
 
     def put(self, batch: Batch) -> None:
-        """Take in a range."""
+        """Accept a range."""
 
     def end(self, error: RewindError | None) -> None:
-        """Take in that nothing comes any more."""
+        """Handle the end of the subscription."""
 
 
 class SubscriptionState:
-    """A subscription as the core sees it. `positions`: after what it begins in each partition.
+    """The core's state of a subscription. `positions`: the position after which it starts, by partition.
 
-    `sharing`: how many feeds share the memory for a subscription's windows, its own only if it is not given.
-    `from_leaders`: leaders are to serve it, where they can.
+    `sharing`: how many feeds share the memory budget of one subscription's windows; by default only its own.
+    `from_leaders`: prefer leaders to other replicas.
     """
 
     def __init__(
@@ -107,7 +106,7 @@ class SubscriptionState:
         self.error: RewindError | None = None
         self.consumer: BatchConsumer | None = None
         self.positions = dict(positions)
-        self.ahead: dict[int, int] = {}  # the newest position of partitions that had not got to where it begins
+        self.ahead: dict[int, int] = {}  # the newest position of partitions that were short of the start position
         self.newest: dict[int, int] = {}  # the newest position of the partitions that were asked when it began
         self.may_share = False  # a shared feed may serve it: its consumer is a `ReceiveBuffer`
         self.stream = ""  # the only stream that is wanted, if any …
@@ -129,7 +128,7 @@ class PartitionFeed:
     ) -> None:
         self.tail = tail
         self.partition = partition
-        self.through = after  # everything up to here was handed on
+        self.through = after  # everything up to here was delivered
         self.connection: Connection | None = None  # to the replica that serves it
         self.number = 0  # of the subscription there
         self.avoid = ""  # the node that failed it last
@@ -141,21 +140,21 @@ class PartitionFeed:
         self.behind_us = 0  # since when the replica has been known to be behind `through`, if it is
         self.failing_us = 0  # since when no replica has served it steadily, if so
         self.failure = ""  # the last one, for people
-        self.warn_us = 0  # when to complain (again)
+        self.warn_us = 0  # when to log the next warning
         self.asked_us = 0  # when the leader was last asked for the newest position
-        self.inquiry: Request | None = None  # under way, for the partition's newest position
+        self.inquiry: Request | None = None  # the request in flight for the partition's newest position
         self.expected: tuple[int, int] | None = None  # a position that it must reach, and since when that is known
         self.was_served = False
         self.refused_us: dict[str, int] = {}  # since when nodes have refused it for their limits, by node ID
         self._window = window
         self._held = 0  # bytes that arrived and were not consumed
-        self._unreported = 0  # bytes that were consumed and the node was not told
+        self._unreported = 0  # bytes consumed and not yet reported to the node
         self._consumed = after
         self._first = True  # the replica has said nothing yet
 
     @property
     def what(self) -> str:
-        """What the feed is, for people."""
+        """A description of the feed for messages."""
         return f"subscription to partition {self.partition}"
 
     @property
@@ -172,7 +171,7 @@ class PartitionFeed:
 
     @property
     def is_starved(self) -> bool:
-        """Whether a node must send what it has. While something is held it need not: its window may be smaller."""
+        """Whether the node must send what it has. With unconsumed bytes here it need not: its window may be smaller."""
         return self.connection is not None and not self._held
 
     # ── to the replica ──────────────────────────────────────────────────────────────────────────────────────────────
@@ -199,7 +198,7 @@ class PartitionFeed:
         connection.send(now_us, CLIENT_CODEC.encode(subscribe))
 
     def leave(self) -> None:
-        """Turn away from the replica, telling it so if it can still be told."""
+        """Leave the replica, and unsubscribe if it is still connected."""
         connection, self.connection = self.connection, None
         if connection is not None:
             self.avoid = connection.node_id
@@ -207,12 +206,12 @@ class PartitionFeed:
                 connection.tell(CLIENT_CODEC.encode(Unsubscribe(self.number)))
 
     def doubt(self, inquiry: Request, now_us: int) -> None:
-        """Note that the leader is asked whether there is something new that the replica does not tell of."""
+        """Record a request to the leader that checks whether the replica lags."""
         self.inquiry = inquiry
         self.asked_us = now_us
 
     def consumed(self, batch: Batch) -> None:
-        """Take in that the consumer is done with a range, and let the replica send more."""
+        """Free the window of a consumed range, so that the replica can send more."""
         self._held -= batch.size
         self._consumed = batch.through
         self._unreported += batch.size
@@ -220,7 +219,7 @@ class PartitionFeed:
             self.report()
 
     def report(self) -> None:
-        """Tell the replica what was consumed since it was last told."""
+        """Report the consumed position to the replica, if anything was consumed since the last report."""
         if self._unreported and self.connection is not None:
             self._unreported = 0
             self.connection.tell(CLIENT_CODEC.encode(Consumed(self.number, self._consumed)))
@@ -228,9 +227,9 @@ class PartitionFeed:
     # ── from the replica ────────────────────────────────────────────────────────────────────────────────────────────
 
     def accept(self, message: EventsAre, frames: Sequence[Frame], now_us: int) -> Batch | None:
-        """Take in a range and return what is to be handed on, if anything.
+        """Validate a range and return the batch to deliver, if any.
 
-        Raises `ProtocolError` or `DamagedError` where it does not join what came before, or is not what was asked for.
+        Raises `ProtocolError` or `DamagedError` if it is not contiguous with the last one, or not what was requested.
         """
         if message.after != self.through or message.through < message.after:
             kind = "leaves a hole" if message.after > self.through else "overlaps"
@@ -262,9 +261,9 @@ NOW: Final = Now.NOW
 
 
 class StartPosition:
-    """The beginning of a subscription: answer what `wanted` returns through `accept`, then use `tail`.
+    """The start position of a subscription. Pass the results of the `wanted` requests to `accept`, then use `tail`.
 
-    `positions`: after which to begin in each partition, None for now. `seek` finds them instead.
+    `positions`: the position after which to start in each partition, None for now. `seek` finds them instead.
     """
 
     def __init__(
@@ -287,7 +286,7 @@ class StartPosition:
         self._from_leaders = from_leaders
 
     def wanted(self) -> list[tuple[int, Request]]:
-        """Return the requests that must be answered before it is known where to begin, by partition."""
+        """Return the requests that determine the start position, by partition."""
         ask = self._seek or get_position
         return [
             (partition, ask(self._origin, partition, ReadConsistency(fresh=True, at_least=0), self.timeout_us))
@@ -296,7 +295,7 @@ class StartPosition:
         ]
 
     def accept(self, partition: int, newest: int | SeekResult) -> None:
-        """Take in a partition's newest position, or its start. Raises `InvalidArgument` for a checkpoint beyond."""
+        """Record a partition's newest position or its start. Raises `InvalidArgument` for a checkpoint beyond it."""
         position = self._positions[partition]
         self._newest[partition] = newest.newest if isinstance(newest, SeekResult) else newest
         if isinstance(newest, SeekResult):
@@ -323,7 +322,7 @@ class StartPosition:
 
 
 class StreamStartPosition(StartPosition):
-    """The beginning of a subscription to one stream, after `version`; None is its version now."""
+    """The start position of a subscription to one stream: after `version`, or with None after its current version."""
 
     def __init__(
         self, origin: Origin, partition: int, stream: str, version: int | None, timeout_us: int, *, from_leaders: bool

@@ -114,7 +114,7 @@ class _Operation:
         return False
 
     def _first_result(self) -> Steps[AppendResult]:
-        """Return where the events stand that follow `_searched`. Raises `DuplicateEventId` unless they are ours."""
+        """Return the result of the stored events after `_searched`. Raises `DuplicateEventId` unless they are ours."""
         read = self._read(limit=len(self._ids))
         contents = dict(zip(self._ids, zip(self._events.types, self._events.datas, strict=True), strict=True))
         stored: list[Event] = []  # without their data: others' events may be large

@@ -1,13 +1,14 @@
-"""What became of appends whose outcome is unknown, for those who append the same again.
+"""In-doubt appends: finding out their outcome, so that an application's retry is deduplicated.
 
-Nodes know an append again by its events' IDs, if it expects a version. One that takes any version they know by its
-number alone, and no number may stay open for long: it would hold up the session's window. So the writer asks how such
-an append ended, with one more copy under its number, a small one that expects a version which no stream has. Either the
-append has taken effect, and the answer to it is the first one. Or the copy is refused for good, and every other copy
-with it: the same events may then go out under a new number.
+Nodes deduplicate a conditional append by its event IDs, and one with `expected=ANY` only by its sequence number. An
+unresolved sequence number blocks the session's window, so it must be resolved soon. The writer therefore sends an
+outcome probe: a small append with the same sequence number that expects a version which no stream has. If the append
+has taken effect, the node returns its original result. Otherwise the node rejects that sequence number permanently, and
+the same events can be sent under a new one.
 
-What has taken effect is remembered for a minute. Who appends it again goes out expecting the version that it found, and
-so is known by its IDs. Who appends again what is still asked about waits for the answer.
+An append that has taken effect is remembered for a minute. A retry of it is sent expecting the version that the
+original found, so that nodes deduplicate it by its IDs. A retry of an append whose probe is pending waits for the
+answer.
 """
 
 from collections import deque
@@ -21,14 +22,14 @@ from rewind_cluster.client_messages import SESSION_WINDOW
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.records import VERSION_MAX
 
-KNOWN_US = 60_000_000  # as long as the same event objects are known again, see `rewind.engine.deduplication`
-WRITTEN_MAX = 16_384  # as many as a store has under way
+KNOWN_US = 60_000_000  # as long as the same event objects are deduplicated, see `rewind.engine.deduplication`
+WRITTEN_MAX = 16_384  # as many as a store can have in flight
 NO_VERSION = VERSION_MAX  # no stream has it
-PART_BYTES = 64  # of a question, about
+PART_BYTES = 64  # approximate size of one part of a probe
 
 
 def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> OutcomeUnknown:
-    """Return the error of an append that may have been written. `is_asked`: whether its store finds out."""
+    """Return the error of an append that may have been written. `is_asked`: the store probes its outcome."""
     if append.asker is not None:
         repeats, caller = append.asker
         repeats.told(append, caller)
@@ -41,16 +42,16 @@ def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> Outc
         advice = f"{again} at any time and from anywhere, and it takes effect once"
     elif is_asked:
         advice = (
-            f"{again}, and it takes effect once; later read the stream first, for with ANY they could stand there twice"
+            f"{again}, and it takes effect once; later read the stream first, as with ANY they could be written twice"
         )
     else:
-        advice = "read the stream first, for appended again with ANY they could stand there twice"
+        advice = "read the stream first, because appended again with ANY they could be written twice"
     tried = f"{append.what()} (partition {append.partition}): sent, and no answer within {append.timeout_us / 1e6:g} s"
     return OutcomeUnknown(f"{tried} ({why}); it may have been written: {advice}", append.parts)
 
 
 class OutcomeProbe(Append):
-    """Asks how an append ended that took any version. Nobody waits for it: it is not among the calls that end."""
+    """A probe for the outcome of an append with `expected=ANY`. No caller waits for it, so it is never completed."""
 
     __slots__ = ("counts", "subject")
 
@@ -73,32 +74,32 @@ def _versions_before(append: Append, counts: list[int]) -> list[int]:
 
 
 class InDoubtAppends:
-    """The appends of one writer that are asked about, and those of them that have taken effect, by what they are."""
+    """One writer's appends whose outcome is being probed, and those found to be written, by deduplication key."""
 
     def __init__(self) -> None:
         self.asked: dict[Key, OutcomeProbe] = {}
         self.written: dict[Key, tuple[list[int], int]] = {}  # the version that each part found, and until when
 
     def ask(self, append: Append, now_us: int) -> OutcomeProbe | None:
-        """Return the question how an append ended that is given up, None where it is not needed, or asked already."""
+        """Return a probe for an expired append, or None if none is needed or one is already pending."""
         if not append.open or append.is_conditional or type(append) is OutcomeProbe or append.key in self.asked:
             return None
-        question = self.asked[append.key] = OutcomeProbe(append, now_us)
-        return question
+        probe = self.asked[append.key] = OutcomeProbe(append, now_us)
+        return probe
 
     def renew(self, waiting: Iterable[Append]) -> None:
-        """Let questions live as long as somebody waits for the answer, and then as long as he may try again."""
+        """Extend the deadline of probes while a retry waits for them, and for as long as another retry can follow."""
         for append in waiting:
-            question = self.asked.get(append.key)
-            if question is not None:
-                question.deadline_us = max(question.deadline_us, append.deadline_us + KNOWN_US)
+            probe = self.asked.get(append.key)
+            if probe is not None:
+                probe.deadline_us = max(probe.deadline_us, append.deadline_us + KNOWN_US)
 
     def concern(self, append: Append) -> bool:
         """Return whether an earlier attempt at an append has taken effect, or may have."""
         return append.key in self.asked or append.key in self.written
 
     def learn(self, ended: Iterable[Call]) -> list[Call]:
-        """Take in what was answered to questions, and return the other calls."""
+        """Record the results of probes, and return the other calls."""
         others = []
         for call in ended:
             if type(call) is not OutcomeProbe:
@@ -117,9 +118,9 @@ class InDoubtAppends:
             self.written[append.key] = _versions_before(append, counts), now_us + 2 * KNOWN_US
 
     def ready(self, waiting: deque[Append], now_us: int) -> int:
-        """Return how many of those who wait for a number may have one: the others are behind one that is asked about.
+        """Return how many waiting appends can get a sequence number: those before the first with a pending probe.
 
-        One that has taken effect already expects from here on the version that it found.
+        An append that is already written is changed to expect the version that it found.
         """
         ready = 0
         for append in islice(waiting, SESSION_WINDOW):

@@ -1,7 +1,7 @@
-"""A client's keys: the ways in which it may dial, whom it believes, and what it says where it does not get in.
+"""A client's keys: the credentials to dial with, the nodes to trust, and the messages for failed handshakes.
 
-Nodes tell the cluster's public keys on encrypted connections. So a client that runs follows a change of the cluster's
-key: it learns the new one, and forgets the old one once no node names it any more.
+Nodes send the cluster's public keys on encrypted connections. So a running client follows a key rotation: it learns the
+new key, and forgets the old one once no node lists it.
 """
 
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
 from rewind_cluster.access.keys import SECRETS_MAX, is_key
 from rewind_cluster.errors import ProtocolError
 
-_REBUFFS = {
+_REASONS = {
     HandshakeFailure.WANTS_KEY: (
         "wants credentials: give --credentials FILE; an administrator makes one: rewind user add NAME"
     ),
@@ -21,7 +21,7 @@ _REBUFFS = {
     HandshakeFailure.OTHER_KEY: (
         "has another cluster key than {file}: is it the right cluster? If its key was changed: {renew}"
     ),
-    HandshakeFailure.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or take the right address",
+    HandshakeFailure.PLAIN: "does not encrypt, and {file} wants it: give the node its key, or use the right address",
     HandshakeFailure.FOREIGN: (
         "is no node: something answers there that speaks no ZeroMQ; take a node's address for clients"
     ),
@@ -29,23 +29,23 @@ _REBUFFS = {
 
 
 class Keychain:
-    """The keys of one core. `ways_in`: how each address was last reached, as the sockets tell."""
+    """The keys of one core. `ways_in`: how each address was last reached, as reported by the sockets."""
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         self._credentials = credentials
-        self._untold = list(credentials.file.cluster_keys if credentials else ())  # which no node has named yet
-        self._told: dict[str, Sequence[str]] = {}  # by address
+        self._unseen = list(credentials.file.cluster_keys if credentials else ())  # no node has listed them yet
+        self._listed: dict[str, Sequence[str]] = {}  # by address
         self.ways_in: dict[str, Way] = {}
         self.said = msgspec.msgpack.encode(credentials.reported) if credentials else None  # in each `Hello`
 
     @property
     def _cluster_keys(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys([*(key for keys in self._told.values() for key in keys), *self._untold]))
+        return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unseen]))
 
     def copy(self) -> "Keychain":
         """Return a keychain for another core of the same store, with what this one has learnt."""
         other = Keychain(self._credentials)
-        other._untold = list(self._cluster_keys)
+        other._unseen = list(self._cluster_keys)
         return other
 
     def ways(self) -> list[Way]:
@@ -58,31 +58,31 @@ class Keychain:
         return [*ways, None] if credentials.file.insecure or credentials.cluster else ways
 
     def learn(self, address: str, keys: Sequence[str]) -> None:
-        """Take in the keys that a node names, unless anybody could have said that. Raises `ProtocolError`."""
+        """Record the keys that a node lists, unless the connection is unencrypted. Raises `ProtocolError`."""
         if not 0 < len(keys) <= SECRETS_MAX + 1 or not all(map(is_key, keys)):
-            raise ProtocolError("what it calls the cluster's keys are none")
+            raise ProtocolError("it sent an invalid list of cluster keys")
         if self.ways_in.get(address) is not None:
-            self._told[address] = keys
-            self._untold = [key for key in self._untold if key not in keys]
+            self._listed[address] = keys
+            self._unseen = [key for key in self._unseen if key not in keys]
 
     def hung_up(self, address: str) -> None:
-        """Forget what a node has said that is not connected any more, unless nobody else has said anything."""
-        if len(self._told) > 1:
-            self._told.pop(address, None)
+        """Forget the keys that a disconnected node has listed, unless no other node has listed any."""
+        if len(self._listed) > 1:
+            self._listed.pop(address, None)
 
     def wants_consent(self, address: str) -> bool:
-        """Return whether a node must prove itself: the cluster's key takes a plain one only if that has it, too."""
+        """Return whether a node must prove that it has the cluster key: this client uses that key, unencrypted."""
         return self._credentials is not None and bool(self._credentials.cluster) and self.ways_in.get(address) is None
 
     def is_consent(self, said: bytes, client_id: str) -> bool:
-        """Return whether a node's `Welcome` proves that."""
+        """Return whether a node's `Welcome` proves that it has the cluster key."""
         assert self._credentials is not None
         return any(key.consent(client_id) in said for key in self._credentials.cluster)
 
     def explain(self, address: str, rebuff: HandshakeFailure) -> str:
-        """Return why this client does not get in at an address, and the way out."""
+        """Return why the handshake at an address fails, and how to fix it."""
         credentials = self._credentials
         if credentials is None:
-            return f"{address} {_REBUFFS[rebuff if rebuff is HandshakeFailure.FOREIGN else HandshakeFailure.WANTS_KEY]}"
+            return f"{address} {_REASONS[rebuff if rebuff is HandshakeFailure.FOREIGN else HandshakeFailure.WANTS_KEY]}"
         renew = "copy it from a node" if credentials.cluster else f"rewind user renew {credentials.file.user}"
-        return f"{address} {_REBUFFS[rebuff].format(file=credentials.name, renew=renew)}"
+        return f"{address} {_REASONS[rebuff].format(file=credentials.name, renew=renew)}"

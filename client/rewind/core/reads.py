@@ -1,17 +1,16 @@
-"""Reads of a stream, of a whole context, and of streams' names: what to ask for next, and what of it was wanted.
+"""Paged reads of a stream, of a whole context, and of stream names.
 
-A stream's chunks hold whole appends, so their ends may reach beyond what is wanted; events are cut to `after`, `limit`
-and `reverse` here, and checked to follow one another without a hole. Where any replica may answer, the first says how
-far the others must have got to go on: so a read has all that was there when it began.
+A stream's chunks hold whole appends, so they can extend beyond the requested range. Events are trimmed to `after`,
+`limit` and `reverse` here, and checked for gaps. If any replica can answer, the first answer sets the position that
+later replicas must have reached, so a read returns everything that existed when it began.
 
-A context's partitions are read in turn, a chunk at a time, with a few chunks on their way while one is consumed: so the
-memory of a reader depends neither on how much there is nor on how many partitions hold it. The first chunk of a
-partition tells its newest position, and there the read ends, though appends go on. In reverse, which takes a context of
-one partition, the checkpoint says what was the newest event when the read began: so whoever reads the last few events
-may subscribe from there on.
+A context's partitions are read round-robin, a chunk at a time, with a few chunks prefetched. So a reader's memory
+depends neither on the amount of data nor on the number of partitions. The first chunk of a partition reports its newest
+position, and the read ends there even if appends continue. A reverse read needs a context of one partition. Its
+checkpoint is the newest event when the read began, so a program can read the last few events and subscribe from there.
 
-Names of all partitions are merged into one bytewise order. Code points order text as their UTF-8 bytes do, so Python's
-own comparison is the right one.
+The names of all partitions are merged in bytewise order. Python's string comparison gives that order, because code
+points sort like their UTF-8 bytes.
 """
 
 import heapq
@@ -93,7 +92,7 @@ class StreamRead:
         )
 
     def accept(self, chunk: StreamChunk) -> list[Event]:
-        """Return the events of a chunk that were asked for, in order. After a `ProtocolError` it is as if none came."""
+        """Return the requested events of a chunk, in order. A `ProtocolError` leaves the read unchanged."""
         low, high = self._after, UINT_MAX  # versions beyond the one and up to the other are wanted
         if self._last is not None:
             low, high = (low, self._last - 1) if self._reverse else (self._last, high)
@@ -114,7 +113,7 @@ class StreamRead:
         return events
 
     def _begin(self, chunk: StreamChunk) -> None:
-        """Note that whoever answers from now on must have got as far: one that lags would say there is no more."""
+        """Require later replicas to have reached this position: one that lags would end the read early."""
         self._view = self._view.from_here(chunk.position)
 
     def _check_order(self, events: list[Event]) -> None:
@@ -133,11 +132,11 @@ class StreamRead:
 
 RANGE_EVENTS_MAX = 4096  # as many as nodes send; events of a common size then come by the MiB
 RANGE_BYTES_TARGET = 1024 * 1024
-CHUNKS_AHEAD = 4  # on their way at a time: as many nodes as a cluster commonly has are kept busy, with 4 MiB
+CHUNKS_AHEAD = 4  # in flight at once: 4 MiB, enough to keep all nodes of a typical cluster busy
 
 
 class ContextRead:
-    """One read of a context. Take what is asked for in the order it was asked for, and pop until None in between.
+    """One read of a context. Accept the answers in request order, and `pop` until None between them.
 
     With `seek`, all partitions are asked where to start before any is read: a checkpoint has to name them all.
     """
@@ -158,7 +157,7 @@ class ContextRead:
         self._seek = seek
         self._starts: dict[int, SeekResult] = {}
         self._cursor = Cursor(origin, positions)
-        self._lowest = dict(positions)  # what is wanted lies beyond
+        self._lowest = dict(positions)  # only later positions are wanted
         self._through: dict[int, int | None] = dict.fromkeys(positions) if reverse else dict(positions)
         self._newest: dict[int, int] = {}  # the partitions' positions when they were first asked
         self._views = views
@@ -171,18 +170,18 @@ class ContextRead:
 
     @property
     def checkpoint(self) -> str:
-        """What was read so far, the event that was popped last included."""
+        """The checkpoint of the read, including the event that was popped last."""
         if self._seek is not None:
             raise InvalidArgument("the read does not know yet where it starts: ask it for an event first")
         return self._cursor.checkpoint
 
     @property
     def full(self) -> bool:
-        """Whether as many events were popped as were wanted; what is still on its way is not."""
+        """Whether `limit` events were popped, so that the chunks in flight are not needed."""
         return self._left == 0 and self._cursor.at_end and self._seek is None
 
     def next_request(self) -> tuple[int, Request] | None:
-        """Return a partition and the request for its next chunk, or None while enough is under way, or at the end."""
+        """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
         if not self._turns or (self._left == 0 and self._seek is None) or self._under_way == CHUNKS_AHEAD:
             return None
         self._under_way += 1
@@ -202,7 +201,7 @@ class ContextRead:
         )
 
     def accept(self, partition: int, chunk: ContextRange | SeekResult) -> None:
-        """Take in a chunk. After a `ProtocolError` it is as if none came: put it back, or take another."""
+        """Accept a chunk. A `ProtocolError` leaves the read unchanged: call `put_back`, or accept another."""
         if isinstance(chunk, SeekResult):
             self._start(partition, chunk)
             return
@@ -225,12 +224,12 @@ class ContextRead:
             self._left -= min(self._left, chunk.rows.count)
 
     def put_back(self, partition: int) -> None:
-        """Take in that a chunk will not come: it is to be asked for again, before others."""
+        """Record that a chunk will not arrive, so that it is requested again before others."""
         self._under_way -= 1
         self._turns.appendleft(partition)
 
     def _start(self, partition: int, start: SeekResult) -> None:
-        """Note where a partition is read from; once that is known of all, let those be read that have something."""
+        """Record a partition's start position. Once all are known, schedule the partitions that have events."""
         self._under_way -= 1
         self._starts[partition] = start
         self._lowest[partition] = self._cursor.positions[partition] = start.after
@@ -241,7 +240,7 @@ class ContextRead:
             self._turns.extend(number for number, each in self._starts.items() if each.after < each.newest)
 
     def _begin(self, partition: int, chunk: ContextRange) -> None:
-        """Note where the read ends, and that whoever answers from now on must have got there."""
+        """Record where the read ends, and require later replicas to have reached that position."""
         self._newest[partition] = chunk.position
         self._views[partition] = self._views[partition].from_here(chunk.position)
         if self._reverse:
@@ -272,7 +271,7 @@ CHUNK_NAMES_MAX = 1000  # of each partition
 
 
 class StreamList:
-    """One listing. Answer what `wanted` returns through `accept`, then `pop` names, until neither gives anything."""
+    """One listing of streams. Pass the results of `wanted` to `accept`, then `pop` names, until both are empty."""
 
     def __init__(
         self,
@@ -311,7 +310,7 @@ class StreamList:
         ]
 
     def accept(self, partition: int, chunk: Names) -> None:
-        """Take in the names that a partition answered with."""
+        """Accept a chunk of names from a partition."""
         if chunk.names:
             self._after[partition] = chunk.names[-1]
             self._names[partition].extend(chunk.names)
@@ -320,7 +319,7 @@ class StreamList:
             self._unfinished.discard(partition)
 
     def pop(self) -> list[str]:
-        """Return the names that are next for certain: until a partition runs out that may have more."""
+        """Return the next names in order, until a partition that may have more runs out."""
         popped: list[str] = []
         while self._heads:
             name, partition = heapq.heappop(self._heads)

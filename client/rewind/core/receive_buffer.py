@@ -1,14 +1,14 @@
-"""What lies before the consumer of a subscription: ranges that arrived, in order, and how far it has got.
+"""The receive buffer of a subscription: the ranges that have arrived, in order, and the consumer's position.
 
-The core puts ranges in, on its thread; the consumer pops events, on its own; the shell sees to it that they do not
-meet. Ranges without events are not kept but extend the one before, so that what is kept is bounded by the windows of
-the subscription however slow the consumer is.
+The core puts ranges in on its thread, the consumer pops events on its own, and the shell synchronizes them. A range
+without events only extends the previous one, so the subscription's windows bound the buffer however slow the consumer
+is.
 
-Whoever stops at the first event that finds `caught_up` true must not wait for an event that may never come. So while
-the past is still arriving, the only event that is left is held back: it may be the last of the past, and whether it is
-shows once another comes behind it, or all of the past has arrived, though a filter may have taken out the rest of it.
-Its range counts as spent meanwhile, for what tells may need the room. Once nothing of the past that is missing has
-moved on for a while, nobody waits for it: one partition in trouble does not hold up the others.
+A consumer that stops at the first event with `caught_up` true must not wait for an event that may never come. So while
+the subscription catches up, the last buffered event is held back, because it may be the last past event. That is
+decided when another event arrives or when all past ranges have arrived, even if a filter has emptied them. Its range
+counts as consumed meanwhile, because the deciding range may need the window. If the missing partitions make no progress
+for a while, the event is released, so that one failing partition does not block the others.
 """
 
 from collections import deque
@@ -21,7 +21,7 @@ from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
 
-HOLD_US = 1_000_000  # ten times as long as a busy node keeps to itself how far a filter has seen
+HOLD_US = 1_000_000  # ten times as long as a busy node delays reporting a filter's progress
 
 
 def check_poll(max_events: object, timeout: object, default_us: int) -> int:
@@ -52,17 +52,17 @@ class ReceiveBuffer:
         self._missing = set(positions)  # partitions of which not all of the past has arrived, while catching up
         self._held: Batch | None = None  # the current one, if its last event was held: it is spent already
         self._held_until_us: int | None = None  # None if that is not known yet
-        self._patient = True  # something that is missing has moved on lately, as far as is known
+        self._may_hold = True  # a missing partition has made progress recently, as far as is known
 
     @property
     def checkpoint(self) -> str:
-        """What was popped so far, and what was filtered out around it."""
+        """The checkpoint after the popped events and the filtered events around them."""
         self._follow_progress()
         return self._cursor.checkpoint
 
     @property
     def caught_up(self) -> bool:
-        """Whether every partition was seen up to where it stood when its events were (last) asked for."""
+        """Whether every partition was consumed up to its head at the time of the (latest) subscribe."""
         positions = self._cursor.positions
         return all(head is not None and positions[partition] >= head for partition, head in self._heads.items())
 
@@ -79,7 +79,7 @@ class ReceiveBuffer:
                 positions[partition] = max(positions[partition], progress.published)
 
     def put(self, batch: Batch) -> None:
-        """Take in a range; it joins the partition's one before."""
+        """Add a range, which is contiguous with the partition's previous one."""
         partition = batch.feed.partition
         if self.ended:
             return
@@ -109,7 +109,7 @@ class ReceiveBuffer:
             return
         partition = batch.feed.partition
         if partition in self._missing:
-            self._patient, self._held_until_us = True, None
+            self._may_hold, self._held_until_us = True, None
         head = self._heads[partition] if batch.head is None else batch.head
         if head is not None and batch.through >= head:
             self._missing.discard(partition)
@@ -123,7 +123,7 @@ class ReceiveBuffer:
                 return None
             self._current = self._queue.popleft()
             self._cursor.enter(self._current.rows, self._current.through)
-        if self._missing and self._patient and not self._queue and self._cursor.at_last:
+        if self._missing and self._may_hold and not self._queue and self._cursor.at_last:
             self._hold(self._current)
             return None
         event = self._cursor.pop()
@@ -144,12 +144,12 @@ class ReceiveBuffer:
             raise self.error or Closed("the subscription is closed; subscribe again")
 
     def wait_us(self, now_us: int) -> int | None:
-        """Return after what time to `pop` again, if it has just returned None and nothing comes; None for never."""
+        """Return how long to wait before the next `pop`, if it has just returned None and nothing arrives; or None."""
         if self._held is None:
             return None
         if self._held_until_us is None:
             self._held_until_us = now_us + HOLD_US
-        self._patient = now_us < self._held_until_us
+        self._may_hold = now_us < self._held_until_us
         return max(0, self._held_until_us - now_us)
 
     def _hold(self, batch: Batch) -> None:
@@ -166,7 +166,7 @@ class ReceiveBuffer:
         self._held = None
 
     def end(self, error: RewindError | None) -> None:
-        """Take in that nothing comes any more: for the reason given, or because the consumer wants no more."""
+        """End the subscription, with an error or because the consumer has closed it."""
         if not self.ended:
             self._follow_progress()
             self._progress.clear()

@@ -1,4 +1,4 @@
-"""What it means that a node refuses an append: what ends it for good, what only its burst, and what callers hear."""
+"""Refusals of appends: which codes fail an append, which end only its send epoch, and the errors that callers get."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -38,7 +38,7 @@ _LEADER_REFUSES = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """The current burst was refused. `leader` and `term`: what the node knows of a better one, "" and 0 for nothing."""
+    """A refusal that ends the send epoch. `leader`, `term`: the node's leader hint, or "" and 0."""
 
     code: int
     leader: str = ""

@@ -1,4 +1,4 @@
-"""Requests under way: each waits here until a fitting node is ready, and comes back until answered or too late."""
+"""The request queue: a request waits for a suitable node, and is retried until its answer or its deadline."""
 
 from collections.abc import Callable, Sequence
 from itertools import chain
@@ -11,8 +11,8 @@ from rewind.core.routing import Leader, Routing
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.wire import Frame
 
-ELSEWHERE_US = 1_000_000  # a request that any node may answer goes to another when one is silent this long, and one
-# that any replica may answer when one is that long behind: it may be so for good, cut off, or replaced unknowingly
+ELSEWHERE_US = 1_000_000  # a request that other nodes can answer is sent elsewhere when its node is unresponsive this
+# long, or its replica lags this long: that can be permanent, if it is partitioned or was replaced without knowing it
 
 
 class RequestQueue:
@@ -46,7 +46,7 @@ class RequestQueue:
             if connection is None:
                 self.leaderless = True
                 self.waiting.append(request)
-            elif connection.level < request.level:  # it would end the connection, and all else that is under way
+            elif connection.level < request.level:  # the node would close the connection, failing its other calls
                 text = f"node {connection.name} runs a release that cannot do this: upgrade all nodes"
                 request.sent(connection.node_id, now_us)
                 request.refused(Failed(0, Code.INVALID, text, "", 0))
@@ -71,23 +71,23 @@ class RequestQueue:
         return self._connections.any_ready(avoid=request.avoid)
 
     def next_try_us(self, now_us: int) -> int | None:
-        """Return when a request that was put off is due."""
+        """Return when the next delayed retry is due."""
         return min((each.not_before_us for each in self.waiting if each.not_before_us > now_us), default=None)
 
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def answered(self, connection: Connection, message: object, frames: Sequence[Frame], now_us: int) -> None:
-        """Take in an answer; one to a request that has moved on is passed over."""
+        """Handle an answer. One to a request that is no longer pending on this connection is ignored."""
         request = connection.requests.pop(getattr(message, "request", 0), None)
         if request is None:
             return
         if request.answered(message, frames):
             self._done(request)
         else:
-            self._put_off(request, now_us)
+            self._retry_later(request, now_us)
 
     def failed(self, connection: Connection, failed: Failed, now_us: int) -> list[int]:
-        """Take in a refusal; returns the partitions whose leader is now known to be another."""
+        """Handle a refusal, and return the partitions whose known leader has changed."""
         request = connection.requests.pop(failed.request, None)
         if request is None:
             return []
@@ -102,11 +102,11 @@ class RequestQueue:
             request.not_before_us = 0
             self.waiting.append(request)
         else:
-            self._put_off(request, now_us)
+            self._retry_later(request, now_us)
         return [request.partition] if changed else []
 
-    def _put_off(self, request: Request, now_us: int) -> None:
-        # Each backs off by itself: that a node answers others does not mean that it wants this one again at once.
+    def _retry_later(self, request: Request, now_us: int) -> None:
+        # Backoff is per request: a node that answers others may still be unable to serve this one.
         request.backoff = request.backoff or Backoff(self._random)
         request.not_before_us = now_us + request.backoff.next_us()
         self.waiting.append(request)
@@ -114,11 +114,11 @@ class RequestQueue:
     # ── changes ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def lost(self, connection: Connection) -> None:
-        """Take back the requests of a connection that was lost."""
+        """Requeue the requests of a lost connection."""
         self._take_back(connection, list(connection.requests))
 
     def leader_changed(self, partition: int) -> None:
-        """Turn to a partition's new leader with what waits for it, here or at a node that leads no longer."""
+        """Redirect a partition's requests to its new leader, both the queued ones and those at a former leader."""
         leader = self._routing.leader(partition).node_id
         for request in self.waiting:
             if request.partition == partition and request.place is RequestTarget.LEADER:
@@ -135,7 +135,7 @@ class RequestQueue:
                 )
 
     def leave_silent(self, connection: Connection, now_us: int) -> None:
-        """Take back what another node may answer as well from one that says nothing."""
+        """Requeue an unresponsive node's requests that another node can answer."""
         self._take_back(
             connection,
             [
@@ -176,12 +176,12 @@ class RequestQueue:
 
     @property
     def writing(self) -> bool:
-        """Whether one that writes is under way."""
+        """Whether a write request is pending."""
         under_way = chain(self.waiting, *(connection.requests.values() for connection in self._connections))
         return any(request.kind is RequestKind.WRITE for request in under_way)
 
     def take_all(self) -> list[Request]:
-        """Return all requests under way, and forget them."""
+        """Remove and return all pending requests."""
         taken, self.waiting = self.waiting, []
         for connection in self._connections:
             taken.extend(connection.requests.values())

@@ -1,4 +1,4 @@
-"""The requests there are: each function builds one, with the message it sends and what its answer becomes."""
+"""Request constructors: each function defines the message to send, and how its answer becomes a result."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -40,9 +40,9 @@ Frames = Sequence[Frame]
 
 
 class ReadConsistency(Struct, frozen=True):
-    """How new a read must be: linearizable or not, and the position its partition must have reached.
+    """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
-    `begun`: a first answer has come, and nothing needs to be newer than that one was.
+    `begun`: the first answer has arrived, and later ones need not be newer than it.
     """
 
     fresh: bool
@@ -51,7 +51,7 @@ class ReadConsistency(Struct, frozen=True):
 
     @property
     def place(self) -> RequestTarget:
-        """Who may answer."""
+        """The nodes that can answer."""
         return RequestTarget.LEADER if self.fresh else RequestTarget.REPLICA
 
     @property
@@ -60,9 +60,9 @@ class ReadConsistency(Struct, frozen=True):
         return self.fresh and not self.begun
 
     def from_here(self, position: int) -> "ReadConsistency":
-        """Return the view for the rest of a read whose first answer came from a replica at `position`.
+        """Return the consistency for the rest of a read whose first answer came from a replica at `position`.
 
-        Whoever has got there has all that there was, for what is committed never changes.
+        Any replica that has reached it has the same events, because committed events never change.
         """
         return ReadConsistency(self.fresh, max(self.at_least, position), begun=True)
 

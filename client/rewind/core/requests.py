@@ -1,7 +1,7 @@
-"""Requests: everything that is asked of a node except appends, what counts as its answer, and what a refusal means.
+"""Requests: all calls to a node except appends, their answers, and the meaning of refusals.
 
-All of them may be repeated, elsewhere or at the same node, until their deadline. Which `Failed` codes are worth a
-repeat is one table here. A refusal speaks of one copy: that a write was refused is said only when every copy was.
+Every request can be retried, at any node, until its deadline. `FINAL_ERRORS` lists the `Failed` codes that are not
+retried. A refusal applies to one attempt, so a write is reported as refused only if every attempt was.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rewind.core.retrying import Backoff
     from rewind.tracing import Trace
 
-DAMAGED_ATTEMPTS_MAX = 3  # a chunk damaged on the way or on one disk is asked for again, not for ever
+DAMAGED_ATTEMPTS_MAX = 3  # a chunk that is corrupt, in transit or on one disk, is requested so often at most
 
 FINAL_ERRORS: dict[int, type[RewindError]] = {
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
@@ -50,7 +50,7 @@ FINAL_ERRORS: dict[int, type[RewindError]] = {
 
 
 class RequestTarget(Enum):
-    """Who may answer a request."""
+    """The nodes that can answer a request."""
 
     LEADER = "the partition's leader"
     REPLICA = "any replica of the partition"
@@ -58,7 +58,7 @@ class RequestTarget(Enum):
 
 
 class RequestKind(Enum):
-    """What it means that a request got no answer."""
+    """The kind of a request, which decides what a missing answer means."""
 
     READ = "nothing was learnt"
     WRITE = "it may have taken effect"
@@ -66,10 +66,10 @@ class RequestKind(Enum):
 
 
 class Call:
-    """Something asked of the cluster. It ends once, with a `result` or an `error`, which the shell tells.
+    """A call to the cluster. It completes once, with a `result` or an `error` that the shell passes to the caller.
 
-    It tells `future`, or releases `told` where a thread waits for this one call and nobody else ever will: that costs a
-    fraction of a future.
+    The shell resolves `future`, or releases the lock `told` if a single thread waits for this call, which is much
+    cheaper than a future.
     """
 
     __slots__ = ("deadline_us", "error", "future", "result", "timeout_us", "told", "trace")
@@ -84,11 +84,11 @@ class Call:
         self.trace: Trace | None = None
 
     def what(self) -> str:
-        """Return what was asked for, for people."""
+        """Return a description for error messages."""
         raise NotImplementedError
 
     def end_trace(self, error: BaseException | None) -> None:
-        """End the call's trace if it has one: its shell knows, and tells next, how the call ended."""
+        """End the call's trace, if any. The shell does so just before it notifies the caller."""
         if self.trace is not None:
             self.trace.end(error)
 
@@ -96,8 +96,8 @@ class Call:
 class Request(Call):
     """One request. `make` makes its message from a number and a deadline in the node's time, `accept` reads the answer.
 
-    `answer` is the class of the message that answers it. `patient_with`: codes that are worth a repeat here.
-    `level`: what a node must know to understand it.
+    `answer` is the class of the message that answers it. `patient_with`: final codes to retry nevertheless.
+    `level`: the feature level that a node must support.
     """
 
     __slots__ = (
@@ -146,25 +146,25 @@ class Request(Call):
         self.patient_with = patient_with
         self.node_id = ""  # the only node that may answer, whatever `place` says
         self.not_before_us = 0
-        self.backoff: Backoff | None = None  # once it was put off
+        self.backoff: Backoff | None = None  # set at the first retry
         self.sent_us = 0
         self.avoid = ""  # the node that had it last
-        self.unanswered = 0  # copies that may have taken effect
+        self.unanswered = 0  # attempts that may have taken effect
         self.damaged_attempts = 0
         self.last_refusal: Failed | None = None
 
     def what(self) -> str:
-        """Return what was asked for, for people."""
+        """Return a description for error messages."""
         return self._text
 
     def sent(self, node_id: str, now_us: int) -> None:
-        """Note that a copy has gone to a node."""
+        """Record that an attempt was sent to a node."""
         self.avoid = node_id
         self.sent_us = now_us
         self.unanswered += 1
 
     def answered(self, message: object, frames: Sequence[Frame]) -> bool:
-        """Take in an answer and return True if that ends the request, False if it is to be repeated."""
+        """Handle an answer. Return True if the request is complete, False if it must be retried."""
         if not isinstance(message, self.answer):
             self.error = ProtocolError(f"{self._text}: a node answered with {type(message).__name__}")
             return True
@@ -182,7 +182,7 @@ class Request(Call):
         return True
 
     def refused(self, failed: Failed) -> bool:
-        """Take in a refusal and return True if that ends the request, False if it is to be repeated."""
+        """Handle a refusal. Return True if the request is complete, False if it must be retried."""
         self.last_refusal = failed
         if failed.code != Code.OPEN:
             self.unanswered -= 1
@@ -200,14 +200,14 @@ class Request(Call):
         return True
 
     def deny(self, error: type[RewindError], why: str) -> None:
-        """End the request: no node lets its client in."""
+        """Fail the request because no node admits this client."""
         if self.kind is RequestKind.WRITE and self.unanswered:
             self.error = OutcomeUnknown(f"{self._text}: {why}; it was sent before, and may have taken effect")
         else:
             self.error = error(f"{self._text}: {why}")
 
     def abandon(self) -> None:
-        """End the request: its store closes."""
+        """Fail the request because its store is closing."""
         if self.kind is RequestKind.WRITE and self.unanswered:
             self.error = OutcomeUnknown(f"{self._text}: the store was closed meanwhile; it may have taken effect")
         else:

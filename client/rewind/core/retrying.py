@@ -1,7 +1,7 @@
-"""What does not work at once: how long to wait before it is tried again, and what is said of it in the log.
+"""Retries: exponential backoff, and the logging of persistent failures.
 
-Waits grow longer each time, and are drawn at random, so that clients do not come back together. What has not worked for
-a while is complained of, and again each minute: never silent.
+Delays grow and are jittered, so that clients do not all retry at once. A failure that persists is logged, and again
+every minute.
 """
 
 import logging
@@ -28,7 +28,7 @@ class Backoff:
         return delay_us
 
     def reset(self) -> None:
-        """Begin anew: something worked."""
+        """Reset the delay after a success."""
         self._delay_us = BACKOFF_FIRST_US
 
 
@@ -46,7 +46,7 @@ class _Failure:
 
 
 class FailureLog:
-    """The troubles of one consumer, by what does not work, and with which partition. `log`: as `Logger.log`."""
+    """The persistent failures of one consumer, by operation and partition. `log` is called like `Logger.log`."""
 
     def __init__(self, who: str, log: Callable[..., None] = logger.log) -> None:
         self._log = log
@@ -54,18 +54,18 @@ class FailureLog:
         self._troubles: dict[tuple[str, int], _Failure] = {}
 
     def fails(self, what: str, partition: int, why: str, now_us: int) -> None:
-        """Note that something did not work."""
+        """Record a failure."""
         trouble = self._troubles.setdefault((what, partition), _Failure(now_us, now_us + PATIENCE_US, why))
         trouble.why = why
 
     def works(self, what: str, partition: int, now_us: int) -> None:
-        """Note that something works."""
+        """Record a success."""
         trouble = self._troubles.pop((what, partition), None)
         if trouble is not None and now_us - trouble.since_us >= PATIENCE_US:
             self._log(logging.INFO, "%s: %s partition %d works again", self._who, what, partition)
 
     def forget(self, partition: int) -> None:
-        """Note that nothing is wanted of a partition any more."""
+        """Forget the failures of a partition that is no longer needed."""
         self._troubles = {key: trouble for key, trouble in self._troubles.items() if key[1] != partition}
 
     def complain(self, now_us: int) -> None:

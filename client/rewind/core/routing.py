@@ -1,10 +1,10 @@
-"""The map as the client knows it: which partition owns a stream, who leads it, where the nodes are.
+"""The client's routing table: the partition of each stream, the partitions' leaders, and the nodes' addresses.
 
-What nodes say may be old. The map with the highest index is right about nodes and slots; of the leaders that were named
-the one of the highest term is right, whoever told it, for a majority has voted in that term and has it on disk. A term
-without a name proves nothing: whoever tells it may be alone in it, above a leader that serves and that it cannot reach,
-or may forget it in a crash. So it never keeps a leader of a lower term from being believed, and only the leader's own
-word ends its leading.
+Information from nodes can be stale. For nodes and slots, the map with the highest index wins. For leaders, the one with
+the highest term wins, whichever node reported it, because a majority has voted in that term and persisted it. A term
+without a leader proves nothing: the reporting node may be alone in it, partitioned from a working leader of a lower
+term, or may lose the term in a crash. So such a term never overrides a leader of a lower term, unless that leader
+itself reports it.
 """
 
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ from rewind_cluster.wire import check_shape
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """Who leads a partition in a term; `node_id` is "" where nobody is known to."""
+    """A partition's leader in a term. `node_id` is "" if none is known."""
 
     term: int
     node_id: str
@@ -52,13 +52,13 @@ class Routing:
         return self._leaders.get(partition, NO_LEADER)
 
     def name(self, node_id: str) -> str:
-        """Return how to call a node in a message to people."""
+        """Return a node's name for messages."""
         return self.names.get(node_id, node_id) or "no node"
 
     def learn_leader(self, partition: int, leader: Leader, *, told_by: str) -> bool:
-        """Take in who leads a partition, and return whether that changed anything.
+        """Record a partition's leader, and return whether that changed anything.
 
-        Of an equal term only the first name counts.
+        Within one term, the first leader reported is kept.
         """
         known = self.leader(partition)
         if leader.term < known.term:
@@ -67,14 +67,14 @@ class Routing:
             if known.node_id and leader.term == known.term:
                 return False
         elif known.node_id and told_by == known.node_id:
-            leader = Leader(min(leader.term, known.term + 1), "")  # it leads never again in a term that it has left
+            leader = Leader(min(leader.term, known.term + 1), "")  # it never leads again in a term that it has left
         else:
             return False
         self._leaders[partition] = leader
         return True
 
     def learn_map(self, message: MapIs, told_by: str) -> list[int]:
-        """Take in a map and return the partitions whose leader changed, or raise `ProtocolError`."""
+        """Apply a map and return the partitions whose leader changed, or raise `ProtocolError`."""
         leaders = [check_shape("a leader in the map", row, int, int, str)[:3] for row in message.leaders]
         if message.index > self.index:
             self._learn_layout(message)

@@ -1,10 +1,10 @@
-"""Rows of events by position: checked when they arrive, made into events when consumed, and how far that has come.
+"""Rows of events by position: validation on arrival, decoding on consumption, and the consumer's cursor.
 
-What arrives must be exactly what was asked for: within its range, in order, without a hole where nothing was filtered,
-and nothing that the filter should have taken out. Whoever asked may then say that the whole range was seen.
+Rows must match the request exactly: within its range, in order, without gaps unless there is a filter, and without
+events that the filter excludes. The reader can then treat the whole range as seen.
 
-A checkpoint includes the event that was handed out last. Once that is the last of its range, the whole range counts as
-seen, with all that a filter took out of it.
+A checkpoint includes the last delivered event. If that is the last of its range, the checkpoint covers the whole range,
+including the filtered events.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -32,7 +32,7 @@ _EVENT = partial(tuple.__new__, Event)  # what `Event._make` does, without a fun
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """Which events are wanted: of these types (None: all), in streams whose names begin with `prefix`."""
+    """An event filter: by `types` (None for all), and by the `prefix` of the stream's name."""
 
     types: tuple[str, ...] | None = None
     prefix: str = ""
@@ -142,7 +142,7 @@ def _unpack(row: EventRow, wanted: Filter) -> Events:
 
 
 class Cursor:
-    """The place of one consumer. `positions`: up to where it has seen each partition, to begin with."""
+    """The position of one consumer. `positions`: its initial position in each partition."""
 
     def __init__(self, origin: Origin, positions: dict[int, int]) -> None:
         self._positions = dict(positions)
@@ -155,19 +155,19 @@ class Cursor:
 
     @property
     def positions(self) -> dict[int, int]:
-        """Up to where each partition was seen."""
+        """The position up to which each partition was consumed."""
         self._settle()
         return self._positions
 
     def _settle(self) -> None:
-        # Only when somebody asks: most events are followed by another before that.
+        # Computed lazily, because most events are followed by another before anybody asks.
         event, self._newest = self._newest, None
         if event is not None and self._through is not None:
             self._positions[event.partition] = event.position if self._left or self._is_cut else self._through
 
     @property
     def checkpoint(self) -> str:
-        """What was seen, as text."""
+        """The positions as a checkpoint string."""
         return make_token(self._origin, self.positions)
 
     @property
@@ -181,7 +181,7 @@ class Cursor:
         return self._left == 1
 
     def enter(self, rows: Rows | EventList, through: int | None, count_max: int | None = None) -> None:
-        """Go on with a range's events, the first `count_max`. With `through` None the checkpoint stays where it is."""
+        """Start on the first `count_max` events of a range. If `through` is None, the checkpoint does not move."""
         assert self.at_end
         self._settle()
         self._left = rows.count if count_max is None else min(rows.count, count_max)

@@ -1,4 +1,4 @@
-"""Where a read or a subscription starts that was given no checkpoint: a node is asked, partition by partition."""
+"""Seeking: asking each partition for the start position of a read or subscription that has no checkpoint."""
 
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,16 +1,16 @@
-"""All feeds of a core: which replica serves each, and what happens when it no longer does.
+"""The feeds of a core: choosing a replica for each, and failover.
 
-A feed goes to any replica of its partition that is connected, at random, so that readers scale with replicas; or to the
-leader, where it is wanted from there, and to another only until the leader can be had. It begins
-anew after what it has handed on, elsewhere if it can: when a connection drops, a node gives up, a replica falls silent,
-what came does not join. It goes on trying for as long as the subscription lives, and complains in the log; only an
-answer that no other node would change ends a subscription, or that all replicas are at their limit of feeds.
+A feed uses a random connected replica of its partition, so that reads scale with replicas. A feed that prefers the
+leader uses another replica only until the leader is available. A feed resubscribes after its last delivered position,
+at another replica if possible, when the connection drops, the node ends the feed or becomes unresponsive, or a range is
+not contiguous. It retries and logs warnings for as long as the subscription lives. A subscription fails only on an
+error that every node would return, or if all replicas are at their limit of feeds.
 
-The first subscriptions of a store have feeds of their own, which the nodes filter. Further ones share a feed for each
+The first subscriptions of a store have dedicated feeds, which the nodes filter. Further ones share a feed for each
 partition, see `rewind.core.fanout`.
 
-A replica may also be alive, talk, and be behind for good. So a feed that was told of nothing new for a while asks the
-partition's leader for the newest position, and turns away from a replica that does not get there.
+A replica can also be responsive and yet lag forever. So a feed that has been idle for a while asks the partition's
+leader for the newest position, and leaves a replica that does not reach it.
 """
 
 import logging
@@ -31,12 +31,12 @@ from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
-LOOK_US = 500_000  # how often all feeds are looked at
-SILENT_US = 3_000_000  # three signs of life that did not come
-BEHIND_US = 1_000_000  # a replica may learn a moment later what another has handed on
-DOUBT_US = 10_000_000  # a feed that was told of nothing new for so long asks whether there is
+LOOK_US = 500_000  # how often all feeds are checked
+SILENT_US = 3_000_000  # three missed heartbeats
+BEHIND_US = 1_000_000  # a replica can briefly lag behind what another has delivered
+DOUBT_US = 10_000_000  # a feed that is idle this long checks the leader's position
 INQUIRY_TIMEOUT_US = 5_000_000
-ARRIVAL_US = 2_000_000  # what the leader knows of must have come by then
+ARRIVAL_US = 2_000_000  # the leader's position must be reached within this time
 DEDICATED_FEEDS_MAX = (
     128  # half of what a node of 0.2.0 serves on a connection: the rest is for shared feeds and groups
 )
@@ -75,7 +75,7 @@ class Feeds:
         self._subscriptions: Counter[int] = Counter()  # by context
         self._quiet_until_us: dict[str, int] = {}  # by kind of log line: many feeds fail together, and one line will do
 
-    # ── what is wanted ──────────────────────────────────────────────────────────────────────────────────────────────
+    # ── calls ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def may_exceed_limit(self, subscriptions: int) -> bool:
         """Return whether so many subscriptions could cover more partitions than `add` allows. Any thread may ask."""
@@ -131,11 +131,11 @@ class Feeds:
         self._idle = [feed for feed in self._idle if feed.tail is not tail]
 
     def consumed(self, batch: Batch, _: int) -> None:
-        """Take in that a range was consumed."""
+        """Free the window of a consumed range."""
         batch.feed.consumed(batch)
 
     def end_all(self, error: Callable[[str], RewindError]) -> None:
-        """End all subscriptions with an error, made from what they are."""
+        """Fail all subscriptions. `error` makes the exception from a description."""
         for tail in list(self.tails):
             if not isinstance(tail.consumer, SharedFeed):
                 self.fail(tail, error("subscription"))
@@ -155,7 +155,7 @@ class Feeds:
         self._batches.append(batch)
 
     def take_work(self, work: Work) -> None:
-        """Move what is to be handed on into `work`."""
+        """Move the batches and the ended subscriptions into `work`."""
         if self._batches or self._ended:
             work.batches, self._batches = self._batches, []
             work.ended, self._ended = self._ended, []
@@ -163,7 +163,7 @@ class Feeds:
     # ── finding a replica ───────────────────────────────────────────────────────────────────────────────────────────
 
     def dispatch(self, now_us: int) -> None:
-        """Turn to replicas with the feeds that have none."""
+        """Assign a replica to each feed that has none."""
         self.replicaless = False
         if self._fanout.due:
             self._fanout.dispatch(now_us)
@@ -212,11 +212,11 @@ class Feeds:
         return None if leader is None or leader.node_id == feed.avoid else leader
 
     def next_try_us(self, now_us: int) -> int | None:
-        """Return when a feed that was put off is due."""
+        """Return when the next delayed retry of a feed is due."""
         return min((feed.not_before_us for feed in self._idle if feed.not_before_us > now_us), default=None)
 
     def lost(self, connection: Connection) -> None:
-        """Take back the feeds of a connection that was lost."""
+        """Requeue the feeds of a lost connection."""
         for feed in [feed for feed in self._served.values() if feed.connection is connection]:
             self._fails(feed, f"lost the connection to node {connection.name}", feed.heard_us)
             self._leave(feed)
@@ -227,11 +227,11 @@ class Feeds:
             del self._served[feed.connection.address, feed.number]
             feed.leave()
 
-    def _begin_anew(self, feed: PartitionFeed, why: str, now_us: int, level: int = logging.INFO) -> None:
+    def _resubscribe(self, feed: PartitionFeed, why: str, now_us: int, level: int = logging.INFO) -> None:
         assert feed.connection is not None
         failure = f"node {feed.connection.name}: {why}"
         if feed.failing_us and level == logging.INFO:
-            level = logging.DEBUG  # once is news; what follows may come four times a second
+            level = logging.DEBUG  # only the first failure matters; retries can come four times a second
         if level > logging.DEBUG and not self._may_log(f"moved {level}", now_us, LOOK_US):
             level = logging.DEBUG
         logger.log(level, "%s: %s; going on after position %d elsewhere", feed.what, failure, feed.through)
@@ -258,12 +258,12 @@ class Feeds:
             feed.failing_us = now_us
             feed.warn_us = now_us + PATIENCE_US
 
-    # ── what nodes say ──────────────────────────────────────────────────────────────────────────────────────────────
+    # ── messages from nodes ─────────────────────────────────────────────────────────────────────────────────────────
 
     def told(
         self, connection: Connection, message: EventsAre | SubscriptionEnded, frames: Sequence[Frame], now_us: int
     ) -> None:
-        """Take in a message of a subscription; one of a subscription that was left is passed over."""
+        """Handle a message for a feed. One for a feed that has left the node is ignored."""
         feed = self._served.get((connection.address, message.subscription))
         if feed is None or feed.connection is not connection:
             return
@@ -280,7 +280,7 @@ class Feeds:
                 feed.tail, Overloaded(f"{feed.what}: no replica has room; node {connection.name}: {why}; {advice}")
             )
         else:
-            self._begin_anew(feed, why, now_us)
+            self._resubscribe(feed, why, now_us)
 
     def _is_refused_by_all(self, feed: PartitionFeed, connection: Connection, now_us: int) -> bool:
         """Record a refusal for a node's limits, and return whether to give up.
@@ -295,7 +295,7 @@ class Feeds:
         try:
             batch = feed.accept(message, frames, now_us)
         except ClusterError as error:
-            self._begin_anew(feed, str(error), now_us, logging.WARNING)
+            self._resubscribe(feed, str(error), now_us, logging.WARNING)
             return
         if batch is not None:
             if isinstance(feed.tail.consumer, SharedFeed):
@@ -306,18 +306,18 @@ class Feeds:
         elif not feed.behind_us:
             feed.behind_us = now_us
         elif now_us - feed.behind_us >= BEHIND_US:
-            self._begin_anew(feed, f"it is at position {message.position} and behind", now_us)
+            self._resubscribe(feed, f"it is at position {message.position} and behind", now_us)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def look(self, now_us: int) -> None:
-        """Look for replicas that are silent or behind, and for feeds to complain of."""
+        """Check for unresponsive or lagging replicas, and log persistent failures."""
         if now_us < self._look_us:
             return
         self._look_us = now_us + LOOK_US
         for feed in list(self._served.values()):
             self._look_at(feed, now_us)
-        self._complain([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
+        self._log_failures([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
         self._fanout.look(now_us)
 
     def _look_at(self, feed: PartitionFeed, now_us: int) -> None:
@@ -325,19 +325,19 @@ class Feeds:
         assert feed.connection is not None
         flowed_us = feed.connection.flowed_us  # a large range may have been on its way then
         if now_us - max(feed.heard_us, flowed_us) >= SILENT_US:
-            self._begin_anew(feed, f"it said nothing for {(now_us - feed.heard_us) / 1e6:.1f} s", now_us)
+            self._resubscribe(feed, f"it said nothing for {(now_us - feed.heard_us) / 1e6:.1f} s", now_us)
         elif feed.expected is not None and feed.through >= feed.expected[0]:
             feed.expected = None
         elif feed.expected is not None and now_us - max(feed.expected[1], flowed_us) >= ARRIVAL_US and feed.is_starved:
             why = f"position {feed.expected[0]} is known to the leader and does not come"
-            self._begin_anew(feed, why, now_us, logging.WARNING)
+            self._resubscribe(feed, why, now_us, logging.WARNING)
         elif now_us - max(feed.moved_us, feed.asked_us) >= DOUBT_US and feed.is_starved and feed.inquiry is None:
             self._inquire(feed, now_us)
         elif feed.has_room and self._wanted_leader(feed) not in (None, feed.connection):
             self._leave(feed)
             self._idle.append(feed)
 
-    def _complain(self, failing: list[PartitionFeed], now_us: int) -> None:
+    def _log_failures(self, failing: list[PartitionFeed], now_us: int) -> None:
         """Log one line for all feeds that have failed for too long, and one when they are served again."""
         overdue = []
         for feed in failing:
@@ -367,7 +367,7 @@ class Feeds:
         self._ask(inquiry, now_us)
 
     def answered(self, request: Request) -> bool:
-        """Take in the end of a request, and return whether it was one of the feeds'."""
+        """Handle a completed request, and return whether it belonged to a feed."""
         feed = self._inquiries.pop(request, None)
         if feed is None:
             return self._fanout.answered(request)

@@ -1,12 +1,11 @@
-"""Appends: numbered, pipelined, and repeated until their fate is known.
+"""The writer: appends are numbered, pipelined, and retried until their outcome is known.
 
-A writer feeds one partition. It numbers appends under a logged session and sends them in bursts: within a burst, an
-epoch, numbers go out in order to one leader. A refusal for routing or load, a lost connection or a new leader ends
-the burst; everything unsettled then goes out again, in order, in the next epoch.
+A writer serves one partition. It gives appends sequence numbers in a session that the Raft log records. Within a send
+epoch (a burst), they go in order to one leader. A refusal for routing or load, a lost connection or a new leader ends
+the epoch. All unsettled appends are then resent, in order, in the next one.
 
-The rule it keeps: a definite failure is told only when every copy of an append is known to have been refused. `open`
-holds the epochs of the copies that may have been taken. An answer for good is true whatever its epoch; a refusal
-settles its own copy and no other.
+Invariant: an append fails definitely only if every attempt (copy) of it is known to have been refused. `open` holds the
+epochs of the attempts in doubt. A final answer is valid whatever its epoch. A refusal resolves only its own attempt.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
 """
@@ -34,8 +33,8 @@ if TYPE_CHECKING:
     from rewind.core.retrying import Backoff
 
 BATCHES_IN_FLIGHT_MAX = 2  # the node works on one while the other waits; what comes meanwhile makes the next one larger
-GATHER_US = 2000  # about as long as a node's turn takes under load
-BEHIND_US = 10_000  # longer than a batch takes within a rack; over longer ways two are to be under way
+GATHER_US = 2000  # linger time: about one iteration of a node's loop under load
+BEHIND_US = 10_000  # longer than a batch takes within a rack; on slower links two should be in flight
 SMALL_BYTES = 24 * 1024  # below it a batch costs the nodes more than its events do
 BATCH_BYTES_TARGET = 1024 * 1024  # a batch past this is closed: a node works on one while the next is on its way
 
@@ -57,24 +56,24 @@ class Writer:
         self.target: Connection | None = None  # where the current burst goes
         self.target_term = 0  # of the leader that the newest burst went to
         self.resume_us = 0
-        self.backoff: Backoff | None = None  # once it was put off
+        self.backoff: Backoff | None = None  # set at the first retry
         self.origin = origin
         self._epochs = epochs
         self._next_sequence = 1
         self._unsent: deque[Append] = deque()  # numbered and not sent in this epoch
         self._last_count = 1  # of the newest batch's appends
-        self._gathered_us = 0  # when what waits has gathered for long enough; 0 while nothing is held back
-        self._behind_us = 0  # the same, behind a batch that is under way
+        self._linger_until_us = 0  # when lingering ends; 0 while nothing lingers
+        self._behind_us = 0  # the same, behind a batch in flight
         self._in_flight: deque[int] = deque()  # the last number of each batch of this epoch that may be unanswered
         self.refusal: tuple[int, str] | None = None  # code and text of the last, till one is taken or none waits
         self.session_lost = False  # the node has forgotten it; its last answers are awaited
         self._orphans: list[Append] = []  # refused by a lost session, in order
-        self.doubts = InDoubtAppends()  # its questions are among the unsettled
+        self.doubts = InDoubtAppends()  # its probes are in `unsettled`
 
     @property
     def busy(self) -> bool:
         """Whether an append waits here for anything."""
-        return bool(self.waiting or self._orphans) or not all(map(_is_question, self.unsettled.values()))
+        return bool(self.waiting or self._orphans) or not all(map(_is_probe, self.unsettled.values()))
 
     @property
     def has_work(self) -> bool:
@@ -82,7 +81,7 @@ class Writer:
         return bool(self._unsent or self.waiting or (self.unsettled and self.target is None) or self._orphans)
 
     def session_opened(self, completed: list[Call]) -> None:
-        """Take in how the request for a session ended."""
+        """Handle the result of the request for a session."""
         assert self.opening is not None
         request, self.opening = self.opening, None
         if request.error is None:
@@ -97,7 +96,7 @@ class Writer:
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def aim(self, target: Connection, term: int) -> None:
-        """Begin a new burst at `target`."""
+        """Start a new send epoch at `target`."""
         self.target = target
         self.target_term = term
         self.epoch = next(self._epochs)
@@ -105,13 +104,13 @@ class Writer:
         self._in_flight.clear()
 
     def end_burst(self) -> None:
-        """End the burst: what has no answer by now is sent again in the next."""
+        """End the send epoch. Unanswered appends are resent in the next one."""
         self._unsent.clear()
         if not self.session_lost:
             self.target = None
 
     def lose_target(self) -> None:
-        """End the burst because its connection broke: the answers still owed there will never come."""
+        """End the send epoch because its connection broke, so that pending answers will never arrive."""
         self._unsent.clear()
         self.target = None
         if self.session_lost:
@@ -131,10 +130,10 @@ class Writer:
         return self._last_count - len(self.waiting)
 
     def due_us(self, now_us: int) -> int:
-        """Return when what waits is to be sent: now, or later, so that more of it goes together.
+        """Return when to send the waiting appends: now, or after lingering for a larger batch.
 
         A batch costs a commit on every replica, whatever its size. So the next waits until it is as large as the last
-        one, but not for longer than `GATHER_US` when there is none under way, and `BEHIND_US` when there is.
+        one, but at most `GATHER_US` if no batch is in flight, and `BEHIND_US` if one is.
         """
         in_flight, unsettled = self._in_flight, self.unsettled
         while in_flight and in_flight[0] not in unsettled:
@@ -142,12 +141,12 @@ class Writer:
         if self._unsent or not self.waiting or len(self.waiting) >= self._last_count:
             return now_us
         if in_flight:
-            self._gathered_us = 0
+            self._linger_until_us = 0
             self._behind_us = self._behind_us or now_us + BEHIND_US
             return self._behind_us
         self._behind_us = 0
-        self._gathered_us = self._gathered_us or now_us + GATHER_US
-        return self._gathered_us
+        self._linger_until_us = self._linger_until_us or now_us + GATHER_US
+        return self._linger_until_us
 
     def batches(self, now_us: int, clock: int, completed: list[Call]) -> list[tuple[Frame, ...]]:
         """Return the frames of each batch that is due. `clock`: the newest timestamp that the client has seen.
@@ -171,7 +170,7 @@ class Writer:
                 continue
             self._in_flight.append(taken[-1].sequence)
             self._last_count = len(taken)
-            self._gathered_us = self._behind_us = 0
+            self._linger_until_us = self._behind_us = 0
             deadline_us = self.target.node_time_us(min(map(_DEADLINE_US, taken)))
             context = self.origin.context
             header = AppendBatch(self.partition, context, self.session, self.epoch, low, deadline_us, clock)
@@ -188,10 +187,10 @@ class Writer:
         return [each for each in taken if not each.marks]
 
     def _take_due(self, now_us: int, sequence_end: int) -> list[Append]:
-        """Return one batch's appends in order: what is to be repeated, then what waits, each numbered as it is taken.
+        """Return one batch's appends in order: retries first, then waiting appends, which get their numbers here.
 
-        One that no node may have taken, and whose time is nearly up, is not sent: it ends with why it was refused
-        before, where a copy without an answer would leave its outcome unknown.
+        An append that is close to its deadline and not in doubt is not sent. It then fails with its last refusal,
+        whereas an unanswered attempt would leave its outcome unknown.
         """
         late_us = now_us + ANSWER_US
         unsettled, unsent, waiting = self.unsettled, self._unsent, self.waiting
@@ -217,7 +216,7 @@ class Writer:
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def answered(self, epoch: int, answers: list[Any], completed: list[Call]) -> Rejection | None:
-        """Take in how appends ended. Returns a rejection if the current burst is over. Raises `ProtocolError`."""
+        """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`."""
         unsettled = self.unsettled
         rejection = None
         ended = [] if self.doubts.asked else completed
@@ -244,7 +243,7 @@ class Writer:
         return rejection
 
     def _done(self, answer: list[Any], completed: list[Call]) -> None:
-        """Take in that a run of appends has taken effect."""
+        """Complete a run of appends that has taken effect."""
         sequence, _, versions, position, timestamp, counts, parts = answer[:7]
         self.backoff = self.refusal = None
         results = results_of(versions, position, timestamp, counts, self.partition, self.origin)
@@ -264,38 +263,38 @@ class Writer:
             completed.append(append)
 
     def _refused(self, append: Append, epoch: int, code: int, answer: list[Any]) -> Rejection | None:
-        """Settle one refused copy; return a rejection where the append is to be sent again."""
+        """Resolve one refused attempt, and return a rejection if the append must be resent."""
         if code in CONFLICTS:
             logged = answer[5]
             self._close_copy(append, epoch)
-            # Refused under its number, no other copy can be taken. Else that is known only of this one.
+            # A logged refusal rules out every attempt with this sequence number; an unlogged one only this attempt.
             if logged or not append.open:
                 append.error = conflict(answer)
             return None
         if code in FINAL:
             self._close_copy(append, epoch)
-            return self._refused_for_good(append, code, str(answer[2]))
+            return self._refused_permanently(append, code, str(answer[2]))
         if code == Code.NOT_LEADER:
             self._close_copy(append, epoch)
             leader = str(answer[2])
-            # Why a leader has refused it still holds: none has taken it since.
+            # Keep an earlier leader's reason: it still applies, because none has accepted the append since.
             if append.refusal is None or append.refusal[0] == code:
                 append.refusal = code, elsewhere(self.partition, leader)
             return Rejection(code, leader, int(answer[3]))
         refusal = (code, str(answer[2]) if len(answer) > 2 else "")  # noqa: PLR2004 - the text
         if code not in (Code.EPOCH, Code.DEADLINE_PAST):
             self.refusal = refusal
-        # These two say that one before it was refused, or that it came too late: what refused the last holds still.
+        # Those two codes only mean that an earlier append was refused or this one was late: keep the last reason.
         append.refusal = self.refusal or append.refusal or refusal
         if code == Code.OPEN or code not in KNOWN_CODES:
-            return Rejection(code)  # the copy stays open: it may have been taken
+            return Rejection(code)  # the attempt stays in doubt
         self._close_copy(append, epoch)
         if code in SESSION_LOST and epoch == self.epoch:
             self._orphan(append)
         return Rejection(code)
 
-    def _refused_for_good(self, append: Append, code: int, text: str) -> Rejection | None:
-        """End an append, unless it is denied and in doubt: the right may come back, and with it the answer."""
+    def _refused_permanently(self, append: Append, code: int, text: str) -> Rejection | None:
+        """Fail an append, unless it is denied while in doubt: the permission may return, and with it the answer."""
         if code == Code.ACCESS_DENIED and self._is_in_doubt(append):
             self.refusal = code, text
             return Rejection(code)
@@ -307,7 +306,7 @@ class Writer:
 
     def _is_in_doubt(self, append: Append) -> bool:
         """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
-        return bool(append.open or append.repeats or _is_question(append) or self.doubts.concern(append))
+        return bool(append.open or append.repeats or _is_probe(append) or self.doubts.concern(append))
 
     @staticmethod
     def _close_copy(append: Append, epoch: int) -> None:
@@ -316,9 +315,9 @@ class Writer:
     # ── a lost session ──────────────────────────────────────────────────────────────────────────────────────────────
 
     def _orphan(self, append: Append) -> None:
-        """Take an append out of a session that the node does not know: what it remembered of copies is gone with it."""
+        """Remove an append from a session that the node has lost, together with its deduplication state."""
         self.session_lost = True
-        if _is_question(append):
+        if _is_probe(append):
             return  # it goes with the session, see `settle_lost_session`
         if append.open:
             append.error = outcome_unknown(append, "the node has forgotten the session that numbered it")
@@ -336,7 +335,7 @@ class Writer:
             append.error = outcome_unknown(append, "the node has forgotten the session of the attempt before")
             self.waiting.remove(append)
         completed.extend(in_vain)
-        self._drop_questions()
+        self._drop_probes()
         for append in [append for append in self.unsettled.values() if append.error is not None or not append.open]:
             del self.unsettled[append.sequence]
             (self._orphans if append.error is None else completed).append(append)
@@ -350,11 +349,11 @@ class Writer:
         self._unsent.clear()
         return True
 
-    def _drop_questions(self) -> None:
-        self.unsettled = {number: each for number, each in self.unsettled.items() if not _is_question(each)}
+    def _drop_probes(self) -> None:
+        self.unsettled = {number: each for number, each in self.unsettled.items() if not _is_probe(each)}
         self.doubts.asked.clear()
 
-    # ── the end of time ─────────────────────────────────────────────────────────────────────────────────────────────
+    # ── deadlines ───────────────────────────────────────────────────────────────────────────────────────────────────
 
     def expire(self, now_us: int, completed: list[Call], why: str) -> int | None:
         """End the appends whose deadline has passed and return the earliest deadline left."""
@@ -364,7 +363,7 @@ class Writer:
             self.doubts.renew(self.waiting)
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             if append.deadline_us <= now_us:
-                # Where its connection broke in this very turn, that is told already, and once is enough.
+                # If its connection broke in this same iteration, it already has its error.
                 append.error = append.error or self.failure(append, why, is_asked=not self.session_lost)
                 past.append(append)
             elif earliest is None or append.deadline_us < earliest:
@@ -373,12 +372,12 @@ class Writer:
             self._forget(past, now_us)
             completed.extend(self.doubts.learn(past))
             if not self.busy:
-                self.refusal = None  # of nobody who waits: who comes later may fail for another reason
+                self.refusal = None  # later appends may fail for another reason
         return earliest
 
     def abandon(self, completed: list[Call], why: str) -> None:
-        """End all appends now, telling what is known of them."""
-        self._drop_questions()
+        """Fail all appends now with what is known of their outcome."""
+        self._drop_probes()
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             append.error = append.error or self.failure(append, why)
             completed.append(append)
@@ -387,7 +386,7 @@ class Writer:
         self._orphans.clear()
 
     def deny(self, completed: list[Call], error: type[RewindError], why: str) -> None:
-        """End the appends that no node can have taken. The others wait for their deadlines, or a way in."""
+        """Fail the appends that are not in doubt. The others wait until their deadlines or until access returns."""
         held = (*self.unsettled.values(), *self.waiting, *self._orphans)
         unsent = [each for each in held if not self._is_in_doubt(each)]
         for append in unsent:
@@ -396,26 +395,26 @@ class Writer:
         completed.extend(unsent)
 
     def _forget(self, past: list[Append], now_us: int) -> None:
-        """Let go of appends whose time is up, and ask about those that nodes would not know again."""
+        """Remove expired appends, and probe the outcome of those that nodes could not deduplicate."""
         gone = set(map(id, past))
         self.waiting = deque(append for append in self.waiting if id(append) not in gone)
         self._orphans = [append for append in self._orphans if id(append) not in gone]
-        questions = []
+        probes = []
         for append in past:
-            question = None if self.session_lost else self.doubts.ask(append, now_us)
-            if question is not None:
-                self.unsettled[append.sequence] = question  # in its place: they are in order
-                questions.append(question)
+            probe = None if self.session_lost else self.doubts.ask(append, now_us)
+            if probe is not None:
+                self.unsettled[append.sequence] = probe  # in its place: they are in order
+                probes.append(probe)
             elif self.unsettled.get(append.sequence) is append:
                 del self.unsettled[append.sequence]
-        if questions:
-            numbers = {question.sequence for question in questions}
+        if probes:
+            numbers = {probe.sequence for probe in probes}
             self._in_flight = deque(last for last in self._in_flight if last not in numbers)
             left = [append for append in self._unsent if self.unsettled.get(append.sequence) is append]
-            self._unsent = deque(sorted((*left, *questions), key=_SEQUENCE))
+            self._unsent = deque(sorted((*left, *probes), key=_SEQUENCE))
 
     def failure(self, append: Append, why: str, *, is_asked: bool = False) -> RewindError:
-        """Return how an append fails whose time is up. `is_asked`: whether its outcome, if unknown, is asked for."""
+        """Return the error of an expired append. `is_asked`: an unknown outcome will be probed."""
         if self._is_in_doubt(append):
             if self.refusal and self.refusal[0] == Code.ACCESS_DENIED:
                 why = self.refusal[1]
@@ -427,5 +426,5 @@ class Writer:
         return (failed.code, failed.text) if failed is not None else (None, "")
 
 
-def _is_question(append: Append) -> bool:
+def _is_probe(append: Append) -> bool:
     return type(append) is OutcomeProbe

@@ -1,7 +1,7 @@
-"""All appends of a core: a writer for each context and partition, and which of them have something to do.
+"""The writers of a core, one for each context and partition, and their scheduling.
 
-A writer that has work is aimed at its partition's leader, once that is within reach and has given it a session. What it
-sent is right as long as it stands: what would make it wrong, a lost connection or another leader, ends the burst.
+A writer with work sends to its partition's leader, once that is reachable and has opened a session. There is no
+retransmission timer: only a refusal, a lost connection or a new leader ends the send epoch.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +22,7 @@ from rewind_cluster.clock import HybridClock
 
 SESSION_TIMEOUT_US = 10_000_000  # of opening a session; the appends that wait for it have deadlines of their own
 
-APPENDS_MIN = 64  # under way: with fewer there is little to gather, and each wait is felt
+APPENDS_MIN = 64  # in flight: with fewer there is little to coalesce, and every delay is noticeable
 WRITERS_MIN = 3  # with fewer, batches stay large by themselves
 PATIENCE_US = 80  # for each append of a round: twice what it takes where all share two cores
 PATIENCE_US_MAX = 50_000
@@ -32,10 +32,10 @@ _TIMEOUT_US = attrgetter("timeout_us")
 
 
 class Writers:
-    """The writers of a core. `completed`, where it is passed, takes the appends that end.
+    """The writers of a core. Methods that take `completed` add the completed appends to it.
 
-    `ask` begins a request. `learn_leader` is told of a partition's leader, and by whom. `want_map` is called where a
-    node that leads no longer knows no better one.
+    `ask` submits a request. `learn_leader` is called with a partition's leader and the node that reported it.
+    `want_map` is called when a former leader does not know the new one.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Writers:
     ) -> None:
         self.by_place: dict[tuple[int, int], Writer] = {}  # by context and partition
         self.dirty: dict[Writer, None] = {}  # to be fed before the core's next `take` returns
-        self.stirred = False  # more has happened than that appends were sent and answered
+        self.stirred = False  # dirty flag: something other than plain sends and answers has happened
         self.leaderless = False  # one of them waits for a leader that is not known or not connected
         self._connections = connections
         self._routing = routing
@@ -61,8 +61,8 @@ class Writers:
         self._want_map = want_map
         self._by_session: dict[tuple[int, int], Writer] = {}  # by partition and session
         self._opening: dict[Request, Writer] = {}
-        self.stalled: dict[Writer, None] = {}  # with work, and no leader, session or patience yet
-        self._gathering: dict[Writer, int] = {}  # what waits to become larger batches, and until when
+        self.stalled: dict[Writer, None] = {}  # have work, but lack a leader or a session, or are backing off
+        self._lingering: dict[Writer, int] = {}  # lingering for larger batches, and until when
         self._rounds = BatchCoalescer()
         self._epochs = count(1)  # of all writers together: a node compares those of one partition
 
@@ -70,7 +70,7 @@ class Writers:
         return iter(self.by_place.values())
 
     def begin(self, append: Append) -> Writer:
-        """Return a new writer for an append and those that follow it to the same place."""
+        """Return a new writer for the context and partition of an append."""
         writer = self.by_place[append.origin.context, append.partition] = Writer(
             append.partition, append.origin, self._epochs
         )
@@ -78,17 +78,17 @@ class Writers:
 
     @property
     def busy(self) -> bool:
-        """Whether an append is under way."""
+        """Whether an append is pending."""
         return any(writer.busy for writer in self)
 
     def missing(self) -> dict[tuple[int, int], int]:
-        """Return how many appends each writer that gathers waits for, by context and partition. In rounds none does."""
-        if self._rounds.due_us or not self._gathering:
+        """Return how many appends each lingering writer waits for, by context and partition; none while coalescing."""
+        if self._rounds.due_us or not self._lingering:
             return {}
-        return {(writer.origin.context, writer.partition): writer.missing for writer in self._gathering}
+        return {(writer.origin.context, writer.partition): writer.missing for writer in self._lingering}
 
     def abandon(self, completed: list[Call], why: str) -> None:
-        """End all appends now, telling what is known of them."""
+        """Fail all appends now with what is known of their outcome."""
         for writer in self:
             writer.abandon(completed, why)
 
@@ -97,14 +97,14 @@ class Writers:
     def send(self, under_way: int, completed: list[Call], now_us: int) -> None:
         """Send what is due. `under_way`: how many calls the core has, those `completed` included."""
         if self._rounds.look(now_us, under_way, len(self.by_place), some_ended=bool(completed)):
-            self.dirty.update(dict.fromkeys(self._gathering))
+            self.dirty.update(dict.fromkeys(self._lingering))
         while self.dirty:
             self._feed(self.dirty.popitem()[0], completed, now_us)
 
     def _feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
         self.stalled.pop(writer, None)
-        self.stirred |= self._gathering.pop(writer, None) is not None
+        self.stirred |= self._lingering.pop(writer, None) is not None
         if writer.session_lost:
             old = writer.session
             if not writer.settle_lost_session(completed):
@@ -118,7 +118,7 @@ class Writers:
         if in_round:
             due_us = self._rounds.join(now_us)
         if due_us > now_us:
-            self._gathering[writer] = due_us
+            self._lingering[writer] = due_us
             self.stirred = True
             return
         for frames in writer.batches(now_us, self._clock.latest, completed):
@@ -127,7 +127,7 @@ class Writers:
                 self._rounds.sent(writer, waiting)
 
     def _begin_burst(self, writer: Writer, now_us: int) -> Connection | None:
-        """Aim a writer that has work at its partition's leader and return that, or None while it cannot be."""
+        """Start a send epoch for a writer with work. Return the leader's connection, or None if it must wait."""
         if not writer.has_work:
             return None
         leader = self._routing.leader(writer.partition)
@@ -149,7 +149,7 @@ class Writers:
         return writer.session is not None
 
     def session_opened(self, request: Request, completed: list[Call]) -> bool:
-        """Take in the end of a request, and return whether it was one for a writer's session."""
+        """Handle a completed request, and return whether it was for a writer's session."""
         writer = self._opening.pop(request, None)
         if writer is None:
             return False
@@ -162,7 +162,7 @@ class Writers:
     # ── answers ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def answered(self, message: AppendsDone, completed: list[Call], now_us: int) -> None:
-        """Take in how appends ended. Raises `ProtocolError`."""
+        """Handle the answers to appends. Raises `ProtocolError`."""
         self._clock.observe(message.clock)
         writer = self._by_session.get((message.partition, message.session))
         if writer is None:
@@ -175,7 +175,7 @@ class Writers:
             self.dirty[writer] = None
 
     def _rejected(self, writer: Writer, rejection: Rejection, now_us: int) -> None:
-        """Go on to a better leader at once, else after a while. Terms only rise, so this cannot go round in circles."""
+        """Retry at once at a newer leader, otherwise after a backoff. Terms only increase, so this cannot loop."""
         assert writer.target is not None
         self.stirred = True
         refuser = writer.target.node_id
@@ -193,7 +193,7 @@ class Writers:
     # ── changes ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def leader_changed(self, partition: int) -> None:
-        """Turn to a partition's new leader, without waiting for what the old one has not answered."""
+        """Switch to a partition's new leader, without waiting for the old one's pending answers."""
         leader = self._routing.leader(partition).node_id
         for writer in self:
             if writer.partition == partition:
@@ -203,7 +203,7 @@ class Writers:
                 self.dirty[writer] = None
 
     def lost(self, connection: Connection) -> None:
-        """Take back what was sent on a connection that was lost."""
+        """Requeue the appends in flight on a lost connection."""
         for writer in self:
             if writer.target is connection:
                 writer.lose_target()
@@ -211,19 +211,19 @@ class Writers:
                 self.dirty[writer] = None
 
     def wake_stalled(self) -> None:
-        """Let those that could not send look again."""
+        """Schedule the stalled writers."""
         self.dirty.update(self.stalled)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def look(self, now_us: int) -> None:
-        """Let those look again that could not send, or have gathered for long enough."""
+        """Schedule the writers that are stalled or have lingered long enough."""
         self.wake_stalled()
-        self.dirty.update(dict.fromkeys(writer for writer, due_us in self._gathering.items() if due_us <= now_us))
+        self.dirty.update(dict.fromkeys(writer for writer, due_us in self._lingering.items() if due_us <= now_us))
 
     def next_looks_us(self, now_us: int) -> Iterator[int]:
         """Yield when `look` is due."""
-        yield from self._gathering.values()
+        yield from self._lingering.values()
         yield from (writer.resume_us for writer in self.stalled if writer.resume_us > now_us)
 
     def expire(self, now_us: int, completed: list[Call], why: str) -> list[int | None]:
@@ -236,14 +236,14 @@ class Writers:
 
 
 class BatchCoalescer:
-    """Lets small batches to many partitions leave together, once those before them have been answered.
+    """Batch coalescing: small batches to many partitions are sent together, once the previous ones are answered.
 
-    A batch costs an entry on every replica, whatever it holds. A program with a few hundred appends under way begins
-    one for each that is answered, and these are for any partition. Sent at once, the answer to one batch would become
-    many smaller ones. So they leave in rounds, and share their commits as well. A round is put off for no longer than
-    `PATIENCE_US_MAX`, so a partition that is slow or gone stops no other.
+    A batch costs a log entry on every replica, whatever its size. A program with a few hundred appends in flight starts
+    a new one, to any partition, for each that is answered. If these were sent at once, every answered batch would split
+    into many smaller ones. So they are sent in rounds, and share their commits as well. A round is delayed by at most
+    `PATIENCE_US_MAX`, so a slow or unavailable partition blocks no other.
 
-    `due_us`: when small batches leave, 0 while each writer decides for itself.
+    `due_us`: when small batches are sent, or 0 while each writer decides for itself.
     """
 
     def __init__(self) -> None:
@@ -253,9 +253,9 @@ class BatchCoalescer:
         self._latest_us = 0  # of the next round, once something waits for it
 
     def look(self, now_us: int, appends: int, writers: int, *, some_ended: bool) -> bool:
-        """Set `due_us`, and return whether it has come, or come closer, for those who wait.
+        """Set `due_us`, and return whether it has arrived or moved earlier for the waiting writers.
 
-        `some_ended`: their callers are yet to be told, and may begin others in their place.
+        `some_ended`: calls have completed, and their callers may submit new ones once they are notified.
         """
         have_waited = self._latest_us != 0
         if appends < APPENDS_MIN or writers < WRITERS_MIN:
@@ -271,16 +271,16 @@ class BatchCoalescer:
         return have_waited
 
     def takes(self, writer: Writer) -> bool:
-        """Return whether what waits at a writer is to leave with a round."""
+        """Return whether a writer's waiting appends must be sent with a round."""
         return self.due_us != 0 and writer.has_little and min(map(_TIMEOUT_US, writer.waiting)) >= TIMEOUT_US_MIN
 
     def sent(self, writer: Writer, appends: int) -> None:
-        """Take in that a writer has sent so many appends in this round."""
+        """Record that a writer has sent so many appends in this round."""
         self._appends = appends + (self._appends if self.awaited else 0)
         self.awaited.add(writer)
 
     def join(self, now_us: int) -> int:
-        """Return when a small batch leaves that is ready now."""
+        """Return when to send a small batch that is ready now."""
         if self.due_us > now_us:
             self._latest_us = self.due_us
         return self.due_us

@@ -1,16 +1,16 @@
-"""One partition in a member's hands: which of its events may be handed out now, and what became of those that were.
+"""A member's claim on one partition: which events can be delivered now, and the outcome of those that were.
 
-Events of one stream are handed out one after the other, each when the one before is settled; the streams do not wait
-for each other. An event that was given back waits, and only its stream waits with it, see `rewind.core.groups.window`.
-After `max_attempts` it is parked and its stream goes on.
+The events of a stream are delivered one at a time, each after the previous one is settled. Streams are independent. A
+nacked event waits for its retry, and blocks only its own stream, see `rewind.core.groups.window`. After `max_attempts`
+it is parked (dead-lettered) and its stream continues.
 
-An event may kill its consumer. The cluster counts that against the lowest position that is neither settled nor waiting,
-so that must be the guilty one: before an event is handed out again the cluster is told so and has confirmed it; and
-nothing else is handed out between the end of such an event and the confirmation of that end. A *suspect*, which may
-have ended an earlier owner, is isolated: for a moment the member hands out nothing else. For a moment after a claim
-with suspects, all its events go one by one, too: any of them may be the one that killed the last owner.
+A poison event can crash its consumer. The cluster blames the lowest position that is neither settled nor waiting, so
+that must be the right one. Therefore a redelivery waits until the cluster has confirmed its announcement, and after the
+event's outcome nothing else is delivered until that is confirmed too. A *suspect*, which may have crashed an earlier
+owner, is isolated: the member briefly delivers nothing else. Just after a claim with suspects, all its events are
+delivered one at a time, because any of them may have crashed the last owner.
 
-What is settled under an old claim counts for nothing, whatever the clocks say.
+Settlements under an old claim are fenced off, whatever the clocks say.
 """
 
 from collections import deque
@@ -30,7 +30,7 @@ from rewind_cluster.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX,
 
 LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner that heard nothing for longer may have been replaced
 CAREFUL_US = 1_000_000  # some hundred events one by one: more than an owner settles between two reports
-UNPARKED_RETRY_US = 30_000_000  # an event that finds no room among the parked is parked again so much later
+UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
 SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
 SLOW_EVENTS = 100  # at a higher rate other streams soon have their turn, and reading events twice would only cost
 
@@ -44,7 +44,7 @@ class HeldEvent(OpenEvent):
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """What a member is told when its claim is granted."""
+    """The state that a member receives with a granted claim."""
 
     epoch: int
     checkpoint: int
@@ -81,10 +81,10 @@ class PartitionClaim:
         self.replaying: set[int] = set()  # begun, and not confirmed to be settled
         self.reading: set[str] = set()  # streams of which evicted events are being read
         self.wants_reads = False  # more of them may have to be read
-        self.stop_by_us: int | None = None  # nothing is handed out any more; it is given up then at the latest
+        self.stop_by_us: int | None = None  # set when delivery stops: the latest time to release it
         self.releasing = False
         self.lost = False
-        self.in_doubt = False  # a report got no answer, and what it told may have been taken
+        self.in_doubt = False  # a report got no answer, and may have been applied
         self.in_hand = 0
         self.looked_for_us = 0  # when the core will look at it
         self.full_since_us = 0  # since when nothing was settled while more could have been begun
@@ -94,9 +94,9 @@ class PartitionClaim:
         self._attempts = dict(granted.attempts)  # of events that are not begun, like the next
         self._due_us = {position: terms.granted_us + delay_us for position, delay_us in granted.delays}
         has_suspects = self._attempts.keys() - self._due_us.keys() or granted.backlogs
-        self._careful_until_us = NEVER_US if has_suspects else 0  # it ends some time after the first event
-        self._returning = 0  # how many events the cluster is being told of that will be handed out again
-        self._unconfirmed: set[int] = set()  # not in hand any more; until that is confirmed nothing is handed out
+        self._careful_until_us = NEVER_US if has_suspects else 0  # set at the first delivery
+        self._returning = 0  # events whose redelivery is being announced to the cluster
+        self._unconfirmed: set[int] = set()  # outcomes that the cluster must confirm before the next delivery
         self._suspects: deque[HeldEvent] = deque()  # that wait to be isolated
         self._isolated: HeldEvent | None = None
         self._isolated_until_us = NEVER_US
@@ -111,10 +111,10 @@ class PartitionClaim:
         self._slow_us = NEVER_US  # when to see whether the full window moves on
         self._settled_since = 0  # events, since that was set
 
-    # ── what comes ──────────────────────────────────────────────────────────────────────────────────────────────────
+    # ── incoming events ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def put(self, batch: Batch) -> None:
-        """Take in the next range."""
+        """Queue the next range."""
         if batch.rows.count:
             self._batches.append(batch)
         elif self._batches:
@@ -125,7 +125,7 @@ class PartitionClaim:
             self._pass_over(batch.through)
 
     def put_replay(self, event: Event, now_us: int) -> None:
-        """Take in a parked event that is to be delivered once more."""
+        """Queue a parked event for replay."""
         self._enter(HeldEvent(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
 
     def put_backlog(self, events: Sequence[Event], wanted: Filter, now_us: int) -> None:
@@ -147,7 +147,7 @@ class PartitionClaim:
         self._begin(held, now_us)
 
     def to_read(self) -> list[HeldEvent | Backlog]:
-        """Return what was evicted and has its turn now: events without their data, and backlogs."""
+        """Return what was evicted and must be read now: events without their data, and backlogs."""
         window = self.window
         due: list[HeldEvent | Backlog] = [held for held in self._loading if held.event.stream not in self.reading]
         due += [each for name, each in window.unread.items() if name not in window.queues and name not in self.reading]
@@ -155,10 +155,10 @@ class PartitionClaim:
             self._evict_waiting()
         return due if window.has_room_to_read else []
 
-    # ── handing out ─────────────────────────────────────────────────────────────────────────────────────────────────
+    # ── delivery ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def take(self, now_us: int, *, in_batch: bool) -> HeldEvent | None:
-        """Return the next event to hand out, or None while there is none. `in_batch`: it would join others."""
+        """Return the next event to deliver, or None. `in_batch`: it would be added to a batch."""
         while not self._is_held_back(now_us) and not (in_batch and self.next_goes_alone):
             if self.is_isolating(now_us):
                 assert self._isolated is not None
@@ -185,7 +185,7 @@ class PartitionClaim:
 
     @property
     def next_goes_alone(self) -> bool:
-        """Whether the next event must be a batch of its own, so that a failure of the batch proves its guilt."""
+        """Whether the next event must be a batch of its own, so that a failure can be attributed to it."""
         if self._ready:
             return self._ready[0].suspect or self._ready[0].replayed
         return bool(self._suspects)
@@ -208,11 +208,11 @@ class PartitionClaim:
         return bool(self._unconfirmed)
 
     def is_ours(self, time_us: int) -> bool:
-        """Return whether surely nobody else had the partition at a time, for all that was heard until now."""
+        """Return whether the lease, as last confirmed, was certainly valid at a time."""
         return time_us - self.confirmed_us < LEASE_TRUST_US
 
     def _begin_next(self, now_us: int) -> bool:
-        """Begin with the next event that came, and return whether there was one."""
+        """Move the next received event into the window, and return whether there was one."""
         if self._current is None:
             if not self._batches:
                 return False
@@ -288,7 +288,7 @@ class PartitionClaim:
 
     @property
     def _has_blocked(self) -> bool:
-        """Whether there may be unsettled events that cannot be handed out, and the cluster can be told so."""
+        """Whether unsettled events may be blocked, and the cluster's feature level can record that."""
         return self.reporting.keeps_waits and bool(self._delayed or self.window.unread)
 
     def _evict_waiting(self) -> bool:
@@ -310,10 +310,10 @@ class PartitionClaim:
                 if held.attempts and held.position not in self.window.open:
                     self._attempts[held.position] = held.attempts
 
-    # ── what the application says ───────────────────────────────────────────────────────────────────────────────────
+    # ── outcomes from the application ───────────────────────────────────────────────────────────────────────────────
 
     def ack(self, held: HeldEvent, now_us: int) -> None:
-        """Take in that an event was dealt with."""
+        """Acknowledge an event."""
         urgent = self._take_back(held, now_us)
         if held.replayed:
             self.reporting.replayed(held.position, now_us)
@@ -323,7 +323,7 @@ class PartitionClaim:
         self._close(held, now_us)
 
     def nack(self, held: HeldEvent, retry_after_us: int, now_us: int) -> None:
-        """Take in that an event is to be handed out again after a while; if it has failed too often, it is parked."""
+        """Schedule an event for redelivery after a delay, or park it if it has failed too often."""
         urgent = self._take_back(held, now_us)
         held.attempts += 1
         held.suspect = False
@@ -336,9 +336,9 @@ class PartitionClaim:
         self.reporting.delayed(held.position, held.due_us, now_us)
 
     def fail(self, held: HeldEvent, why: str, blame: Blame, now_us: int) -> None:
-        """Record that the application ends, perhaps because of this event: the next owner isolates it as a suspect.
+        """Record that the application is failing, perhaps because of this event, so that the next owner isolates it.
 
-        Only certain blame parks it. Of a replay only its end can be told, so it is parked again at its first failure.
+        Only certain blame parks it. A replay's attempts cannot be reported, so it is parked again at its first failure.
         """
         is_last = held.attempts + 1 >= self._max_attempts
         if held.replayed or (is_last and blame is Blame.CERTAIN):
@@ -351,13 +351,13 @@ class PartitionClaim:
         self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=True)
 
     def park(self, held: HeldEvent, reason: str, now_us: int) -> None:
-        """Take in that an event is given up."""
+        """Park (dead-letter) an event."""
         self._take_back(held, now_us)
         held.attempts += 1
         self._give_up(held, reason, now_us)
 
     def _take_back(self, held: HeldEvent, now_us: int) -> bool:
-        """Note that an event is not in hand any more; returns whether the cluster believes that it is."""
+        """Record that the application has returned an event, and return whether the cluster must confirm that."""
         self.in_hand -= 1
         is_watched = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._careful_until_us)
         if is_watched:
@@ -375,7 +375,7 @@ class PartitionClaim:
         heappush(self._delayed, (due_us, held.position, held))
 
     def _close(self, held: HeldEvent, now_us: int) -> None:
-        """Let go of an event that is settled; the next of its stream may be handed out."""
+        """Remove a settled event, so that the next of its stream can be delivered."""
         held.state = EventState.SETTLED
         self.full_since_us = 0
         self._settled_since += 1
@@ -385,10 +385,10 @@ class PartitionClaim:
         elif self.window.unread or self._loading:
             self.wants_reads = True
 
-    # ── what the cluster says ───────────────────────────────────────────────────────────────────────────────────────
+    # ── reports to the cluster ──────────────────────────────────────────────────────────────────────────────────────
 
     def begin_report(self, now_us: int) -> Report:
-        """Return the next report, which is then under way."""
+        """Return the next report, which is then in flight."""
         blocked_below = 0
         if self._has_blocked:
             firsts = (queue[0] for queue in self.window.queues.values())
@@ -408,13 +408,13 @@ class PartitionClaim:
                 self.reporting.delayed(position, due_us, now_us)
 
     def renew(self, asked_us: int) -> None:
-        """Take in that the cluster knew this claim when it got what was sent then."""
+        """Renew the lease from `asked_us`, when a request was sent that the cluster has accepted."""
         self.confirmed_us = max(self.confirmed_us, asked_us)
 
     def confirmed(self, unparked: Sequence[int], replays: Sequence[int], asked_us: int) -> list[HeldEvent]:
-        """Take in that a report was taken, but for what is `unparked`; returns the events for which there is no room.
+        """Handle a confirmed report, and return the `unparked` events, which the cluster had no room to park.
 
-        `replays`: the parked positions whose replay is wanted and not acknowledged. `asked_us`: when it was sent.
+        `replays`: the parked positions whose replay is requested and not acknowledged. `asked_us`: when it was sent.
         """
         report = self.reporting.confirmed()
         self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_told(each)}
@@ -446,7 +446,7 @@ class PartitionClaim:
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def tick(self, now_us: int) -> bool:
-        """Let the events go on whose delay is over. Returns whether there may be something to hand out."""
+        """Resume the events whose delay is over. Returns whether there may be something to deliver."""
         due = self._next_tick_us() <= now_us
         if now_us >= self._careful_until_us:
             self._careful_until_us = 0
@@ -469,7 +469,7 @@ class PartitionClaim:
         return min(delayed_us, self._careful_until_us or NEVER_US, self._isolated_until_us, self._slow_us)
 
     def due_us(self) -> int:
-        """Return when the core must look at it."""
+        """Return when the core must next process this claim."""
         if self.wants_reads:
             return 0
         if self.reporting.under_way is not None:
@@ -479,13 +479,13 @@ class PartitionClaim:
 
     @property
     def release_due_us(self) -> int:
-        """When it is to be given up, if nobody wants it any more."""
+        """When to release the claim, if it is stopped."""
         if self.stop_by_us is None:
             return NEVER_US
         return self.stop_by_us if self.in_hand and not self.releasing else 0
 
     def stop(self, stop_by_us: int, now_us: int) -> None:
-        """Hand out nothing any more. The claim is given up once nothing is in hand, or at `stop_by_us`."""
+        """Stop delivering. The claim is released once the application holds no event, or at `stop_by_us`."""
         self.stop_by_us = stop_by_us
         self._report_delays(now_us)  # by our monotonic clock, whatever has happened to the nodes' clocks meanwhile
 

@@ -1,10 +1,10 @@
-"""Where a group's member hands out events and takes back what became of them: the side of it that applications see.
+"""The application's side of a group member: delivering events and recording their outcomes.
 
-Threads of the application and the one that runs the core meet here, under one lock; on an event loop there is none
-to take. Claims take turns, so that no partition waits for another.
+Application threads and the core's thread share this state under one lock; an event loop needs none. Claims are served
+round-robin, so that no partition starves another.
 
-An exception that ends the member parks an event only if it surely came from that event. A batch fails as a whole, so
-its events become suspects, and the next owner hands each of them out alone.
+An exception that ends the member parks an event only if it certainly came from that event. A batch fails as a whole, so
+its events become suspects, and the next owner delivers each of them alone.
 """
 
 from collections.abc import Callable
@@ -18,17 +18,18 @@ from rewind.core.groups.window import EventState
 from rewind.errors import Closed, RewindError
 from rewind_cluster.group_messages import GROUP_LEASE_US
 
-VERDICT_WAIT_US = GROUP_LEASE_US  # a cluster that is silent for longer may be so because of who waits here
+VERDICT_WAIT_US = GROUP_LEASE_US  # after that, the waiting thread itself may be what blocks the answer
 JOIN_WAIT_US = 750_000  # for the coordinator's first answer; a program must start while the cluster is down, too
 
 
 class Deliveries:
-    """The claims of a member. Whoever reads or changes them holds the `lock`.
+    """The claims of a member, guarded by `lock`.
 
-    `clock` tells the time. `changed` is called, with the lock held, when consumers should look again. `tell` has the
-    core's thread call something with the time. `check` raises where settlements must not come from. `wait_until` is
-    called with the lock held and returns once a condition is true, which may be when `changed` is called, or earlier: a
-    thread of the program must not wait for ever, for it may hold a lock that the core's thread wants in a callback.
+    `clock` returns the time. `changed` is called, with the lock held, to wake consumers. `tell` schedules a callback on
+    the core's thread, which passes it the time. `check` raises if the current thread must not settle events.
+    `wait_until` is called with the lock held. It returns once a condition is true, which can change when `changed` is
+    called, or earlier: an application thread must not wait forever, because it may hold a lock that the core's thread
+    needs in a callback.
     """
 
     def __init__(
@@ -45,14 +46,14 @@ class Deliveries:
         self.ended = False
         self.error: RewindError | None = None
         self.is_registered = False  # the group's coordinator has answered, so the cluster lists this member
-        self.left = False  # everything was told that there was to tell, and the claims were given up, or lost
-        self.holder: object = None  # what tells that nobody holds the member any more
+        self.left = False  # everything is reported, and the claims are released or lost
+        self.holder: object = None  # detects that the application no longer references the member
         self.clock = clock
         self.changed = changed
         self.tell = tell
         self._check = check
         self._wait_until = wait_until
-        self.touched: Callable[[int], None] = lambda _: None  # what is told where the core should look
+        self.touched: Callable[[int], None] = lambda _: None  # runs on the core's thread when a claim is due earlier
         self._turns: dict[PartitionClaim, None] = {}  # those that may have something to hand out
         self._isolating: PartitionClaim | None = None  # the last one that has isolated a suspect
         self._handed_out = 0
@@ -103,21 +104,21 @@ class Deliveries:
             raise self.error or Closed("this member of the group is closed; call store.group to join again")
 
     def ack(self, held: HeldEvent, attempt: int) -> bool:
-        """Settle an event. Returns False if that has no effect: it was settled, or given back, or is not ours."""
+        """Acknowledge an event. Returns False if it was already settled or nacked, or its claim is lost."""
         return self._settle(held, attempt, lambda now_us: held.claim.ack(held, now_us))
 
     def nack(self, held: HeldEvent, attempt: int, retry_after_us: int) -> bool:
-        """Give an event back, to be handed out again later. Returns as `ack` does."""
+        """Schedule an event for redelivery. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.nack(held, retry_after_us, now_us))
 
     def park(self, held: HeldEvent, attempt: int, reason: str) -> bool:
-        """Give an event up. Returns as `ack` does."""
+        """Park (dead-letter) an event. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.park(held, reason, now_us))
 
     def fail(self, error: BaseException | None, kind: type[DeliveryLike], *, guess: bool) -> None:
-        """Count an attempt of the events that an exception came from, which is about to end this member.
+        """Count an attempt for the events that caused an exception which is about to end this member.
 
-        `guess`: where it does not show any, it may have been the first that is in hand of each partition.
+        `guess`: if the traceback shows no event, suspect the first unsettled delivery of each partition.
         """
         if error is None or not is_failure(error):
             return
@@ -130,7 +131,7 @@ class Deliveries:
                 self.suspect(describe(error))
 
     def suspect(self, why: str) -> None:
-        """Count an attempt of the first event that is in hand of each partition, as the cluster does after a death."""
+        """Count an attempt for the first unsettled delivery of each partition, as the cluster does after a crash."""
         with self.lock:
             by_partition = self._in_hand()
             in_hand = list(chain.from_iterable(by_partition))
@@ -169,11 +170,11 @@ class Deliveries:
             return self.is_kept(claim, now_us) is not False
 
     def is_kept(self, claim: PartitionClaim, said_us: int) -> bool | None:
-        """Return whether a settlement of that time holds, or None where another member may have taken over before it.
+        """Return whether a settlement made at `said_us` holds, or None if another member may have taken over by then.
 
-        So it is after a silence: of the network, of the nodes, or of this program, if something has stopped it. What
-        will never be known counts as kept: who undid work that the group holds for done would lose it, and what is not
-        kept is delivered again.
+        That is in doubt after a pause of the network, the nodes or this program. An outcome that will never be known
+        counts as kept: undoing work that the group considers done would lose it, whereas an event whose settlement was
+        not kept is redelivered.
         """
         if claim.is_ours(said_us):
             return True
@@ -181,7 +182,7 @@ class Deliveries:
         return None if may_be_told else claim.in_doubt or claim.reporting.under_way is not None
 
     def _touch(self, claim: PartitionClaim) -> None:
-        """Wake the core where it has to tell something earlier than it thinks."""
+        """Wake the core if the claim is due earlier than scheduled."""
         if claim.due_us() < claim.looked_for_us:
             claim.looked_for_us = claim.due_us()
             self.tell(self.touched)
@@ -189,19 +190,19 @@ class Deliveries:
     # ── for the core ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def mark(self, claim: PartitionClaim) -> None:
-        """Let a claim be asked again; consumers are told. Call it with the lock held."""
+        """Schedule a claim for delivery and wake the consumers. Call it with the lock held."""
         self._turns[claim] = None
         self.changed()
 
     def put(self, claim: PartitionClaim, batch: Batch) -> None:
-        """Take in a range that came for a claim."""
+        """Queue a range for a claim."""
         with self.lock:
             if not claim.lost and claim.stop_by_us is None:
                 claim.put(batch)
                 self.mark(claim)
 
     def drop(self, claim: PartitionClaim) -> None:
-        """Let go of a claim. What is in hand of it can no more be settled."""
+        """Drop a claim. Its delivered events can no longer be settled."""
         claim.lost = True
         self._turns.pop(claim, None)
         if self.claims.get(claim.partition) is claim:
@@ -209,7 +210,7 @@ class Deliveries:
         self.changed()
 
     def end(self, error: RewindError | None) -> None:
-        """Hand out nothing any more, for the reason given, or because the application wants no more."""
+        """Stop delivering, with an error or because the application has closed the member."""
         with self.lock:
             if not self.ended:
                 self.ended = True

@@ -1,8 +1,8 @@
-"""Which events an exception came from that ends a member of a consumer group, and how to word a failure.
+"""Failure attribution: finding the events that caused the exception which ends a group member.
 
-An exception knows the calls that it left. The innermost of them that had events at hand was dealing with them; what
-other threads and tasks had in hand at that moment is innocent. Ctrl-C, `SystemExit` and a cancelled task are somebody's
-wish and say nothing of any event.
+The innermost frame of the traceback that refers to delivered events was processing them. Events that other threads and
+tasks held at that moment are not blamed. Ctrl-C, `SystemExit` and task cancellation are deliberate, so they blame no
+event.
 """
 
 from collections import deque
@@ -19,17 +19,17 @@ from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind_cluster.names import shown
 
-ITEMS_MAX = 4096  # looked at of each collection: enough to see that it is a batch
+ITEMS_MAX = 4096  # inspected per collection: enough to recognize a batch
 
 
 class DeliveryLike(Protocol):
-    """What an application holds of an event in its hands."""
+    """A delivery as the application holds it."""
 
     event: Event
 
 
 class Blame(Enum):
-    """How sure it is that an event has ended its consumer."""
+    """The certainty that an event has crashed its consumer."""
 
     CERTAIN = "an attempt is counted, and the last one parks the event"
     LIKELY = "an attempt is counted, but not the last one"
@@ -38,7 +38,7 @@ class Blame(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An exception, and the events in hand that the innermost call with any had.
+    """An exception, and the delivered events in the innermost frame that has any.
 
     `named`: each in a variable of its own. `listed`: in collections. `dedicated`: the call is that of a task or a
     pool's thread which was started for its one event.
@@ -75,7 +75,7 @@ def check_reason(reason: object) -> str:
 
 
 def is_failure(error: BaseException) -> bool:
-    """Return whether something went wrong, beyond that somebody wanted an end."""
+    """Return whether an exception is an error rather than a request to stop."""
     return next(_failures(error), None) is not None
 
 
@@ -89,7 +89,7 @@ def _failures(error: BaseException) -> Iterator[Exception]:
 
 def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[DeliveryLike], *, in_group: bool) -> Failure | None:
     def events(values: Iterable[object]) -> list[Event]:
-        # By class, not by attribute: what users hold may do anything when it is asked.
+        # Test the class, not an attribute: attribute access on users' objects can run arbitrary code.
         ids = (id(each.event if type(each) is kind else each) for each in values)
         return [by_id[each] for each in dict.fromkeys(ids) if each in by_id]
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 
 class Intervals:
-    """A set of positions. It is as large as it has holes, whatever the positions."""
+    """A set of positions. Its memory grows with the number of gaps, not of positions."""
 
     __slots__ = ("_firsts", "_lasts")
 

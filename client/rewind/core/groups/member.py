@@ -1,11 +1,11 @@
-"""The members of consumer groups as the core sees them: which partitions each should have, has, and is giving up.
+"""Consumer group membership in the core: assignment, claiming and releasing of partitions.
 
-A member attends at the group's coordinator each second and does as it is told: it claims what it should have, at the
-leader of each partition, until whoever has it gives it up or is given up; and what it should no longer have it stops
-handing out, waits a little for what is in the application's hands, tells how that ended, and releases.
+A member sends a heartbeat (it *attends*) to the group's coordinator every second, and gets its assignment. It claims
+each assigned partition at that partition's leader, retrying until the previous owner releases it or expires. For a
+revoked partition it stops delivering, waits briefly for the events that the application holds, reports their outcomes,
+and releases the claim.
 
-It never ends by itself but for an answer that no other node would change, and what does not work for long it complains
-of in the log.
+A member fails only on an error that every node would return. It logs other failures if they persist.
 """
 
 import logging
@@ -25,8 +25,8 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
 
-STOP_PATIENCE_US = 5_000_000  # for what is in the application's hands when a partition goes to another member
-AGAIN_US = 200_000  # what failed is asked for again after so long; a claim that another holds, after up to twice that
+STOP_PATIENCE_US = 5_000_000  # for the application to settle its events when a partition is revoked
+AGAIN_US = 200_000  # retry delay after a failure; up to twice that for a claim that another member holds
 FULL_US = 30_000_000  # a full window in which nothing is settled for so long is worth a warning
 REPLAYS_MAX = 16  # parked events that are read or in hand at once, of one partition
 READS_MAX = 4  # of evicted events at once, of one partition: each answer has a megabyte, or one append
@@ -48,7 +48,7 @@ class LocalMember:
         ask: Callable[[Request, int], None],
     ) -> None:
         self.due_us = 0
-        self.gone = False  # it has left, or was told that it cannot go on
+        self.gone = False  # it has left or failed
         self.group = who.group
         self.deliveries = deliveries
         self._who = who
@@ -65,9 +65,9 @@ class LocalMember:
         self._attending = False
         self._attend_us = 0
         self.leaving = False
-        self._patience = FailureLog(self._what, self._log)
+        self._failure_log = FailureLog(self._what, self._log)
         self._records: list[tuple[int, str, tuple[object, ...]]] = []
-        self._warn_unlike_us = 0  # when to complain (again) of members that want other events
+        self._warn_unlike_us = 0  # when to warn (again) about members with different filters
         deliveries.touched = self._touch
 
     def _log(self, level: int, text: str, *values: object) -> None:
@@ -84,7 +84,7 @@ class LocalMember:
 
     @property
     def is_forgotten(self) -> bool:
-        """Whether nothing will be heard of it any more."""
+        """Whether it is gone and has no request pending."""
         return self.gone and not self._asked
 
     def look(self, now_us: int) -> None:
@@ -94,7 +94,7 @@ class LocalMember:
                 self._tend(held, now_us)
             self._claim_assigned(now_us)
             self._attend(now_us)
-            self._patience.complain(now_us)
+            self._failure_log.complain(now_us)
             due = [held.looked_for_us for held in self.deliveries.claims.values()]
             due += [due_us for due_us in self._claim_after_us.values() if due_us > now_us]
             if self._may_attend:
@@ -103,14 +103,14 @@ class LocalMember:
         self._flush_log()
 
     def leave(self, now_us: int) -> None:
-        """Give up all claims, without waiting for what is in hand, and then the membership."""
+        """Release all claims, without waiting for unsettled deliveries, and then leave the group."""
         self.leaving = True
         self._assigned = frozenset()
         self._attend_us = now_us
         self.due_us = 0
 
     def end(self, error: RewindError | None) -> None:
-        """End at once, with whatever was not told."""
+        """End at once, dropping unreported outcomes."""
         with self.deliveries.lock:
             self.gone = True
             for held in list(self.deliveries.claims.values()):
@@ -119,7 +119,7 @@ class LocalMember:
         self.deliveries.end(error)
 
     def answered(self, request: Request) -> bool:
-        """Take in the end of a request, and return whether it was one of this member's."""
+        """Handle a completed request, and return whether it belonged to this member."""
         accept = self._asked.pop(request, None)
         if accept is None or self.gone:
             return accept is not None
@@ -139,9 +139,9 @@ class LocalMember:
         self._ask(request, now_us)
 
     def _failed(self, what: str, partition: int, request: Request) -> None:
-        self._patience.fails(what, partition, str(request.error), request.sent_us or request.deadline_us)
+        self._failure_log.fails(what, partition, str(request.error), request.sent_us or request.deadline_us)
 
-    # ── attending ───────────────────────────────────────────────────────────────────────────────────────────────────
+    # ── heartbeats ──────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def _may_attend(self) -> bool:
@@ -162,7 +162,7 @@ class LocalMember:
             self._failed("attending at", self._who.coordinator, request)
             self._attend_us = request.sent_us + AGAIN_US
         else:
-            self._patience.works("attending at", self._who.coordinator, request.sent_us)
+            self._failure_log.works("attending at", self._who.coordinator, request.sent_us)
         if leaving:
             self.gone = True
             self.deliveries.left = True
@@ -171,14 +171,14 @@ class LocalMember:
             self._compare(request.result.unlike, request.sent_us)
             assigned = request.result.partitions & self._who.starts.keys()
             for number in self._assigned - assigned:
-                self._patience.forget(number)
+                self._failure_log.forget(number)
             self._assigned = assigned
             if not self.deliveries.is_registered:
                 self.deliveries.is_registered = True
                 self.deliveries.changed()
 
     def _compare(self, unlike: str, now_us: int) -> None:
-        """Complain where another member wants other events."""
+        """Log a warning if another member has a different filter."""
         if unlike and now_us >= self._warn_unlike_us:
             self._warn_unlike_us = now_us + WARN_AGAIN_US
             self._log(
@@ -200,13 +200,13 @@ class LocalMember:
     def _claimed(self, number: int, request: Request) -> None:
         asked_us = self._claiming.pop(number)
         if request.error is None:
-            self._patience.works("claiming", number, request.sent_us)
+            self._failure_log.works("claiming", number, request.sent_us)
             self._claim_after_us.pop(number, None)
             self._granted(number, request.result, asked_us)
             return
         self._claim_after_us[number] = request.sent_us + int(AGAIN_US * (1 + self._random()))
         if number in self._assigned:
-            self._patience.fails("claiming", number, str(request.error), asked_us)
+            self._failure_log.fails("claiming", number, str(request.error), asked_us)
 
     def _granted(self, number: int, granted: Granted, asked_us: int) -> None:
         self._log(logging.INFO, "%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
@@ -226,7 +226,7 @@ class LocalMember:
         else:
             self._follow(held, now_us)
             self._replay(held, now_us)
-            self._look_whether_full(held, now_us)
+            self._check_full(held, now_us)
         if held.tick(now_us):
             self.deliveries.mark(held)
         self._read_evicted(held, now_us)
@@ -251,14 +251,14 @@ class LocalMember:
     def _drop(self, held: PartitionClaim) -> None:
         self._unfollow(held)
         self.deliveries.drop(held)
-        self._patience.forget(held.partition)
+        self._failure_log.forget(held.partition)
 
-    def _look_whether_full(self, held: PartitionClaim, now_us: int) -> None:
+    def _check_full(self, held: PartitionClaim, now_us: int) -> None:
         what = "handing out events of"
         if held.full_since_us and now_us - held.full_since_us >= FULL_US:
-            self._patience.fails(what, held.partition, held.describe_queues(), held.full_since_us)
+            self._failure_log.fails(what, held.partition, held.describe_queues(), held.full_since_us)
         else:
-            self._patience.works(what, held.partition, now_us)
+            self._failure_log.works(what, held.partition, now_us)
 
     def _settle(self, held: PartitionClaim, now_us: int) -> None:
         report = held.begin_report(now_us)
@@ -272,11 +272,11 @@ class LocalMember:
             return
         held.in_doubt = request.error is not None and (held.in_doubt or request.unanswered > 0)
         if request.error is None:
-            self._patience.works("settling", held.partition, request.sent_us)
+            self._failure_log.works("settling", held.partition, request.sent_us)
             self._confirmed(held, request.result, request.sent_us)
         elif request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
             self._log(logging.INFO, "%s: lost partition %d: %s", self._what, held.partition, request.last_refusal.text)
-            held.reporting.confirmed()  # that it is over: this copy was refused as a whole
+            held.reporting.confirmed()  # only to clear it: this attempt was refused as a whole
             self._drop(held)
         else:
             held.reporting.put_back(request.sent_us + AGAIN_US)
@@ -321,7 +321,7 @@ class LocalMember:
             self._failed(what, held.partition, request)
             self._read_after_us = now_us + AGAIN_US
             return
-        self._patience.works(what, held.partition, now_us)
+        self._failure_log.works(what, held.partition, now_us)
         if isinstance(wanted, HeldEvent):
             held.put_data(wanted, request.result, now_us)
         else:
@@ -344,24 +344,24 @@ class LocalMember:
             self._failed("reading parked events of", held.partition, request)
             held.replaying.discard(position)  # the next answer to a report asks for it again
         else:
-            self._patience.works("reading parked events of", held.partition, request.sent_us)
+            self._failure_log.works("reading parked events of", held.partition, request.sent_us)
             held.put_replay(request.result, request.sent_us)
             self.deliveries.mark(held)
 
 
 class _ClaimConsumer:
-    """Takes what the feed of a claim brings."""
+    """The consumer of a claim's feed."""
 
     def __init__(self, member: LocalMember, claim: PartitionClaim) -> None:
         self._member = member
         self._claim = claim
 
     def put(self, batch: Batch) -> None:
-        """Take in a range."""
+        """Queue a range."""
         self._member.deliveries.put(self._claim, batch)
 
     def end(self, error: RewindError | None) -> None:
-        """Take in that no node will serve this partition: nor will any serve the others."""
+        """Fail the member: if no node will serve this partition, none will serve the others."""
         if error is not None:
             self._member.end(error)
 
@@ -380,15 +380,15 @@ class Groups:
         self.members[deliveries] = LocalMember(who, deliveries, self._feeds, self._random, self._ask)
 
     def leave(self, deliveries: Deliveries, now_us: int) -> None:
-        """Begin to leave: `deliveries` are told when that is done."""
+        """Start leaving the group. `deliveries` is notified when that is done."""
         member = self.members.get(deliveries)
         if member is not None:
             member.leave(now_us)
 
     def abandon(self, deliveries: Deliveries, now_us: int) -> None:
-        """Begin to leave because nobody holds the member any more, nor an event of it.
+        """Start leaving because the application no longer references the member or any of its events.
 
-        What is still in hand was dropped without a verdict, as by an exception that somebody caught further out.
+        Unsettled deliveries were dropped without an outcome, for example by an exception that was caught further out.
         """
         member = self.members.get(deliveries)
         if member is not None and not member.leaving:
@@ -396,13 +396,13 @@ class Groups:
             member.leave(now_us)
 
     def forget(self, deliveries: Deliveries, _: int) -> None:
-        """Leave at once, whatever was not told; the cluster finds out by itself."""
+        """Leave at once, dropping unreported outcomes. The cluster detects that by itself."""
         member = self.members.get(deliveries)
         if member is not None:
             member.end(None)
 
     def end_all(self, error: Callable[[str], RewindError]) -> None:
-        """End all memberships with an error, made from what they are."""
+        """Fail all members. `error` makes the exception from a description."""
         for member in self.members.values():
             member.end(error(f"group {member.group!r}"))
 
@@ -419,5 +419,5 @@ class Groups:
         return min((member.due_us for member in self.members.values() if not member.gone), default=None)
 
     def answered(self, request: Request) -> bool:
-        """Take in the end of a request, and return whether it was one of a member's."""
+        """Handle a completed request, and return whether it belonged to a member."""
         return any(member.answered(request) for member in self.members.values())

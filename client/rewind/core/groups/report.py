@@ -1,8 +1,8 @@
-"""What the cluster must be told of a claim: how deliveries ended, bit by bit, until it is confirmed.
+"""Reports of a claim's delivery outcomes to the cluster, sent incrementally and retried until confirmed.
 
-One report is under way at a time. What happens meanwhile waits for the next, so reports arrive in order; one that got
-no answer is put back, for to say the same twice is to say it once. A report is soon due, or at once where somebody
-waits for it to be confirmed, or with the next sign of life where only a filter took positions out.
+One report is in flight at a time. Later outcomes wait for the next, so reports arrive in order. An unanswered report is
+resent, which is safe because reports are idempotent. A report is due after a short delay; at once if a delivery waits
+for its confirmation; or with the next heartbeat if it has only filtered positions.
 """
 
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ from rewind_cluster.group_messages import (
     Waits,
 )
 
-SETTLE_DELAY_US = 50_000  # settlements are gathered so long: 20 small entries a second at most, and little comes twice
+SETTLE_DELAY_US = 50_000  # linger time: at most 20 small log entries a second, and few redeliveries after a crash
 NEVER_US = 1 << 62
 
 News = TypeVar("News", Attempt, Park)
@@ -31,7 +31,7 @@ News = TypeVar("News", Attempt, Park)
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """One message's worth of news."""
+    """The outcomes that one message reports."""
 
     settled: list[tuple[int, int]]
     attempts: list[Attempt]
@@ -41,7 +41,7 @@ class Report:
 
 
 class Reporting:
-    """The news of one claim, and the report that is under way. `due_us`: when the next one should go out.
+    """The unreported outcomes of one claim, and its report in flight.
 
     `backlogs`: those that the claim was granted with.
     """
@@ -56,24 +56,24 @@ class Reporting:
         self._replayed: set[int] = set()
         self._delays: dict[int, int] = {}  # by position, when it ends
         self._sequence = 0
-        self._begun_us = 0  # of the report under way
-        self._told_blocked: int | None = 0  # None, like the next: the cluster may have either of two
-        self._told_backlogs: list[Backlog] | None = backlogs
+        self._begun_us = 0  # of the report in flight
+        self._reported_blocked: int | None = 0  # None, like the next: the cluster may have either of two
+        self._reported_backlogs: list[Backlog] | None = backlogs
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
         self._news_due_us = NEVER_US
 
     @property
     def due_us(self) -> int:
-        """When the next report should go out, if none is under way."""
+        """When to send the next report, if none is in flight."""
         return min(self._heartbeat_us, self._news_due_us)
 
     @property
     def has_news(self) -> bool:
-        """Whether there is something to be told beyond the report under way."""
+        """Whether there are outcomes to report beyond the report in flight."""
         return bool(self._settled or self._attempts or self._parks or self._replayed or self._delays)
 
     def is_told(self, position: int) -> bool:
-        """Whether all that there is to be told of a position was told."""
+        """Return whether a position has no unreported outcome."""
         return not (position in self._settled or position in self._attempts or position in self._parks)
 
     def filtered(self, first: int, last: int) -> None:
@@ -98,7 +98,7 @@ class Reporting:
             self._due_by(now_us + SETTLE_DELAY_US)
 
     def parked(self, park: Park, now_us: int) -> None:
-        """Note that a position is given up; its stream waits until that is confirmed."""
+        """Record that a position is parked. Its stream waits until that is confirmed."""
         self._parks[park.position] = park
         self._attempts.pop(park.position, None)
         self._due_by(now_us)
@@ -114,7 +114,7 @@ class Reporting:
     # ── one at a time ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
-        """Return the next report, which is then under way.
+        """Return the next report, which is then in flight.
 
         It has the `backlogs` as they are now, so the cluster never has a range without the backlogs that it covers.
         """
@@ -132,34 +132,34 @@ class Reporting:
         return self.under_way
 
     def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
-        # The cluster drops the delay of a position whose failure it has not been told of.
+        # The cluster drops the delay of a position whose failure has not been reported.
         positions = sorted(self._delays.keys() - self._attempts.keys())[:SETTLE_DELAYS_MAX]
         delays = [Delay(position, max(0, self._delays.pop(position) - now_us)) for position in positions]
-        changed = None if backlogs == self._told_backlogs else backlogs
-        if not delays and changed is None and blocked_below == self._told_blocked:
+        changed = None if backlogs == self._reported_backlogs else backlogs
+        if not delays and changed is None and blocked_below == self._reported_blocked:
             return None
         self._sequence += 1
-        self._begun_us, self._told_blocked, self._told_backlogs = now_us, blocked_below, backlogs
+        self._begun_us, self._reported_blocked, self._reported_backlogs = now_us, blocked_below, backlogs
         return Waits(self._sequence, blocked_below, delays, changed)
 
     def confirmed(self) -> Report:
-        """Take in that the report under way was taken, and return it."""
+        """Record that the report in flight was accepted, and return it."""
         report, self.under_way = self.under_way, None
         assert report is not None
         return report
 
     def put_back(self, again_us: int) -> None:
-        """Take in that the report under way got no answer: it goes out again, with what has come since."""
+        """Requeue the unanswered report in flight, to be resent together with newer outcomes."""
         report = self.confirmed()
         for first, last in report.settled:
             self._settled.add(first, last)
-        for attempt in report.attempts:  # the cluster passes over those of what was settled since
+        for attempt in report.attempts:  # the cluster ignores those of positions that were settled since
             self._attempts.setdefault(attempt.position, attempt)
         for park in report.parks:
             self._parks.setdefault(park.position, park)
         self._replayed.update(report.replayed)
         if report.waits is not None:
-            self._told_blocked = self._told_backlogs = None
+            self._reported_blocked = self._reported_backlogs = None
             for position, delay_us in report.waits.delays:
                 self._delays.setdefault(position, self._begun_us + delay_us)
         self._news_due_us = self.not_before_us = again_us

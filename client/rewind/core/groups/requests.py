@@ -1,4 +1,4 @@
-"""Who a group's member is, and its requests: attend, claim, settle, read a parked event or a backlog."""
+"""The identity of a group member, and its requests: heartbeat, claim, settle, read a parked event or a backlog."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -36,18 +36,18 @@ from rewind_cluster.group_messages import (
 from rewind_cluster.ranges import AllIs
 from rewind_cluster.wire import Frame, check_shape
 
-ATTEND_TIMEOUT_US = 3_000_000  # within a member's expiry: then it tells of what it holds by now
+ATTEND_TIMEOUT_US = 3_000_000  # shorter than a member's expiry; the next heartbeat lists its current claims
 EVENT_BYTES_MAX = 1024 * 1024
 BACKLOG_CHUNK_EVENTS = 128  # read at once: an eighth of a window, so that several backlogs go on side by side
 CLAIM_TIMEOUT_US = 5_000_000
-SETTLE_TIMEOUT_US = 5_000_000  # then all that happened meanwhile goes with it
+SETTLE_TIMEOUT_US = 5_000_000  # the retry then includes all newer outcomes
 
 Frames = Sequence[Frame]
 
 
 @dataclass(frozen=True, slots=True)
 class MemberSpec:
-    """Who takes part in what. `label`: the member for people; `starts`: where a new group begins, by partition."""
+    """A member's identity and settings. `label`: its display name; `starts`: where a new group starts, by partition."""
 
     origin: Origin
     group: str
@@ -68,7 +68,7 @@ class MemberSpec:
 
 @dataclass(frozen=True, slots=True)
 class PendingMember:
-    """A member to be. It has no `starts` until `beginning` is answered, which says where a new group begins."""
+    """A member that has not joined yet. It has no `starts` until `beginning`, a new group's start, is resolved."""
 
     who: MemberSpec
     beginning: StartPosition
@@ -80,7 +80,7 @@ class PendingMember:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """What the coordinator advises. `unlike`: another member that wants other events, and which; "" if none does."""
+    """The coordinator's assignment. `unlike` describes another member with a different filter, or is ""."""
 
     partitions: frozenset[int]
     unlike: str
@@ -88,7 +88,7 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class SettleResult:
-    """How a report was taken. `unparked`: for what there was no room; `replays`: those that are wanted."""
+    """The answer to a report. `unparked`: positions that there was no room to park; `replays`: requested replays."""
 
     unparked: list[int]
     replays: list[int]
@@ -156,7 +156,7 @@ def claim(who: MemberSpec, partition: int) -> Request:
 
 
 def settle(who: MemberSpec, held: PartitionClaim, report: Report, *, release: bool) -> Request:
-    """Return a request that tells a report, a `SettleResult`."""
+    """Return a request that sends a report. Its result is a `SettleResult`."""
     partition = held.partition
 
     def make(number: int, deadline_us: int) -> SettleGroup:

@@ -17,7 +17,7 @@ OPEN_BYTES_MAX = 4 * 1024 * 1024  # of events that were begun and are not settle
 
 
 class EventState(Enum):
-    """Where an event stands that was begun and is not settled."""
+    """The state of an event in the window."""
 
     QUEUED = "behind another event of its stream, or another suspect"
     READY = "may be handed out"
@@ -31,15 +31,15 @@ class EventState(Enum):
 
 @dataclass(slots=True, eq=False)
 class OpenEvent:
-    """An event that was begun and is not settled. `attempts`: how often it has failed."""
+    """An unsettled event in the window. `attempts`: how often it has failed."""
 
     event: Event
     attempts: int
     replayed: bool
     state: EventState = EventState.QUEUED
     due_us: int = 0
-    reason: str | None = None  # why it is given up
-    suspect: bool = False  # it may have ended a consumer
+    reason: str | None = None  # why it is parked
+    suspect: bool = False  # it may have crashed a consumer
     loaded: bool = True  # `event` has its data
     taker: int | None = None  # the thread or task that it was handed to
     number: int = 0  # rises with each event that the member hands out

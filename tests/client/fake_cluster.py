@@ -113,7 +113,7 @@ class FakeNode:
         return [(route, answer) for answer in self._answer(route, message, batch, now_us)]
 
     def resume(self, now_us: int) -> list[tuple[bytes, Frames]]:
-        """Go on after a pause: everything that came meanwhile is handled now."""
+        """Resume after a pause, and handle the messages that arrived meanwhile."""
         self.paused = False
         held, self.held = self.held, []
         return [answer for route, frames in held for answer in self.handle(route, frames, now_us)]
@@ -174,7 +174,7 @@ class FakeNode:
 
 
 class FakeCluster:
-    """The truth, shared by all nodes."""
+    """The committed state, shared by all nodes."""
 
     def __init__(self, addresses: list[str], partitions: int = 4, cluster_id: str = "cluster-1") -> None:
         self.id = cluster_id
@@ -216,7 +216,7 @@ class FakeCluster:
         return [(each, route, [news]) for each in self.nodes if each.up and not each.paused for route in each.clients]
 
     def pushes(self, now_us: int) -> list[tuple[FakeNode, bytes, Frames]]:
-        """Return what nodes tell subscribers unasked."""
+        """Return the messages that nodes push to subscribers."""
         up = [node for node in self.nodes if node.up and not node.paused]
         return [(node, route, frames) for node in up for route, frames in node.feeds.pushes(now_us)]
 

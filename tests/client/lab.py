@@ -46,7 +46,7 @@ class Watcher:
         self.inbox.end(error)
 
     def take(self, count: int | None = None) -> list[Event]:
-        """Pop events, all or so many."""
+        """Pop all events, or the given number."""
         taken = []
         while (count is None or len(taken) < count) and (event := self.inbox.pop()) is not None:
             taken.append(event)
@@ -81,7 +81,7 @@ class Lab:
     # ── the network ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     def settle(self) -> None:
-        """Carry messages to and fro until nothing moves."""
+        """Deliver messages in both directions until none is left."""
         for _ in range(10_000):
             work = self.core.take(self.now_us)
             self.ended.extend(work.completed)
@@ -146,7 +146,7 @@ class Lab:
                 self.core.received(address, frames, self.now_us)
 
     def _carry(self) -> bool:
-        """Hand over what has come to the end of a slow line."""
+        """Deliver the messages that have crossed a slow link."""
         moved = False
         for address, line in self.lines.items():
             if line.is_cut:
@@ -166,7 +166,7 @@ class Lab:
             self.lines[address].hang_up()
 
     def slow_down(self, bytes_per_s: int) -> None:
-        """Let everything take time by its size from now on, and the kernel tell of the bytes."""
+        """Delay messages by their size from now on, and simulate kernel traffic statistics."""
         self.lines = {address: SlowLine(bytes_per_s, self.now_us) for address in self.at}
         self.core.watch(self._traffic)
 
@@ -191,13 +191,13 @@ class Lab:
             self.core.disconnected(address, self.now_us)
 
     def resume(self, node: Any) -> None:
-        """Let a paused node go on."""
+        """Resume a paused node."""
         self._deliver(node, node.resume(self.now_us))
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def advance(self, us: int) -> None:
-        """Let time pass, stopping wherever the core wants to look at it."""
+        """Let time pass, stopping at each wakeup of the core."""
         until_us = self.now_us + us
         self.settle()
         while self.now_us < until_us:

@@ -1,4 +1,4 @@
-"""Which addresses a client uses: those it was given, and those that nodes advertise, which may lead nowhere."""
+"""Address selection: the client's seeds, and advertised addresses, which can be unreachable."""
 
 import logging
 from collections.abc import Callable
@@ -19,7 +19,7 @@ def lead(lab: Any, addresses: list[str]) -> None:
 
 
 def move(lab: Any, addresses: list[str]) -> None:
-    """Let the first nodes go, and come back under new addresses, which the map tells."""
+    """Restart the first nodes under new addresses, which the map lists."""
     moved = lab.cluster.nodes[: len(addresses)]
     for node in moved:
         lab.crash(node)
@@ -113,7 +113,7 @@ def test_a_node_that_comes_back_alone_under_a_new_address_is_found_when_it_is_wa
     assert set(lab.routes) == {"new-1:7070", "host-2:7070", "host-3:7070"}
 
 
-def test_that_no_node_is_reached_is_told_soon_and_once(
+def test_that_no_node_is_reached_is_logged_soon_and_once(
     make_lab: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     lab = make_lab(seeds=1)

@@ -1,4 +1,4 @@
-"""The core's appends: numbers, bursts, copies, and what may be told at the end."""
+"""Appends in the core: sequence numbers, send epochs, retries, and the outcome that callers get."""
 
 from itertools import count
 from typing import Any
@@ -72,7 +72,7 @@ def test_no_more_numbers_than_the_window_are_unsettled(lab: Any) -> None:
     assert [append.result.version for append in appends] == list(range(2, SESSION_WINDOW + 502))
 
 
-def test_a_deadline_is_told_in_the_nodes_time(lab: Any, fake_cluster: Any) -> None:
+def test_a_deadline_is_sent_in_the_nodes_time(lab: Any, fake_cluster: Any) -> None:
     lab.run(lab.append("s"))
     lab.leading().hears.clear()
 
@@ -87,7 +87,7 @@ def test_after_a_refusal_with_a_hint_all_go_to_the_named_leader_at_once_and_in_o
     old = lab.leading()
     partition = lab.cluster.partition_of("s")
     new = lab.cluster.other(old)
-    lab.cluster.elect(partition, new)  # and nobody tells the client
+    lab.cluster.elect(partition, new)  # without notifying the client
     began_us = lab.now_us
 
     appends = [lab.append("s") for _ in range(5)]
@@ -112,7 +112,7 @@ def test_after_a_refusal_for_load_all_are_sent_again_in_order_in_a_new_epoch(lab
     assert [batch.epoch for batch in leader.appends()[1:]] == [first_epoch, first_epoch + 1, first_epoch + 2]
 
 
-def test_refused_copies_are_not_open(lab: Any) -> None:
+def test_refused_attempts_are_not_in_doubt(lab: Any) -> None:
     opens: list[bool] = []
     leader = lab.leading()
     refusals = iter([Code.OVERLOADED])
@@ -128,7 +128,7 @@ def test_refused_copies_are_not_open(lab: Any) -> None:
     assert opens == [False, False]
 
 
-def test_a_copy_on_a_broken_connection_is_open_and_takes_effect_once(lab: Any) -> None:
+def test_an_attempt_on_a_broken_connection_is_in_doubt_and_takes_effect_once(lab: Any) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     opens: list[bool] = []
@@ -166,7 +166,7 @@ def test_a_wrong_version_is_final_at_once(lab: Any) -> None:
     assert lab.now_us == began_us
 
 
-def test_a_wrong_version_that_only_one_copy_met_is_not_believed_while_another_is_open(lab: Any) -> None:
+def test_a_wrong_version_that_only_one_attempt_met_is_rejected_while_another_is_in_doubt(lab: Any) -> None:
     """The first copy was refused by a leader that was deposed; the second is taken by the next."""
     lab.run(lab.append("s"))
     partition = lab.cluster.partition_of("s")
@@ -196,7 +196,7 @@ def test_a_wrong_version_that_only_one_copy_met_is_not_believed_while_another_is
     assert append.result.version == 2
 
 
-def test_an_answer_of_an_older_epoch_is_true_and_its_refusal_settles_one_copy(lab: Any) -> None:
+def test_an_answer_of_an_older_epoch_is_true_and_its_refusal_settles_one_attempt(lab: Any) -> None:
     lab.run(lab.append("s"))
     partition = lab.cluster.partition_of("s")
     old = lab.leading()
@@ -267,7 +267,7 @@ def test_a_silent_leader_makes_the_client_ask_others_who_leads(lab: Any, idle_us
     old.paused = True
     append = lab.append("s")
     lab.settle()
-    lab.cluster.elect(lab.cluster.partition_of("s"), lab.cluster.other(old))  # and nobody tells the client
+    lab.cluster.elect(lab.cluster.partition_of("s"), lab.cluster.other(old))  # without notifying the client
     began_us = lab.now_us
 
     lab.run(append)
@@ -276,7 +276,7 @@ def test_a_silent_leader_makes_the_client_ask_others_who_leads(lab: Any, idle_us
     assert 300_000 <= lab.now_us - began_us <= 500_000
 
 
-def test_late_copies_of_a_stopped_leader_do_not_take_effect_twice(lab: Any) -> None:
+def test_late_attempts_of_a_stopped_leader_do_not_take_effect_twice(lab: Any) -> None:
     lab.run(lab.append("s"))
     old = lab.leading()
     old.paused = True
@@ -291,7 +291,7 @@ def test_late_copies_of_a_stopped_leader_do_not_take_effect_twice(lab: Any) -> N
     assert lab.cluster.appended == 4
 
 
-def test_an_unknown_session_without_open_copies_is_replaced_and_order_kept(lab: Any) -> None:
+def test_an_unknown_session_without_in_doubt_attempts_is_replaced_and_order_kept(lab: Any) -> None:
     lab.run(lab.append("s"))
     lab.cluster.sessions.clear()
 
@@ -302,7 +302,7 @@ def test_an_unknown_session_without_open_copies_is_replaced_and_order_kept(lab: 
     assert lab.cluster.appended == 5
 
 
-def test_an_unknown_session_with_an_open_copy_ends_unknown(lab: Any) -> None:
+def test_an_unknown_session_with_an_in_doubt_attempt_ends_unknown(lab: Any) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     lab.lossy.add(leader.address)
@@ -343,7 +343,7 @@ def test_nothing_overtakes_an_append_whose_answer_a_lost_session_still_owes(lab:
 
 
 @pytest.mark.parametrize("end", ["its time is up", "the store closes"])
-def test_an_append_that_ends_in_two_ways_at_once_is_told_of_once(lab: Any, end: str) -> None:
+def test_an_append_that_ends_in_two_ways_at_once_is_completed_once(lab: Any, end: str) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     leader.paused = True
@@ -372,7 +372,7 @@ def test_an_append_that_ends_in_two_ways_at_once_is_told_of_once(lab: Any, end: 
     assert another.key[2] != first_id
 
 
-def test_a_deposed_leader_that_does_not_know_the_session_settles_its_copy_only(lab: Any) -> None:
+def test_a_deposed_leader_that_does_not_know_the_session_settles_its_attempt_only(lab: Any) -> None:
     lab.run(lab.append("s"))
     old = lab.leading()
     new = lab.cluster.other(old)
@@ -429,7 +429,7 @@ def test_an_answer_outside_the_protocol_costs_the_connection_and_no_append(lab: 
     assert lab.cluster.appended == 2
 
 
-def test_a_closing_session_tells_each_append_what_is_known(lab: Any) -> None:
+def test_a_closing_session_fails_each_append_with_its_known_outcome(lab: Any) -> None:
     lab.run(lab.append("s"))
     lab.leading().paused = True
     other = next(f"t{n}" for n in range(99) if lab.leading(f"t{n}") is not lab.leading())

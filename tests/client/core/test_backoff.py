@@ -1,4 +1,4 @@
-"""How long the client waits before it tries again, and that a node which is overloaded is left alone for a while."""
+"""Retry backoff: its delays, and that it relieves an overloaded node."""
 
 import random
 from itertools import pairwise
@@ -25,7 +25,7 @@ def gaps_of(times: list[int]) -> list[int]:
     return [later - earlier for earlier, later in pairwise(times)]
 
 
-def test_delays_double_up_to_the_most_and_begin_anew_after_a_success() -> None:
+def test_delays_double_up_to_the_maximum_and_reset_after_a_success() -> None:
     backoff = Backoff(lambda: 1.0)
 
     delays = [backoff.next_us() for _ in range(8)]

@@ -1,4 +1,4 @@
-"""The last event of the past is told from the others: it waits until it is known to be the last, but never for long."""
+"""Catching up: the last past event is held back until it is known to be the last, but never for long."""
 
 from collections.abc import Callable
 from typing import Any
@@ -140,11 +140,11 @@ def test_what_moves_on_is_waited_for(lab: Any) -> None:
     wait_us(lab, watcher)
 
     lab.now_us += HOLD_US
-    wait_us(lab, watcher)  # its patience has ended …
+    wait_us(lab, watcher)  # its hold has timed out …
     mute(lab, *silent[1:])
     lab.settle()
 
-    assert pops(watcher) == []  # … and begins anew
+    assert pops(watcher) == []  # … and starts again
     assert wait_us(lab, watcher) == HOLD_US
 
 
@@ -202,7 +202,7 @@ def test_nothing_is_held_any_more_once_it_has_caught_up(lab: Any) -> None:
     *_, (_, caught_up) = pops(watcher)
     feed = next(each for each in lab.core.feeds.tails[watcher.tail] if each.partition == partition)
 
-    watcher.inbox.put(Batch(feed, Rows(partition, (), 0), 50, 0, 100))  # it began anew, and much is missing
+    watcher.inbox.put(Batch(feed, Rows(partition, (), 0), 50, 0, 100))  # it resubscribed, and much is missing
     add(lab, stream)
     lab.settle()
 
@@ -211,7 +211,7 @@ def test_nothing_is_held_any_more_once_it_has_caught_up(lab: Any) -> None:
     assert watcher.events[-1].partition == other
 
 
-def test_a_partition_that_begins_anew_before_that_must_arrive_again(lab: Any) -> None:
+def test_a_partition_that_resubscribes_before_that_must_catch_up_again(lab: Any) -> None:
     partition = add(lab, "s")
     silent = others(lab, partition)
     mute(lab, *silent)

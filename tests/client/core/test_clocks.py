@@ -1,4 +1,4 @@
-"""What a client has been told decides what its next append is stamped with, at the earliest."""
+"""The hybrid clock: a client's next append is stamped later than everything that the client has seen."""
 
 import pytest
 

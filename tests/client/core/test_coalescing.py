@@ -1,4 +1,4 @@
-"""When a writer sends what waits: at once where nobody gains by waiting, together where a batch saves commits."""
+"""Linger and batch coalescing: a writer sends at once unless waiting for a larger batch saves commits."""
 
 from typing import Any
 
@@ -74,7 +74,7 @@ def test_who_waited_once_does_not_wait_again(after_ten: Any) -> None:
     assert lab.now_us == began_us
 
 
-def test_behind_a_batch_under_way_fewer_wait_until_it_is_answered(after_ten: Any) -> None:
+def test_behind_a_batch_in_flight_fewer_wait_until_it_is_answered(after_ten: Any) -> None:
     lab = after_ten
     leader = lab.leading()
     leader.paused = True
@@ -131,7 +131,7 @@ def test_the_core_says_how_many_appends_it_waits_for_and_only_while_it_does(afte
     assert after_ten.core.missing() == {}
 
 
-def test_appends_that_gather_keep_their_order(after_ten: Any) -> None:
+def test_appends_that_linger_keep_their_order(after_ten: Any) -> None:
     lab = after_ten
     appends = []
     for _ in range(9):
@@ -189,7 +189,7 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
 
 
 @pytest.mark.parametrize(("sent", "patience_us"), [(APPENDS_MIN, BEHIND_US), (1000, PATIENCE_US_MAX)])
-def test_patience_follows_what_was_sent_and_not_what_waits(make_lab: Any, sent: int, patience_us: int) -> None:
+def test_the_round_delay_follows_what_was_sent_and_not_what_waits(make_lab: Any, sent: int, patience_us: int) -> None:
     lab = make_lab(partitions=16).connect()
     lab.run(*spread(lab, 2 * APPENDS_MIN))
     lab.cluster.nodes[0].paused = True

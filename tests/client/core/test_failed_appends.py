@@ -1,4 +1,4 @@
-"""What an append that fails says of it: surely not written, and why, or that nobody knows."""
+"""Errors of failed appends: definitely not written, with the reason, or outcome unknown."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ def test_without_an_answer_the_outcome_is_unknown(lab: Any) -> None:
     lab.run(append)
 
     assert isinstance(append.error, OutcomeUnknown)
-    assert "with ANY they could stand there twice" in str(append.error)
+    assert "with ANY they could be written twice" in str(append.error)
     assert lab.cluster.appended == 2
 
 
@@ -38,7 +38,7 @@ def test_without_an_answer_the_outcome_is_unknown(lab: Any) -> None:
         (Code.DEADLINE_PAST, Unavailable),
     ],
 )
-def test_where_every_copy_was_refused_the_failure_is_definite(lab: Any, code: Code, error: type[Exception]) -> None:
+def test_where_every_attempt_was_refused_the_failure_is_definite(lab: Any, code: Code, error: type[Exception]) -> None:
     lab.run(lab.append("s"))
     lab.leading().refuse = lambda _: code
 
@@ -52,7 +52,7 @@ def test_where_every_copy_was_refused_the_failure_is_definite(lab: Any, code: Co
 def test_appends_that_a_former_leader_refused_say_why_the_new_one_takes_none(lab: Any) -> None:
     lab.run(lab.append("s"))
     new = lab.cluster.other(lab.leading())
-    lab.cluster.elect(lab.cluster.partition_of("s"), new)  # and nobody tells the client
+    lab.cluster.elect(lab.cluster.partition_of("s"), new)  # without notifying the client
     new.refuse = lambda _: Code.STORAGE_FULL
 
     appends = [lab.append("s", timeout=1.0) for _ in range(3)]
@@ -61,7 +61,7 @@ def test_appends_that_a_former_leader_refused_say_why_the_new_one_takes_none(lab
     assert [type(append.error) for append in appends] == [StorageFull] * 3
 
 
-def test_why_a_leader_refused_is_told_though_it_leads_no_more(lab: Any) -> None:
+def test_why_a_leader_refused_is_reported_though_it_leads_no_more(lab: Any) -> None:
     lab.run(lab.append("s"))
     codes = iter([Code.STORAGE_FULL])
     lab.leading().refuse = lambda _: next(codes, Code.NOT_LEADER)
@@ -72,7 +72,7 @@ def test_why_a_leader_refused_is_told_though_it_leads_no_more(lab: Any) -> None:
     assert [type(append.error) for append in appends] == [StorageFull] * 3
 
 
-def test_why_an_append_was_refused_is_told_though_its_last_copy_came_too_late(lab: Any) -> None:
+def test_why_an_append_was_refused_is_reported_though_its_last_attempt_came_too_late(lab: Any) -> None:
     lab.run(lab.append("s"))
     codes = iter([Code.STORAGE_FULL])
     lab.leading().refuse = lambda _: next(codes, Code.DEADLINE_PAST)
@@ -96,7 +96,7 @@ def test_a_refused_append_is_not_sent_again_when_no_answer_may_come_in_time(lab:
         assert append.deadline_us - sent_us[-1] >= ANSWER_US
 
 
-def test_why_others_were_refused_before_is_not_told_of_an_append_that_finds_no_leader(lab: Any) -> None:
+def test_why_others_were_refused_before_is_not_reported_for_an_append_that_finds_no_leader(lab: Any) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     leader.refuse = lambda _: Code.STORAGE_FULL
@@ -120,7 +120,7 @@ def test_an_append_says_that_its_partition_had_no_leader_where_the_nodes_last_sa
     assert "knows of no leader: a majority of its replicas must be up" in str(append.error)
 
 
-def test_one_open_copy_makes_the_outcome_unknown_however_many_were_refused(lab: Any) -> None:
+def test_one_in_doubt_attempt_makes_the_outcome_unknown_however_many_were_refused(lab: Any) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     lab.lossy.add(leader.address)
@@ -157,7 +157,7 @@ def test_without_a_leader_an_append_is_surely_not_written(lab: Any) -> None:
     assert f"no leader of partition {append.partition} is within reach; {leader.address}: " in str(append.error)
 
 
-def test_a_session_that_cannot_be_opened_for_want_of_space_is_told_as_such(lab: Any, fake_cluster: Any) -> None:
+def test_a_session_that_cannot_be_opened_for_want_of_space_is_reported_as_such(lab: Any, fake_cluster: Any) -> None:
     refuse = fake_cluster.Failed
     lab.leading().answer = lambda message, _: (
         [refuse(message.request, Code.STORAGE_FULL, "disk space is below the reserve", "", 0)]

@@ -1,4 +1,4 @@
-"""When troubles are complained of, and when not."""
+"""The failure log: persistent failures are logged, brief ones are not."""
 
 import logging
 
@@ -13,7 +13,7 @@ def patience(caplog: pytest.LogCaptureFixture) -> FailureLog:
     return FailureLog("group 'mailer'")
 
 
-def test_what_fails_for_long_is_complained_of_and_again_each_minute(
+def test_a_persistent_failure_is_logged_and_again_each_minute(
     patience: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     patience.fails("settling", 3, "no leader", 0)
@@ -30,7 +30,7 @@ def test_what_fails_for_long_is_complained_of_and_again_each_minute(
     )
 
 
-def test_what_works_again_is_told_only_if_it_failed_for_long(
+def test_a_recovery_is_logged_only_after_a_persistent_failure(
     patience: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
     patience.fails("settling", 3, "no leader", 0)

@@ -147,7 +147,7 @@ def test_a_leader_that_failed_a_subscription_does_not_get_it_back_at_once(one: A
     assert restarts(one) == 2
 
 
-def test_a_lost_message_is_asked_for_again_and_never_passed_over(one: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_lost_message_is_asked_for_again_and_never_ignored(one: Any, caplog: pytest.LogCaptureFixture) -> None:
     watcher = one.subscribe()
     one.settle()
     (node,) = serving(one)
@@ -192,7 +192,7 @@ def test_a_range_that_overlaps_is_not_taken(one: Any, caplog: pytest.LogCaptureF
     [[], [b""], [b"\xc1"], [pack_rows([])], [pack_rows([b"\x93\1\2\3"])]],
     ids=["none", "empty", "garbage", "no rows", "no row"],
 )
-def test_a_range_that_is_not_whole_is_not_believed(one: Any, frames: list[bytes]) -> None:
+def test_a_range_that_is_not_whole_is_rejected(one: Any, frames: list[bytes]) -> None:
     watcher = one.subscribe()
     one.settle()
     (node,) = serving(one)
@@ -205,7 +205,7 @@ def test_a_range_that_is_not_whole_is_not_believed(one: Any, frames: list[bytes]
     assert serving(one) != [node]
 
 
-def test_a_node_that_does_not_filter_is_not_believed(one: Any) -> None:
+def test_a_node_that_does_not_filter_is_rejected(one: Any) -> None:
     for node in one.cluster.nodes[1:]:
         node.up = False
         one.drop(node)
@@ -275,7 +275,7 @@ def test_a_subscription_outlives_its_replica(one: Any) -> None:
     assert node not in [each for each in serving(one) if each.up]
 
 
-def test_a_node_that_forgot_the_connection_is_subscribed_to_anew(one: Any) -> None:
+def test_a_node_that_forgot_the_connection_gets_a_new_subscribe(one: Any) -> None:
     watcher = one.subscribe()
     one.settle()
     (node,) = serving(one)
@@ -407,7 +407,7 @@ def test_where_every_node_denies_access_subscriptions_end(one: Any) -> None:
     assert type(watcher.inbox.error) is AccessDenied
 
 
-def test_trouble_is_told_while_it_lasts_and_when_it_is_over(one: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failure_is_logged_while_it_lasts_and_when_it_is_over(one: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rewind.client")
     watcher = one.subscribe()
     one.settle()
@@ -485,7 +485,7 @@ def test_a_slow_consumer_whose_node_dies_waits_for_half_a_window(one: Any, monke
     assert positions(watcher) == list(range(1, 401))
 
 
-def test_what_is_consumed_is_told_at_the_latest_when_nothing_is_left(one: Any) -> None:
+def test_what_is_consumed_is_reported_at_the_latest_when_nothing_is_left(one: Any) -> None:
     watcher = one.subscribe(eager=False)
     add(one, 5)
     (node,) = serving(one)
@@ -575,7 +575,7 @@ def test_a_subscription_to_an_empty_context_is_caught_up(lab: Any) -> None:
     assert watcher.inbox.caught_up
 
 
-def test_a_subscription_that_had_to_begin_anew_must_catch_up_again(one: Any) -> None:
+def test_a_subscription_that_had_to_resubscribe_must_catch_up_again(one: Any) -> None:
     watcher = one.subscribe(eager=False)
     add(one, 1)
     watcher.take()
@@ -595,7 +595,7 @@ def test_a_subscription_that_had_to_begin_anew_must_catch_up_again(one: Any) -> 
     assert watcher.inbox.caught_up
 
 
-def test_closing_tells_the_nodes_and_what_still_comes_is_passed_over(lab: Any) -> None:
+def test_closing_notifies_the_nodes_and_what_still_comes_is_ignored(lab: Any) -> None:
     watcher = lab.subscribe()
     lab.settle()
 

@@ -1,4 +1,4 @@
-"""What a member of a group is handed, in simulated time: in order, again, as a suspect, or as a replay."""
+"""Deliveries to a group member, in simulated time: in order, redelivered, as suspects, or as replays."""
 
 from typing import Any
 
@@ -184,7 +184,7 @@ def test_a_new_owner_is_careful_for_a_moment_only(one: Any, make_worker: Any) ->
     second = make_worker(one)
 
     one.advance(GROUP_LEASE_US + SECOND_US)
-    second.take()  # which first has the cluster told
+    second.take()  # which is first announced to the cluster
     one.settle()
     at_once = second.take()
     one.advance(CAREFUL_US)
@@ -208,7 +208,7 @@ def test_nothing_else_is_handed_out_until_the_end_of_a_suspect_is_known(
 
     leader.paused = True
     other.ack()
-    one.advance(100_000)  # a report is under way, and it does not tell of the suspect
+    one.advance(100_000)  # a report is in flight, without the suspect
     getattr(suspect, verdict)(*["why"][: verdict == "park"])
     one.settle()
     before = worker.take()

@@ -1,4 +1,4 @@
-"""A member of a group that ends with an exception, in simulated time: which events are to blame, and which are not."""
+"""Failure attribution, in simulated time: the events that are blamed when an exception ends a member."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def stop(end: type[BaseException], _: Any) -> None:
 
 
 def take_first(one: Any, worker: Any) -> Any:
-    """Return the first delivery of a new member, which may have to be told to the cluster before."""
+    """Return the first delivery of a new member, which may have to be announced to the cluster first."""
     for _ in range(100):
         one.advance(SECOND_US // 10)
         if taken := worker.take(1):
@@ -148,7 +148,7 @@ def test_a_stop_that_somebody_wanted_costs_no_attempt(one: Any, make_worker: Any
         assert [(each.event.position, each.attempt) for each in worker.taken] == [(1, 1), (2, 1)]
 
 
-def test_who_closes_a_group_while_handling_an_error_of_its_own_costs_no_attempt(one: Any, make_worker: Any) -> None:
+def test_closing_a_group_while_handling_an_unrelated_error_costs_no_attempt(one: Any, make_worker: Any) -> None:
     add(one, *"abc")
     worker = make_worker(one)
     one.settle()

@@ -1,4 +1,4 @@
-"""A member of a group whose window is full, or that nobody answers, in simulated time: bounded, and never silent."""
+"""A group member with a full window or unresponsive nodes, in simulated time: bounded memory, and warnings."""
 
 import logging
 import threading
@@ -25,7 +25,7 @@ from rewind_cluster.ranges import ReadAll
 SECOND_US = 1_000_000
 
 
-def test_what_is_in_hand_is_bounded_and_a_full_window_is_complained_of(
+def test_what_is_in_hand_is_bounded_and_a_full_window_is_logged(
     one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     add(one, *[f"s{number}" for number in range(GROUP_WINDOW + 50)])
@@ -56,10 +56,10 @@ def test_large_events_in_hand_are_bounded_by_their_bytes(one: Any, make_worker: 
     assert len(worker.work_for(SECOND_US)) > 0
 
 
-# ── what goes wrong for long, or for good ────────────────────────────────────────────────────────────────────────────
+# ── persistent and permanent failures ─── ────────────────────────────────────────────────────────────────────────────
 
 
-def test_an_unheard_coordinator_is_complained_of_and_what_is_held_is_kept(
+def test_an_unheard_coordinator_is_logged_and_what_is_held_is_kept(
     one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker = make_worker(one)
@@ -75,7 +75,7 @@ def test_an_unheard_coordinator_is_complained_of_and_what_is_held_is_kept(
     assert "attending at partition 1 has failed for" in caplog.text
 
 
-def test_a_claim_that_another_holds_for_long_is_complained_of(
+def test_a_claim_that_another_holds_for_long_is_logged(
     one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -99,7 +99,7 @@ def test_a_claim_that_another_holds_for_long_is_complained_of(
     assert "claiming partition 1 works again" in caplog.text
 
 
-def test_a_node_that_answers_nonsense_is_not_believed_nor_asked_without_pause(one: Any, make_worker: Any) -> None:
+def test_a_node_that_answers_nonsense_is_rejected_nor_asked_without_pause(one: Any, make_worker: Any) -> None:
     add(one, *"ab")
     nonsense = SettledIs(0, 9, 0, [], [])
     worker = make_worker(one)
@@ -165,10 +165,10 @@ def test_members_that_want_different_events_are_named_at_each_of_them(
     assert len(warnings) == 2
     assert f"this one wants types Ordered, but {new.who.label} wants types Cancelled, Ordered;" in warnings[1]
     assert f"this one wants types Cancelled, Ordered, but {old.who.label} wants types Ordered;" in warnings[0]
-    assert len(caplog.records) == 2  # it is told again each minute
+    assert len(caplog.records) == 2  # it is logged again each minute
 
 
-def test_a_filter_that_would_not_fit_into_a_message_is_not_told(one: Any, make_worker: Any) -> None:
+def test_a_filter_that_would_not_fit_into_a_message_is_not_reported(one: Any, make_worker: Any) -> None:
     worker = make_worker(one, types=[f"{number:0>250}" for number in range(WANTED_BYTES_MAX // 250 + 1)])
 
     worker.work_for(SECOND_US)
@@ -203,7 +203,7 @@ def test_members_end_with_their_session(lab: Any, make_worker: Any) -> None:
     assert worker.deliveries.left
 
 
-def test_members_whom_every_node_refuses_are_told(one: Any, make_worker: Any) -> None:
+def test_members_that_every_node_refuses_get_an_error(one: Any, make_worker: Any) -> None:
     worker = make_worker(one)
     worker.work_for(SECOND_US)
 

@@ -1,4 +1,4 @@
-"""Members of consumer groups, in simulated time: they come, go and die, and each event is dealt with."""
+"""Consumer group members, in simulated time: they join, leave and crash, and every event is processed."""
 
 from collections import Counter
 from typing import Any
@@ -31,7 +31,7 @@ def test_a_sole_member_gets_every_event_once_and_in_order_of_its_stream(lab: Any
     assert all(each.attempt == 1 for each in worker.taken)
 
 
-def test_what_is_acknowledged_is_told_and_not_delivered_to_the_next_member(one: Any, make_worker: Any) -> None:
+def test_what_is_acknowledged_is_reported_and_not_delivered_to_the_next_member(one: Any, make_worker: Any) -> None:
     add(one, *"abcdef")
     first = make_worker(one)
     one.settle()
@@ -105,7 +105,7 @@ def test_only_the_latest_claim_settles(one: Any, make_worker: Any) -> None:
     taken = first.take(2)
     group = one.cluster.groups.group("mailer", 1)
 
-    group.epoch += 1  # another took over, and we were not told
+    group.epoch += 1  # another took over, without notice
     took = taken[0].ack()
     one.advance(100_000)
 
@@ -152,7 +152,7 @@ def test_settlements_go_on_at_a_new_leader(one: Any, make_worker: Any) -> None:
 # ── where it begins, and what it leaves out ──────────────────────────────────────────────────────────────────────────
 
 
-def test_a_new_group_begins_where_it_is_told_and_an_old_one_where_it_was(one: Any, make_worker: Any) -> None:
+def test_a_new_group_begins_at_its_given_start_and_an_old_one_where_it_was(one: Any, make_worker: Any) -> None:
     add(one, *"abc")
     first = make_worker(one, after=NOW)
     add(one, *"ab")
@@ -193,7 +193,7 @@ def test_a_quiet_group_writes_nothing_but_signs_of_life(one: Any, make_worker: A
     assert 9 <= len(said(one, AttendGroup)) <= 11
 
 
-def test_settlements_are_gathered(one: Any, make_worker: Any) -> None:
+def test_settlements_are_batched(one: Any, make_worker: Any) -> None:
     add(one, *[f"s{number}" for number in range(200)])
     worker = make_worker(one)
 

@@ -1,4 +1,4 @@
-"""Members of a group through whatever comes: drawn at random, in simulated time, and held against what must be true."""
+"""Consumer groups under random faults, in simulated time, checked against their invariants."""
 
 import random
 from collections.abc import Callable
@@ -22,7 +22,7 @@ ACTIONS = (
 
 
 class Story:
-    """What happens in one example, and what it was found to be."""
+    """One random example and its observed outcome."""
 
     def __init__(self, lab: Any, make_worker: Any, chance: random.Random) -> None:
         self.lab = lab

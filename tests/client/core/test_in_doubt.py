@@ -1,4 +1,4 @@
-"""Appends that take any version and whose outcome is unknown: asked about, and known again by their IDs."""
+"""In-doubt appends with `expected=ANY`: outcome probes, and deduplication of retries by event ID."""
 
 from typing import Any
 from uuid import UUID
@@ -21,7 +21,7 @@ def append(lab: Any, event: Any, timeout: float = 10.0, expected: int = ANY, str
 
 
 def give_up(lab: Any, event: Any, **options: Any) -> Any:
-    """Make an append that the leader hears of when it goes on, and whose caller is told before."""
+    """Make an append that fails at its caller before the paused leader receives it."""
     lab.leading().paused = True
     made = append(lab, event, timeout=0.1, **options)
     lab.run(made)
@@ -46,7 +46,7 @@ def test_an_append_that_had_taken_effect_gives_its_first_answer(lab: Any) -> Non
     assert lab.cluster.appended == 3
 
 
-def test_an_append_whose_copy_comes_late_takes_effect_once(lab: Any) -> None:
+def test_an_append_whose_attempt_comes_late_takes_effect_once(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     give_up(lab, named(2))
     again = append(lab, named(2))
@@ -59,7 +59,7 @@ def test_an_append_whose_copy_comes_late_takes_effect_once(lab: Any) -> None:
     assert lab.cluster.appended == 2
 
 
-def test_an_append_that_was_lost_is_refused_for_good_before_it_is_made_again(lab: Any) -> None:
+def test_an_append_that_was_lost_is_rejected_permanently_before_it_is_retried(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     leader = lab.leading()
     give_up(lab, named(2))
@@ -76,7 +76,7 @@ def test_an_append_that_was_lost_is_refused_for_good_before_it_is_made_again(lab
     assert lab.cluster.appended == 2
 
 
-def test_who_makes_it_again_while_nobody_answers_is_not_told_that_nothing_was_written(lab: Any) -> None:
+def test_an_unanswered_retry_does_not_report_that_nothing_was_written(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     give_up(lab, named(2))
 
@@ -88,7 +88,7 @@ def test_who_makes_it_again_while_nobody_answers_is_not_told_that_nothing_was_wr
     assert type(other.error) is Unavailable
 
 
-def test_who_makes_it_again_in_vain_once_it_has_taken_effect_is_not_told_that_nothing_was_written(lab: Any) -> None:
+def test_a_failed_retry_of_a_written_append_does_not_report_that_nothing_was_written(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     leader = lab.leading()
     give_up(lab, named(2))
@@ -103,7 +103,7 @@ def test_who_makes_it_again_in_vain_once_it_has_taken_effect_is_not_told_that_no
     assert type(other.error) is Overloaded
 
 
-def test_a_question_is_asked_for_a_minute_after_the_last_attempt(lab: Any) -> None:
+def test_a_probe_is_sent_for_a_minute_after_the_last_attempt(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     give_up(lab, named(2))
     lab.advance(50_000_000)
@@ -147,7 +147,7 @@ def test_nothing_overtakes_an_append_that_waits_for_what_became_of_its_first_att
     assert [each.result.version for each in appends] == [2, 3, 4]
 
 
-def test_a_batch_to_several_streams_is_known_again(lab: Any) -> None:
+def test_a_batch_to_several_streams_is_deduplicated(lab: Any) -> None:
     parts = [("{k}a", [named(1), named(2)], ANY), ("{k}b", named(3), ANY), ("{k}a", named(4), ANY)]
     lab.run(append(lab, named(9), stream="{k}c"))
     leader = lab.leading("{k}a")
@@ -166,7 +166,7 @@ def test_a_batch_to_several_streams_is_known_again(lab: Any) -> None:
     assert lab.cluster.appended == 5
 
 
-def test_a_question_is_small_and_expects_what_no_stream_has(lab: Any) -> None:
+def test_a_probe_is_small_and_expects_what_no_stream_has(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     give_up(lab, named(2, bytes(500_000)))
 
@@ -178,7 +178,7 @@ def test_a_question_is_small_and_expects_what_no_stream_has(lab: Any) -> None:
     assert sum(map(len, frames)) < 200
 
 
-def test_questions_keep_no_store_from_closing(lab: Any) -> None:
+def test_probes_keep_no_store_from_closing(lab: Any) -> None:
     lab.run(append(lab, named(1)))
 
     give_up(lab, named(2))
@@ -190,7 +190,7 @@ def test_questions_keep_no_store_from_closing(lab: Any) -> None:
     assert lab.ended == []
 
 
-def test_who_waits_for_an_answer_that_went_with_the_session_is_told_to_look_first(lab: Any) -> None:
+def test_a_retry_whose_probe_is_lost_with_the_session_advises_reading_first(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     leader = lab.leading()
     give_up(lab, named(2))
@@ -223,7 +223,7 @@ def test_a_repetition_of_what_has_taken_effect_that_nobody_answers_may_be_repeat
     assert lab.cluster.appended == 2
 
 
-def test_why_a_question_was_refused_is_not_told_of_what_comes_later(lab: Any) -> None:
+def test_why_a_probe_was_refused_is_not_reported_for_later_appends(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     leader = lab.leading()
     give_up(lab, named(2))
@@ -258,7 +258,7 @@ def test_what_was_written_before_a_right_ended_stays_unknown_and_takes_effect_on
     assert (type(denied.error), again.result.version, lab.cluster.appended) == (OutcomeUnknown, 2, 2)
 
 
-def test_who_makes_it_again_and_is_denied_a_session_is_not_told_that_nothing_was_written(lab: Any) -> None:
+def test_a_retry_that_is_denied_a_session_does_not_report_that_nothing_was_written(lab: Any) -> None:
     lab.run(append(lab, named(1)))
     leader = lab.leading()
     give_up(lab, named(2))

@@ -1,4 +1,4 @@
-"""Sets of positions, held against plain sets."""
+"""Sets of positions, compared with plain sets."""
 
 from hypothesis import given
 from hypothesis import strategies as st

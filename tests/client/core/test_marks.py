@@ -1,4 +1,4 @@
-"""How appends with marks are packed among others."""
+"""The packing of appends with marks into runs."""
 
 from typing import Any
 

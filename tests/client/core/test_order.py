@@ -1,4 +1,4 @@
-"""The core against a network and nodes that fail at random: whatever is told must be true of the log."""
+"""The core under random network and node failures: every reported outcome must agree with the log."""
 
 import random
 from collections.abc import Callable
@@ -23,7 +23,7 @@ def misbehave(lab: Any, chance: random.Random) -> None:
     if kind == 0:
         lab.push(lab.cluster.elect(partition, node))
     elif kind == 1:
-        lab.cluster.elect(partition, node)  # and nobody tells the client
+        lab.cluster.elect(partition, node)  # without notifying the client
     elif kind == 2:
         lab.lossy.symmetric_difference_update([node.address])
     elif kind == 3:
@@ -48,7 +48,7 @@ def heal(lab: Any) -> None:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_what_is_told_is_true_and_in_order(make_lab: Callable[..., Any], seed: int) -> None:
+def test_reported_outcomes_are_true_and_in_order(make_lab: Callable[..., Any], seed: int) -> None:
     chance = random.Random(seed)
     lab = make_lab().connect()
     appends = []

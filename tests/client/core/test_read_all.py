@@ -223,7 +223,7 @@ def test_types_that_are_none_are_refused(lab: Any, types: Any) -> None:
 
 
 @pytest.mark.parametrize(("after", "through"), [(5, 7), (3, 5)])
-def test_a_range_that_does_not_join_is_never_passed_over(ordered: Any, after: int, through: int) -> None:
+def test_a_range_that_does_not_join_is_never_ignored(ordered: Any, after: int, through: int) -> None:
     read = begin(ordered)
     partition, request = read.next_request()
     ordered.ask(request)

@@ -1,4 +1,4 @@
-"""Reads and listings without sockets: cutting, order, and holes."""
+"""Reads and listings without sockets: trimming, order, and gaps."""
 
 from collections.abc import Callable
 from typing import Any
@@ -63,7 +63,7 @@ def test_a_stream_that_is_not_there_has_no_events(lab: Any) -> None:
     assert versions(lab, reverse=True) == []
 
 
-def test_a_hole_between_chunks_is_never_passed_over(lab: Any) -> None:
+def test_a_hole_between_chunks_is_never_ignored(lab: Any) -> None:
     fill(lab, 1, 1, 1)
     read = lab.calls.read("s", 0, None, False, "linearizable", None, None)
     chunk = lab.ask(read.next_request()).result
@@ -126,7 +126,7 @@ def test_a_read_of_any_replica_goes_on_only_where_all_is_that_was_there_when_it_
     assert waited
 
 
-def test_a_token_of_a_read_tells_what_was_seen(lab: Any) -> None:
+def test_a_token_of_a_read_records_what_was_seen(lab: Any) -> None:
     fill(lab, 3)
     read = lab.calls.read("s", 0, None, False, "linearizable", None, None)
 

@@ -1,4 +1,4 @@
-"""The core's connections and requests: finding a way in, keeping it, and asking elsewhere."""
+"""The core's connections and requests: connecting, staying connected, and retrying at other nodes."""
 
 from collections.abc import Callable
 from typing import Any
@@ -91,7 +91,7 @@ def test_a_node_of_another_cluster_is_left_alone(make_lab: Callable[..., Any], f
 
 
 @pytest.mark.parametrize(("code", "error"), [("access", AccessDenied), ("version", ProtocolError)])
-def test_where_every_node_refuses_for_good_connecting_fails_at_once(
+def test_where_every_node_refuses_permanently_connecting_fails_at_once(
     make_lab: Callable[..., Any], code: str, error: type[Exception]
 ) -> None:
     lab = make_lab(seeds=3)
@@ -243,7 +243,7 @@ def test_a_final_refusal_ends_a_request_and_any_other_repeats_it(
     assert type(request.error) is (type(None) if error is None else error)
 
 
-def test_a_damaged_chunk_is_asked_for_again(lab: Any) -> None:
+def test_a_corrupt_chunk_is_asked_for_again(lab: Any) -> None:
     lab.run(lab.append("s", data=b"x" * 20))
     damaged = [lab.cluster.streams[1, "s"][0].events[:-1]]
 
@@ -261,7 +261,7 @@ def test_a_damaged_chunk_is_asked_for_again(lab: Any) -> None:
     assert [event.data for event in read.accept(request.result)] == [b"x" * 20]
 
 
-def test_a_chunk_that_is_damaged_each_time_is_a_protocol_error(lab: Any) -> None:
+def test_a_chunk_that_is_corrupt_each_time_is_a_protocol_error(lab: Any) -> None:
     lab.run(lab.append("s", data=b"x" * 20))
     lab.cluster.streams[1, "s"][0].events = lab.cluster.streams[1, "s"][0].events[:-1]
 
@@ -291,7 +291,7 @@ def test_a_context_whose_creation_got_no_answer_may_be_there(lab: Any) -> None:
         ([Code.NOT_LEADER, Code.CONTEXT_EXISTS], InvalidArgument),
     ],
 )
-def test_that_nothing_was_changed_is_said_only_when_every_copy_was_refused(
+def test_that_nothing_was_changed_is_said_only_when_every_attempt_was_refused(
     lab: Any, copies: list[Code], error: type[Exception]
 ) -> None:
     codes = iter(copies)

@@ -1,4 +1,4 @@
-"""What the client believes about the map when nodes contradict each other."""
+"""The client's routing table when nodes contradict each other."""
 
 import pytest
 from msgspec.structs import replace
@@ -33,7 +33,7 @@ def test_a_stream_belongs_to_the_partition_of_its_slot() -> None:
 @pytest.mark.parametrize(
     ("told", "told_by", "believed"),
     [
-        (Leader(4, "b"), "c", Leader(4, "b")),  # a higher term, whoever tells it
+        (Leader(4, "b"), "c", Leader(4, "b")),  # a higher term, whichever node reports it
         (Leader(2, "b"), "b", Leader(3, "a")),  # a lower one, even of itself
         (Leader(3, "b"), "c", Leader(3, "a")),  # a term has one leader: the second name is a mistake
         (Leader(3, ""), "c", Leader(3, "a")),  # another that has not heard yet
@@ -82,7 +82,7 @@ def test_before_any_leader_is_known_a_term_without_one_hides_none() -> None:
     assert routing.leader(1) == Leader(3, "a")
 
 
-def test_an_older_map_changes_no_addresses_and_still_tells_newer_leaders() -> None:
+def test_an_older_map_changes_no_addresses_and_still_updates_newer_leaders() -> None:
     routing = Routing()
     routing.learn_map(MAP, "a")
 
@@ -96,6 +96,6 @@ def test_an_older_map_changes_no_addresses_and_still_tells_newer_leaders() -> No
     "slots",
     [[], [[1, 1]], [[0, 1], [0, 2]], [[0, 1], [65536, 2]], [["0", 1]], [[0]]],
 )
-def test_a_map_whose_slots_have_holes_is_refused(slots: list[object]) -> None:
+def test_a_map_whose_slots_have_gaps_is_refused(slots: list[object]) -> None:
     with pytest.raises(ProtocolError):
         Routing().learn_map(replace(MAP, slots=slots), "a")

@@ -1,4 +1,4 @@
-"""Lines on which one message takes longer than a node may stay silent, and lines that are dead."""
+"""Slow links, on which one message takes longer than the silence timeout, and dead links."""
 
 from collections.abc import Callable
 from typing import Any
@@ -76,7 +76,7 @@ def test_a_subscription_waits_for_a_range_that_takes_long_though_the_leader_know
     assert slow.sockets == before
 
 
-def test_a_line_that_is_cut_is_left_as_soon_as_heartbeats_are_missed(slow: Any) -> None:
+def test_a_link_that_is_cut_is_left_as_soon_as_heartbeats_are_missed(slow: Any) -> None:
     address = slow.leading().address
     before = slow.sockets[address]
     slow.advance(3_000_000)
@@ -87,7 +87,7 @@ def test_a_line_that_is_cut_is_left_as_soon_as_heartbeats_are_missed(slow: Any) 
     assert left_us <= QUIET_US + 300_000
 
 
-def test_a_line_that_is_cut_in_the_middle_of_a_message_is_left_a_little_later(slow: Any) -> None:
+def test_a_link_that_is_cut_in_the_middle_of_a_message_is_left_a_little_later(slow: Any) -> None:
     address = slow.leading().address
     before = slow.sockets[address]
     slow.append(data=bytes(MIB), timeout=60.0)

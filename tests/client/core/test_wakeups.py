@@ -1,4 +1,4 @@
-"""When the core wants to be woken: seldom while calls are answered, and in time when they are not."""
+"""The core's wakeups: rare while calls are answered, and in time when they are not."""
 
 from typing import Any
 
@@ -52,7 +52,7 @@ def test_a_silent_leader_is_noticed_in_time_whenever_the_call_began(calm: Any, b
 
 
 @pytest.mark.parametrize("begin", [begin_read, lambda lab: lab.append("s")], ids=["read", "append"])
-def test_a_call_that_cannot_be_sent_brings_the_next_look_closer(calm: Any, begin: Any) -> None:
+def test_a_call_that_cannot_be_sent_brings_the_next_check_closer(calm: Any, begin: Any) -> None:
     calm.crash(calm.leading())
     calm.core._map_due_us = calm.now_us + CALM_LOOK_US  # which would wake it as well
     calm.settle()
@@ -63,7 +63,7 @@ def test_a_call_that_cannot_be_sent_brings_the_next_look_closer(calm: Any, begin
     assert calm.core.wake_us == calm.now_us + LOOK_US
 
 
-def test_a_damaged_answer_is_asked_for_again_before_the_next_look(calm: Any) -> None:
+def test_a_corrupt_answer_is_asked_for_again_before_the_next_check(calm: Any) -> None:
     damaged = [pack_chunk([(1, 1, 1, b"no events")])]
 
     def answer(message: Any, _: Any) -> Any:

@@ -45,7 +45,8 @@ def main() -> None:
     if behaviour == "address in use":
         sys.stderr.write("starting\nrewind-node: --listen 127.0.0.1:1 is in use\n\n")
         sys.exit(3)
-    if leaked := [name for name in os.environ if name.startswith("REWIND_")]:
+    inherited = os.environ.items() - {("REWIND_BOOTSTRAP", "immediate")}  # which `LocalCluster` sets itself
+    if leaked := [name for name, _ in inherited if name.startswith("REWIND_")]:
         sys.exit(f"leaked: {leaked}")
     signal.signal(signal.SIGTERM, signal.SIG_IGN if behaviour == "deaf" else lambda *_: sys.exit(0))
     peers = socket.create_server(address(flags["--peer-listen"]), backlog=1000)

@@ -1,1 +1,1 @@
-"""What a node keeps on its disk: ordered tables, the log, indexes as bytes. It knows nothing of partitions' rules."""
+"""A node's storage: ordered tables, the log, and indexes as bytes. It knows nothing of the partitions' rules."""

@@ -1,10 +1,10 @@
-"""Rows that a damaged key has put out of order, in tables whose values tell whether the key is theirs.
+"""Rows that a corrupt key has put out of order, in tables whose values can verify their keys.
 
-A search goes by order, so one such row, wherever a search looks at it, hides from it what stands on its other side. It
-always stands beside the place where that search ends. Whoever deletes the rows of a partition, and finds no more of
-them, so looks around there: of rows that contradict each other those are damaged whose value says so, by its checksum
-in most tables. They are deleted by their place, for no search finds one under the key that it had, and the search is
-repeated. Whoever reads rows that nothing else would miss looks there, too.
+A search relies on key order, so one such row can hide the rows on its other side. It is always next to the position
+where that search ends. Code that deletes a partition's rows therefore checks that position when it finds no more. Of
+rows that contradict each other, the corrupt ones are those whose value does not match the key (by checksum, in most
+tables). They are deleted by position, because no search finds them by key, and the search is repeated. Readers check
+there too, if nothing else would reveal a missing row.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -15,11 +15,11 @@ from rewind_node.storage.layout import U16, is_sound, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
 Proof = Callable[[bytes, bytes], bool]  # whether a value belongs to a key
-REACH = 16  # rows on each side: more than are ever damaged beside each other, but by a page that is lost as a whole
+REACH = 16  # rows on each side: more than are ever corrupt next to each other, unless a whole page is lost
 
 
 def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_sound) -> int:
-    """Delete the rows that stand out of order around the place where a search for a key ends; return how many."""
+    """Delete the out-of-order rows around the position where a search for `key` ends; return how many."""
     rows = engine.around(table, key, REACH)
     deleted = 0
     for place in reversed(_out_of_order(rows, proof)):
@@ -30,7 +30,7 @@ def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_soun
 
 
 def delete_estranged(engine: Tables, table: str, key: bytes) -> int:
-    """Delete the rows around a key that are of its partition and name another; return how many."""
+    """Delete rows near `key` that belong to its partition but whose corrupt key names another; return how many."""
     count = engine.count(table)
     if keys := [row[0] for row in engine.around(table, key, REACH) if _is_estranged(row, key)]:
         engine.delete(table, keys)
@@ -48,7 +48,7 @@ def scan_whole(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
 
 
 def check_beside(engine: Tables, table: str, key: bytes) -> None:
-    """Raise `DamagedError` where a search for a key is led astray, or ends beside a damaged row of its partition."""
+    """Raise `DamagedError` if a search for `key` is misdirected, or ends next to a corrupt row of its partition."""
     for row in engine.around(table, key, 1):
         if is_sound(*row):
             continue
@@ -59,12 +59,12 @@ def check_beside(engine: Tables, table: str, key: bytes) -> None:
 
 
 def _is_estranged(row: Pair, key: bytes) -> bool:
-    """Return whether a row is damaged, and would be sound if it named the partition that a key does."""
+    """Return whether a row is corrupt, and would pass its checksum with the partition of `key`."""
     return not is_sound(*row) and is_sound(key[: U16.size] + row[0][U16.size :], row[1])
 
 
 def _out_of_order(rows: Sequence[Pair], proof: Proof) -> list[int]:
-    """Return the places of damaged rows whose keys do not lie between those of the sound ones around them."""
+    """Return the indexes of corrupt rows whose keys are not between those of their valid neighbours."""
     if all(one < other for (one, _), (other, _) in pairwise(rows)):
         return []
     sound = [place for place, (key, value) in enumerate(rows) if proof(key, value)]

@@ -1,15 +1,15 @@
-"""A node's data directory: who may use it, and in which format it is.
+"""A node's data directory: its lock and its format version.
 
     DATA-DIR/lock               held by the one process that uses the directory; names its PID
     DATA-DIR/shard-0/data.mdb   the LMDB environment, see `layout`; lock.mdb beside it is LMDB's own
     DATA-DIR/shard-0/journal    the commits that LMDB does not have yet, see `journal`
 
-`shard-0` gets its name when its database is there. So one without has lost it, and is never taken for a new one, which
-would forget its votes.
+`shard-0` is renamed into place only once its database exists. A `shard-0` without a database has therefore lost it, and
+is never treated as new, because the node would forget its votes.
 
-The row `format` of table `node` says which layout the rest has. That row and its table keep their shape in every
-version, so that an old program can tell that the data is newer than itself before it reads anything else. New data has
-the oldest format that is read, until `Store.begin_pieces`: so the program before this one can take it over.
+The row `format` of table `node` names the layout of everything else. That row and its table are the same in every
+version, so that an older program detects newer data before it reads anything else. New data has the oldest supported
+format until `Store.begin_pieces`, so that a rollback to the previous version is possible.
 """
 
 import fcntl
@@ -47,7 +47,7 @@ REMOTE_FUSE = frozenset({"blobfuse", "blobfuse2", "ceph", "ceph-fuse", "curlftpf
 
 
 class DataDirectoryLock:
-    """The exclusive lock of a data directory. The system lets go of it when the process ends, however it ends."""
+    """The exclusive lock on a data directory. The kernel releases it when the process exits for any reason."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
         """Take the lock or raise `DataDirectoryInUseError`. Without `create` nothing in the directory is changed."""
@@ -73,7 +73,7 @@ class DataDirectoryLock:
         return self._descriptor
 
     def release(self) -> None:
-        """Let another process have the directory."""
+        """Release the lock."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
@@ -102,8 +102,8 @@ class DataDirectory:
     def open(cls, path: Path) -> "DataDirectory":
         """Create the directory if need be, lock it, and open the store, if its format is known.
 
-        Raises `DataDirectoryInUseError`, `UnknownFormatError` or, also where damage keeps it from being opened,
-        `StorageFailedError`.
+        Raises `DataDirectoryInUseError`, `UnknownFormatError` or `StorageFailedError`, the last also if corruption
+        prevents opening it.
         """
         _create_directory(path)
         _warn_if_remote(path)
@@ -115,7 +115,7 @@ class DataDirectory:
             check_database(path / SHARD)
             engine = LmdbEngine.open(path / SHARD)
             bring_to_format(engine)
-            engine.keep_journal()  # only now: an older program sees what LMDB has, and must see there that it is older
+            engine.keep_journal()  # only now, because an older program must find the newer format in LMDB itself
             directory = cls(path, lock, engine)
             directory.store.commit()
         except BaseException as error:
@@ -142,7 +142,7 @@ class DataDirectory:
             sync_directory(self.path)
 
     def close(self) -> None:
-        """Close the store and let go of the lock. What was not committed is lost."""
+        """Close the store and release the lock. Uncommitted writes are lost."""
         self._engine.close()
         self._lock.release()
 
@@ -158,7 +158,7 @@ def bring_to_format(engine: Tables, version: int = WHOLE_ENTRIES) -> None:
 
 
 def read_format(reader: TablesReader) -> int:
-    """Return the stored format; data without one is somebody else's and raises `StorageFailedError`."""
+    """Return the stored format. Raises `StorageFailedError` if there is none: the data is not Rewind's."""
     value = reader.get(NODE, FORMAT_KEY) if NODE in reader.tables() else None
     if value is None:
         raise StorageFailedError("the database is not Rewind's: it names no format; choose another data directory")
@@ -179,7 +179,7 @@ def check_format(stored: int) -> None:
 
 
 def check_database(shard: Path) -> None:
-    """Refuse a database that is missing, newer or somebody else's before its journal is read or a byte is changed."""
+    """Refuse a missing, newer or foreign database before its journal is read or anything is changed."""
     if not (shard / DATA_FILE).is_file():
         raise StorageFailedError(f"{shard / DATA_FILE} is missing; {RESTORE}")
     reader = LmdbReader.open(shard)
@@ -235,12 +235,10 @@ def _creating(path: Path) -> Iterator[None]:
 
 
 def remote_type(directory: Path, mounts: Path | None = None) -> str:
-    """Return the type of the remote file system that a directory is on; nothing where it is on none.
+    """Return the type of the remote file system that a directory is on, or "" if it is local.
 
-    LMDB is not made for a file system that another machine serves, because it maps its file.
-
-    What cannot be found out counts as local: a node must start without `/proc`, and on file systems that nobody here
-    knows.
+    LMDB does not support remote file systems, because it memory-maps its file. An undetermined type counts as local,
+    because a node must start without `/proc` and on unknown file systems.
     """
     try:
         device = directory.stat().st_dev  # that of the file system, also behind a bind mount

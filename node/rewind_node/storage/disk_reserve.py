@@ -1,10 +1,10 @@
-"""The part of the disk that appends may not use.
+"""The disk reserve: free space that appends may not use.
 
-Below it a node refuses appends before anything is sent, so that what it owes already still fits: terms, votes, the
-indexes of committed entries, the log of a turn in flight.
+Below it a node refuses appends before replicating them, so that the writes it must still make fit: terms, votes, the
+indexes of committed entries, and log entries in flight.
 
-The database file never shrinks, but LMDB reuses the pages that deletions have freed in it. They count as free space, so
-a node that has given replicas away takes appends again.
+The database file never shrinks, but LMDB reuses the pages that deletions have freed. They count as free space, so a
+node accepts appends again after replicas have been moved off it.
 """
 
 import os
@@ -13,9 +13,7 @@ from pathlib import Path
 
 DISK_RESERVE_SHARE = 20  # a twentieth of the file system; what is freed by hand in an emergency is of that order
 DISK_RESERVE_BYTES_MIN = 8 << 20  # the largest append, or thousands of turns of votes and index rows
-DISK_RESERVE_BYTES_MAX = (
-    256 << 20
-)  # what a busy node writes in seconds; on a large disk more would only be kept from use
+DISK_RESERVE_BYTES_MAX = 256 << 20  # seconds of a busy node's writes; more would only waste space on a large disk
 # Free pages do not count on a file system with less than this part of the reserve left, because LMDB may have to extend
 # its file a little even so: pages that the last commit has freed are not reusable yet.
 GROWTH_SHARE = 8
@@ -45,9 +43,9 @@ class DiskReserve:
         return self.free_bytes() < self.reserve_bytes()
 
     def is_exhausted(self) -> bool:
-        """Return whether three quarters of the reserve are gone: not even what a leader took already is stored now.
+        """Return whether three quarters of the reserve are used, so that even a leader's entries are refused.
 
-        Until then a follower takes it. What is in a leader's log and never committed would stand in the way of all that
-        comes after it, a new leader's first entry included, and with it of reads.
+        Until then a follower stores them, because an entry that never commits blocks all later ones, including a new
+        leader's first entry, and therefore reads.
         """
         return self.free_bytes() < self.reserve_bytes() // 4

@@ -1,9 +1,9 @@
-"""Deleting a replica with all that it has stored, in slices, so that the node goes on serving others meanwhile.
+"""Replica deletion, in slices, so that the node keeps serving its other partitions.
 
-With the first slice the replica's state goes, and a mark comes into table `node`. From then on there is no replica,
-whatever else may be found of it: neither a start nor a damaged row brings it back, and a start knows by the mark what
-is to be deleted further. Where all is gone the mark says so: the log's empty table is left, and is not taken for that
-of a replica whose state is lost.
+The first slice deletes the replica's state and writes a tombstone (a *mark*) to table `node`. From then on the replica
+does not exist, whatever rows remain: neither a restart nor a corrupt row brings it back, and after a restart the
+tombstone makes the deletion resume. The tombstone also records completion, so that the log's empty table, which
+remains, is not mistaken for that of a replica whose state was lost.
 """
 
 from rewind_node.storage import layout
@@ -11,27 +11,27 @@ from rewind_node.storage.damaged_keys import delete_strays
 from rewind_node.storage.log_pieces import is_piece
 from rewind_node.storage.tables import KEY_BYTES_MAX, Tables, TablesReader
 
-GOING, GONE = b"\x00", b"\x01"  # what a mark says
-ROW_BYTES_MIN = 256  # what each row counts for at least: deleting it takes its time, however small it is
-_MARK = b"dropped:"  # and the partition: the key of a mark
-_TABLE_END = b"\xff" * KEY_BYTES_MAX  # no key is beyond, a damaged one neither
+GOING, GONE = b"\x00", b"\x01"  # the values of a tombstone
+ROW_BYTES_MIN = 256  # the minimum that a row counts for, because deleting even a small one takes time
+_MARK = b"dropped:"  # followed by the partition: the key of a tombstone
+_TABLE_END = b"\xff" * KEY_BYTES_MAX  # sorts after every key, even a corrupt one
 
 
 def marks(reader: TablesReader) -> dict[int, bytes]:
-    """Return what is said of each partition that had a replica here. A damaged mark says nothing."""
+    """Return the tombstone of each partition that had a replica here. Corrupt tombstones are ignored."""
     rows = reader.scan(layout.NODE, _MARK, layout.beyond_number(_MARK))
     sound = [(key, value) for key, value in rows if layout.is_sound(key, value)]
     return {int(key.removeprefix(_MARK)): layout.unseal(layout.NODE, key, value) for key, value in sound}
 
 
 def put_mark(engine: Tables, partition: int, word: bytes) -> None:
-    """Say of a partition's replica that it is going, or gone."""
+    """Record that a partition's replica is being deleted, or has been."""
     key = _key(partition)
     engine.put(layout.NODE, [(key, layout.seal(key, word))])
 
 
 def delete_mark(engine: Tables, partition: int) -> None:
-    """Say nothing any more of a partition, which gets another replica."""
+    """Delete the tombstone of a partition that gets a new replica."""
     engine.delete(layout.NODE, [_key(partition)])
 
 
@@ -44,7 +44,7 @@ def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
     for table, start, stop in ranges:
         proof = is_piece if table == layout.PIECES else layout.is_sound
         strays = 1
-        while strays:  # which have hidden others
+        while strays:  # out-of-order rows may have hidden others
             size = _delete_up_to(engine, table, start, stop, left, rows_min=int(left == bytes_max))
             if size is None:
                 return False
@@ -54,7 +54,7 @@ def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
 
 
 def _delete_up_to(engine: Tables, table: str, start: bytes, stop: bytes, bytes_max: int, rows_min: int) -> int | None:
-    """Delete the rows of a range and return how many bytes they were, or None where only the first ones may go."""
+    """Delete the rows of a range and return their size, or None if `bytes_max` allowed only the first ones."""
     rows = None  # all of them
     size = 0
     for count, (key, value) in enumerate(engine.scan(table, start, stop)):

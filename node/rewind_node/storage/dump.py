@@ -4,15 +4,15 @@
     {"partition", "kind": "entry", "index", "term", "context", "digest", "appends": [{"stream", "version", "ids"}]}
     {"partition", "kind": "damage", "table", "where", "error"}
 
-`version` is that of the append's first event, `context` the context's number, `digest` the header's in hex. The dump
-changes nothing, refuses a directory in use and goes on past damage: what cannot be trusted becomes a damage line saying
-where. Checked are every checksum, that the log has no hole and its terms never go back, and that each entry names the
-digest of the one before.
+`version` is that of the append's first event, `context` is the context's number, and `digest` is the header's, in hex.
+The dump changes nothing, refuses a directory in use, and continues past corruption, which it reports in a `damage` line
+with the location. It verifies every checksum, that the log has no gap, that terms never decrease, and that each entry
+names the digest of the previous one.
 
-The line of an entry that sets tracking marks has `marks` too: the values that it leaves them at, by name.
+The line of an entry that sets tracking marks also has `marks`: their new values, by name.
 
-LMDB is left to a process of its own, which a damaged page may end. What tells of that is the last line: `partition`,
-`table` and `where` are null, as it is not known what the page belongs to.
+LMDB runs in a subprocess, because a corrupt page can crash it. The last line reports such a crash, with `partition`,
+`table` and `where` null, because the page's owner is unknown.
 """
 
 import json
@@ -51,7 +51,7 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # how the rows of each 
 
 
 def dump(path: Path, write: Callable[[str], object]) -> None:
-    """Hand the data in directory `path` to `write`, a line with its end at a time.
+    """Pass the data in directory `path` to `write`, one newline-terminated line at a time.
 
     Raises `DataDirectoryInUseError`, `UnknownFormatError` or, where there is no data or it cannot be read to its end,
     `StorageFailedError`.
@@ -68,7 +68,7 @@ def _dump(path: Path, write: Callable[[str], object]) -> None:
         raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
     lock = DataDirectoryLock(path, create=False)
     try:
-        with suppress(DamagedError):  # of which a line will tell
+        with suppress(DamagedError):  # a damage line will report it
             check_database(path / SHARD)
         reader = open_offline(path / SHARD)
         try:
@@ -116,7 +116,7 @@ class _Replica:
         self._digest: bytes | None = NO_DIGEST
 
     def lines(self) -> Iterator[Line]:
-        last = 1  # where even that cannot be read, read on from the front until the damage is met
+        last = 1  # if the last index is unreadable, read from the start up to the corruption
         try:
             last = self._last_index()
             log_end(self._reader, self._partition)

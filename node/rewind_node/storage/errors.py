@@ -1,4 +1,4 @@
-"""What can be wrong with storage itself, and the exit code with which a node says so.
+"""Storage errors and their exit codes.
 
     StorageError
     ├── AppendOrderError         an append that does not continue its table; nothing was written
@@ -7,20 +7,20 @@
     ├── DataDirectoryInUseError  another process holds the data directory, or a copy of it
     └── UnknownFormatError       a newer version of the program wrote the data, or a build before the first release
 
-Bytes that are there but wrong are `rewind_cluster.errors.DamagedError`: that replica is repaired and the node goes on.
+Corrupt data raises `rewind_cluster.errors.DamagedError` instead: that replica is repaired and the node keeps running.
 """
 
 import errno
 from typing import ClassVar
 
-FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # with which the system says that a disk is full
+FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # the errors that mean a full disk
 RESTORE = (
     "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
 )
 
 
 class StorageError(Exception):
-    """Base of all errors of storage. `exit_code` is the process's when the error ends it."""
+    """Base of all storage errors. `exit_code` is the process's exit code if the error is fatal."""
 
     exit_code: ClassVar[int] = 7
 

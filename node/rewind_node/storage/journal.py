@@ -1,19 +1,19 @@
-"""The journal: a file beside LMDB's that takes what a commit changes, so that LMDB itself commits only now and then.
+"""The journal: a write-ahead log next to LMDB's file, so that LMDB itself has to commit only occasionally.
 
-Each commit appends one record and syncs it. LMDB names the *generation* of the journal that goes on from its own data;
-when the journal is full, LMDB commits with the next generation, and records are written from the file's start again.
-What is left of older generations counts for nothing. The file has its full size from the beginning, every byte of it
-written, so that a commit never needs space and its sync has no metadata to write. That is done anew by each process,
-while LMDB has everything and names no generation. The first one is drawn: so no client can know what to write into an
-event that would be taken for a record, and the journal of other data is told from the right one.
+Each commit appends one record and syncs it. LMDB stores the *generation* of the journal that continues its data. When
+the journal is full, LMDB commits with the next generation, and writing restarts at the beginning of the file. Leftovers
+of older generations are ignored. The file is preallocated and fully written, so that a commit never needs space and its
+sync writes no metadata. Each process rewrites it, at a time when LMDB has all data and names no generation. The first
+generation is random, so that no client can craft an event that looks like a record, and so that the journal of another
+database is detected.
 
     head     mark 1, generation 8, number 4, length of the payload 4, its CRC-32 4, the CRC-32 of these (mark as 0) 4
     then     for each sector of the record the byte whose place its mark has taken; the payload; zeros
 
-A record begins with a sector, and each of its sectors begins with a *mark* that nothing else in the file has but its
-generation. So a record that fails its checksum tells why: a power cut leaves sectors that were not written, with older
-marks, and the commit was never answered for; where each sector was written, the disk has damaged what it had. The one
-is dropped, the other refused, as is anything missing that a later record follows.
+A record starts at a sector boundary, and each of its sectors starts with a tag (*mark*) unique to its generation. The
+tags show why a record fails its checksum. A power cut leaves unwritten sectors with older tags: that commit was never
+acknowledged, and the record is dropped. If every sector was written, the disk has corrupted the record, and the journal
+is refused. It is also refused if a later record follows a missing one.
 """
 
 import errno
@@ -26,8 +26,8 @@ from zlib import crc32
 from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
 
 JOURNAL_FILE = "journal"
-# A full journal is LMDB's commit of all that it holds, which stops the node for some milliseconds: more would be felt.
-# Space on disk that LMDB is yet to take is not seen by the disk reserve either; this is an eighth of the smallest.
+# A full journal forces an LMDB commit, which stalls the node for milliseconds; a larger one would stall it noticeably.
+# Also, the disk reserve does not see the space that LMDB is yet to take; this is an eighth of the smallest reserve.
 JOURNAL_BYTES = 1 << 20
 FILE_MODE = 0o600  # events are nobody else's to read
 
@@ -39,15 +39,15 @@ HEAD_BYTES = HEAD.size + CHECKSUM.size
 RECORD_SECTORS_MAX = SECTOR_BYTES - HEAD_BYTES  # the bytes that marks replace must stand before the second mark
 PAYLOAD_BYTES_MAX = RECORD_SECTORS_MAX * (SECTOR_BYTES - 1) - HEAD_BYTES  # LMDB commits what is larger
 MARKED_GENERATIONS = 127  # with two marks each; 0 is a sector that was never written. Then the file is cleared
-# By generation, counted from anew each time: the marks of a record's first sector and of its others.
+# By generation, cyclically: the sector tags of a record's first sector and of its other sectors.
 MARKS = tuple((1 + 2 * number, 2 + 2 * number) for number in range(MARKED_GENERATIONS))
-DRAWN_BYTES = 7  # of a generation's 8, so that counting on from it never overflows
+DRAWN_BYTES = 7  # random bytes of a generation's 8, so that incrementing it never overflows
 
 
 class JournalState(NamedTuple):
-    """What LMDB says of the journal: which generation goes on from its data, and the file's size.
+    """The journal's state as stored in LMDB: the generation that continues LMDB's data, and the file's size.
 
-    Where the size is 0, none goes on, and this is the last generation that LMDB has taken in.
+    A size of 0 means that no journal continues it; `generation` is then the last one that LMDB has applied.
     """
 
     generation: int
@@ -58,10 +58,10 @@ NO_JOURNAL = JournalState(0, 0)
 
 
 class Journal:
-    """The journal of an open engine. Every failure of the disk is a `StorageFailedError`, after which it is over."""
+    """The journal of an open engine. Any disk failure raises `StorageFailedError` and leaves it unusable."""
 
     def __init__(self, directory: Path, state: JournalState) -> None:
-        """Look at what the last process has left; before `create` it can only be read."""
+        """Read the journal that the last process left. It is read-only until `create`."""
         self._path = directory / JOURNAL_FILE
         self._go_on_from(state)
         self._descriptor = -1
@@ -89,13 +89,13 @@ class Journal:
 
     @property
     def next_state(self) -> JournalState:
-        """What LMDB's next commit has to say: the next generation, or that none goes on from it."""
+        """The state that LMDB's next commit must store: the next generation, or that no journal follows."""
         if self._descriptor < 0 or not self._generations_left:
             return JournalState(self._state.generation, 0)
         return JournalState(self._generation + 1, self._size_bytes)
 
     def begin(self) -> None:
-        """Begin anew, after a commit of LMDB's that has said `next_state`."""
+        """Start over, after LMDB has committed `next_state`."""
         self._go_on_from(self.next_state)
         self.records = self._end = 0
         if self.in_use:
@@ -121,7 +121,7 @@ class Journal:
         return True
 
     def read(self) -> list[bytes]:
-        """Return the payloads of all records, which are there still."""
+        """Return the payloads of all records; raise `StorageFailedError` if any has been lost."""
         if not self.records:
             return []
         payloads = read_journal(self._path.parent, self._state)
@@ -130,13 +130,13 @@ class Journal:
         return payloads
 
     def close(self) -> None:
-        """Let go of the file. It can still be read."""
+        """Close the file. `read` still works."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
     def _clear(self) -> None:
-        """Write all of the file, which LMDB does not name, and draw the generation to count on from."""
+        """Zero the file, which LMDB does not refer to at this point, and pick a random starting generation."""
         try:
             for place in range(0, self._size_bytes, PAGE_BYTES):  # written as one, it is synced as one: slowly
                 self._write_at(place, bytes(min(PAGE_BYTES, self._size_bytes - place)))
@@ -216,7 +216,7 @@ def _head_at(data: bytes, place: int) -> tuple[int, int, int, int] | None:
 
 
 def _payload_at(data: bytes, place: int, generation: int, number: int) -> bytes | None:
-    """Return the payload of a record that is sound and the one expected; what its marks are does not matter then."""
+    """Return the payload of the expected record if its checksums are valid, regardless of its sector tags."""
     head = _head_at(data, place)
     if head is None or head[:2] != (generation, number):
         return None
@@ -245,9 +245,9 @@ def _is_damaged(data: bytes, place: int, generation: int, number: int) -> bool:
 
 
 def _goes_on(data: bytes, place: int, generation: int) -> bool:
-    """Return whether a record begins at or behind a place that is not of the generations just before this one.
+    """Return whether a record at or after `place` is of any generation but those just before this one.
 
-    Those are what LMDB has taken in since the file was cleared.
+    LMDB has applied those since the file was cleared.
     """
     for begin in range(place, len(data), SECTOR_BYTES):
         head = _head_at(data, begin)
@@ -259,7 +259,7 @@ def _goes_on(data: bytes, place: int, generation: int) -> bool:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable: a new file that is synced is lost with its name otherwise."""
+    """Fsync a directory. Otherwise a new file can be lost with its name, even if the file was synced."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:

@@ -1,4 +1,4 @@
-"""Every byte a node stores: the keys and values of its tables.
+"""The storage format: the keys and values of a node's tables.
 
     table      key                                       value
     node       name, UTF-8                               as its owner packs it
@@ -22,7 +22,7 @@ stream's name, so a segment's streams sort bytewise and no stream's rows lie bet
 of its own; every other value ends with the CRC-32 of its key and itself, 4 bytes: LMDB has none, and a row under a
 wrong key is as wrong as a wrong row.
 
-The row `format` of table `node` tells which of these the data may hold: there are no pieces in `WHOLE_ENTRIES`.
+The row `format` of table `node` determines which of these can occur: `WHOLE_ENTRIES` has no pieces.
 """
 
 from collections.abc import Iterable
@@ -74,7 +74,7 @@ RUN_HEAD = Struct(">IQIQ")
 
 
 class ReplicaState(msgspec.Struct, frozen=True):
-    """What one replica must never forget. `vote` is a replica, 0 for none; a membership is the bytes of its record."""
+    """A replica's persistent Raft state. `vote` is a replica, 0 for none; a membership is the bytes of its record."""
 
     replica: int
     term: int
@@ -87,10 +87,10 @@ class ReplicaState(msgspec.Struct, frozen=True):
 
 
 class StreamRow(NamedTuple):
-    """Where one append to a stream is: `offset` and `length` are its record's bytes in the body of entry `entry_index`.
+    """The location of one append to a stream: its record's `offset` and `length` in the body of entry `entry_index`.
 
-    The record may hold more appends than this one. Rows are made by the ten thousand a second, so where nobody looks at
-    their fields they stay packed, see `rewind_node.storage.stream_blocks`.
+    The record can hold other appends too. Tens of thousands of rows are created a second, so they stay packed unless
+    their fields are needed; see `rewind_node.storage.stream_blocks`.
     """
 
     first_version: int
@@ -119,10 +119,10 @@ class PositionRow(msgspec.Struct, frozen=True):
 
 
 class SessionRun(msgspec.Struct, frozen=True):
-    """How `count` of a session's appends ended, numbered from `first_sequence` on; 0 tells that it was opened.
+    """The results of `count` appends of a session, from `first_sequence` on. A count of 0 records its opening.
 
-    `index` and `offset` are the place of its record in the log: it decides who was used least recently. `answer` is
-    what `AppendsDone` holds after the first number.
+    `index` and `offset` locate its record in the log, and determine the least recently used session. `answer` is the
+    part of `AppendsDone` after the first number.
     """
 
     session: int
@@ -148,7 +148,7 @@ class GroupRow(NamedTuple):
 
 
 class MarkRow(NamedTuple):
-    """Where a tracking mark stands."""
+    """The value of a tracking mark."""
 
     context: int
     name: str
@@ -281,7 +281,7 @@ def unpack_session_run(key: bytes, value: bytes) -> SessionRun:
         _, session, first_sequence = SESSION_KEY.unpack(key)
         count, index, offset, low = RUN_HEAD.unpack_from(payload)
         answer = msgpack.unpackb(memoryview(payload)[RUN_HEAD.size :])
-    except Exception as error:  # msgpack raises what it likes about bytes that are none of its own
+    except Exception as error:  # msgpack raises many exception types on invalid input
         raise DamagedError(f"the row {key.hex()} of table {SESSIONS} cannot be read: {error}") from error
     return SessionRun(session, first_sequence, count, index, offset, low, answer)
 

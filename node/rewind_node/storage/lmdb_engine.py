@@ -1,8 +1,8 @@
-"""The engine that keeps a node's data: one LMDB environment, one write transaction, always open, and a journal.
+"""The storage engine: one LMDB environment, one write transaction that is always open, and a journal.
 
-A commit writes what has changed since the one before to the journal, and LMDB's transaction goes on: its pages are
-written once for many commits, when the journal is full. What the journal holds and LMDB does not is repeated at the
-next open, and whenever LMDB has lost its transaction.
+A commit writes the changes since the previous one to the journal (a write-ahead log) and leaves LMDB's transaction
+open. LMDB writes its pages once for many commits, when the journal is full. Changes that only the journal has are
+replayed at the next open, and whenever LMDB has lost its transaction.
 
 Rules, each with what it prevents (node/README.md, "Rules for LMDB"):
 
@@ -50,7 +50,7 @@ FILE_MODE = 0o600  # events are nobody else's to read
 
 
 class LmdbEngine(LmdbWriter):
-    """An `Tables` over the LMDB environment in one directory, with a journal beside it from `keep_journal` on."""
+    """`Tables` on the LMDB environment in one directory, with a journal once `keep_journal` has been called."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
         self._changes: list[Change] = []  # since the last commit: for the journal, and to repeat should the map be full
@@ -62,7 +62,7 @@ class LmdbEngine(LmdbWriter):
         self._freed_pages = 0  # since LMDB has committed
         super().__init__(environment)
         self._journal = Journal(self._path, self.journal_state() or NO_JOURNAL)
-        if self._journal.in_use:  # the last process did not end well
+        if self._journal.in_use:  # the last process did not shut down cleanly
             self._settle()
             self._begin_with_room()
 
@@ -80,7 +80,7 @@ class LmdbEngine(LmdbWriter):
             raise
 
     def keep_journal(self, size_bytes: int = JOURNAL_BYTES) -> None:
-        """Leave commits to a journal from the next one on, which is LMDB's own and names it."""
+        """Start using a journal. The next commit is still LMDB's own, and stores the journal's generation."""
         self._journal.create(size_bytes)
 
     @property
@@ -141,7 +141,7 @@ class LmdbEngine(LmdbWriter):
             self.commit_without_journal()
 
     def commit_without_journal(self) -> None:
-        """Let LMDB commit, so that a program sees it which reads the database before the journal."""
+        """Commit in LMDB itself, so that a program that reads the database before the journal sees the changes."""
         if self._failed:
             raise self._failed_before()
         self._attempt(LmdbEngine._commit)
@@ -149,10 +149,10 @@ class LmdbEngine(LmdbWriter):
         self._begin_with_room()
 
     def close(self) -> None:
-        """Let go of the files. What was committed is in LMDB then, if the disk allows; what was not is lost."""
+        """Close the files. Committed changes are moved into LMDB if the disk allows; uncommitted ones are lost."""
         self._journal.close()
         if self._journal.in_use:
-            with contextlib.suppress(StorageError, DamagedError):  # then the next open takes the journal in
+            with contextlib.suppress(StorageError, DamagedError):  # the next open then replays the journal
                 self._settle()
         super().close()
 
@@ -236,7 +236,7 @@ class LmdbEngine(LmdbWriter):
         return failure
 
     def _restart(self) -> None:
-        """Begin a transaction with all that LMDB does not have yet, in the place of one that cannot go on."""
+        """Replace a failed transaction with a new one, and replay all changes that LMDB does not have yet."""
         if self._failed:
             raise self._failed_before()
         self._failed = True  # unless all of it can be repeated
@@ -253,7 +253,7 @@ class LmdbEngine(LmdbWriter):
         self._failed = False
 
     def _repeat_all(self) -> bool:
-        """Leave to LMDB what the journal holds, then repeat what is not committed; return whether the map had room."""
+        """Commit the journal's changes to LMDB, then replay uncommitted ones; return whether the map had room."""
         try:
             self._begin()
             if self._journal.records:
@@ -269,7 +269,7 @@ class LmdbEngine(LmdbWriter):
         return StorageFailedError(f"storage in {self._path} has failed before; check the disk, then start again")
 
     def _settle(self) -> None:
-        """End the transaction and leave LMDB all that was committed, and nothing to the journal, which is closed."""
+        """Move all committed changes from the closed journal into LMDB, and end the transaction."""
         self._changes.clear()
         self._restart()
         if self._journal.in_use:  # and holds nothing
@@ -296,7 +296,7 @@ class LmdbEngine(LmdbWriter):
             self._transaction.abort()
 
     def _commit(self) -> int:
-        """Commit LMDB's own transaction, which has all that the journal holds, and begin the journal anew."""
+        """Commit LMDB's own transaction, which includes the journal's changes, and restart the journal."""
         self._cursors.clear()
         table = self._environment.open_db(JOURNAL_TABLE.encode(), txn=self._transaction)
         self._transaction.put(JOURNAL_KEY, pack_journal_state(self._journal.next_state), db=table)

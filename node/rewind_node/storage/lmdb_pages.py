@@ -1,9 +1,9 @@
-"""Whether an LMDB file that ends before its last page holds every page in use.
+"""A truncation check: whether an LMDB file that ends before its last page holds every page in use.
 
-LMDB reads its file through a memory map, and a page that is not there ends the process with SIGBUS. A short file alone
-is no damage: pages at the end that a transaction took and gave back were never written. So the tree of pages is walked,
-by reading the file, from both roots: that of the free pages and that of the tables. LMDB's `mdb.c` documents the form
-of a page under "Page structure"; here is what of it leads on.
+LMDB memory-maps its file, so reading a missing page kills the process with SIGBUS. A short file is not necessarily
+corrupt: trailing pages that a transaction allocated and freed were never written. So this module reads the file and
+walks the page tree from both roots, the free list's and the tables'. LMDB's `mdb.c` documents the page format under
+"Page structure"; these are the fields needed to follow references:
 
     page   0 number 8, 10 flags 2, 12 end of the offsets 2, 16 offsets of the nodes, 2 each
     node   0 low 2, 2 high 2, 4 flags 2, 6 length of the key 2, 8 key, data
@@ -42,7 +42,7 @@ def holds_all_pages(file: Path, page_bytes: int) -> bool:
 
 
 class _Walk:
-    """One walk over the pages in use; `waiting` are those to be read."""
+    """One walk over the pages in use."""
 
     def __init__(self, descriptor: int, page_bytes: int) -> None:
         self._descriptor = descriptor
@@ -53,7 +53,7 @@ class _Walk:
         metas = (self._page(0), self._page(1))
         newest = max(metas, key=lambda meta: NUMBER.unpack_from(meta, META_TRANSACTION))
         waiting = [NUMBER.unpack_from(newest, place)[0] for place in META_ROOTS]
-        for _ in range(self._page_count + len(META_ROOTS)):  # more would be a circle
+        for _ in range(self._page_count + len(META_ROOTS)):  # more would mean a cycle
             if not waiting:
                 return True
             number = waiting.pop()

@@ -23,9 +23,9 @@ from rewind_node.storage.lmdb_pages import holds_all_pages
 from rewind_node.storage.tables import Pair
 
 TABLES_MAX = PARTITIONS_MAX + 17  # a log for each partition and for partition 0; room for 16 tables shared by all
-# A cursor opened on a table whose root page is damaged only spoils its transaction, which the next call then reports.
-# A cursor is full where a page leads back to one above it: no tree is that deep. Invalid, once the file is open, is the
-# record of a table.
+# The errors that mean corruption. BadTxn: opening a cursor on a corrupt root page invalidates the transaction, which
+# the next call reports. CursorFull: a page points back to an ancestor, because no tree is that deep. Invalid, once the
+# file is open: a table's record is corrupt.
 DAMAGE = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.CursorFullError, lmdb.InvalidError)
 DATA_FILE = "data.mdb"
 LMDB_MAJOR = 0  # the binding also carries LMDB 1.0, whose larger page header would make each piece take two pages
@@ -56,7 +56,7 @@ class LmdbReader:
         self._path = Path(environment.path())
         self._tables = Tables(self._path)
         self._cursors: dict[str, lmdb.Cursor[bytes]] = {}  # of the present transaction; a seek with one is 0.2 µs less
-        self._writes = 0  # tells a scan that something was written under it
+        self._writes = 0  # lets a scan detect a write during its iteration
         try:
             self._open_tables()
             self._begin()
@@ -96,7 +96,7 @@ class LmdbReader:
             raise self._failure(error) from error
 
     def count(self, table: str) -> int:
-        """Return how many pairs a table holds, as LMDB keeps count of them: beside its root, not on its pages."""
+        """Return a table's row count, which LMDB stores with the table's root and not on its pages."""
         try:
             return int(self._transaction.stat(self._tables[table])["entries"])
         except lmdb.Error as error:
@@ -128,7 +128,7 @@ class LmdbReader:
             raise self._failure(error) from error
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
-        """Return the pairs that stand next after one that is there, as they stand; `after` is empty for the first."""
+        """Return the pairs that follow the existing key `after`, in stored order; an empty `after` means the start."""
         try:
             cursor = self._transaction.cursor(self._tables[table])
             found = seek_after(cursor, after)
@@ -141,9 +141,9 @@ class LmdbReader:
         return pairs
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
-        """Return the pairs that stand around the place where a search for a key ends, `count` on each side at most."""
+        """Return up to `count` pairs on each side of the position where a search for `key` ends."""
         try:
-            # A new cursor, as a scan has: a used one looks at its page's ends first, and past damage ends elsewhere.
+            # A new cursor, as in `scan`: a used one checks its own page first, so corruption can send it elsewhere.
             cursor = self._transaction.cursor(self._tables[table])
             before = 0
             found = cursor.prev() if cursor.set_range(key) else cursor.last()
@@ -164,12 +164,12 @@ class LmdbReader:
         return sorted(self._tables)
 
     def close(self) -> None:
-        """Let go of the files. What was not committed is lost."""
+        """Close the files. Uncommitted writes are lost."""
         self._abort()
         self._environment.close()
 
     def journal_state(self) -> JournalState | None:
-        """Return what LMDB says of the journal, None where it has never said anything."""
+        """Return the journal state stored in LMDB, or None if none was ever stored."""
         if self._journal_table is None:
             return None
         try:
@@ -262,9 +262,9 @@ def as_storage_error(error: lmdb.Error, path: Path) -> DamagedError | StorageFai
 
 
 def seek_after(cursor: "lmdb.Cursor[bytes]", key: bytes) -> bool:
-    """Move to what stands next after a key and return whether there is anything; an empty key is before all.
+    """Move to the pair after `key` and return whether there is one; an empty key means the start.
 
-    Where no search finds the key, because others on its page are damaged, it is looked for from the first pair on.
+    If a search misses the key because others on its page are corrupt, fall back to a scan from the first pair.
     """
     if not key:
         return cursor.first()

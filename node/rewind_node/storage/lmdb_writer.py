@@ -1,8 +1,8 @@
-"""Changing LMDB's tables within one transaction: each change as it is made at first, and repeated from the journal.
+"""Write operations on LMDB's tables within one transaction, used both directly and to replay the journal.
 
-A change is a tuple of its name and its arguments, plain enough for msgpack. What it does depends on the tables alone,
-so the same changes in the same order lead from LMDB's last commit to the same tables again. That is why each has a
-cursor of its own: LMDB searches from where a cursor is, which matters where keys are damaged.
+A change is a tuple of its name and arguments that msgpack can encode. Its effect depends only on the tables, so
+replaying the same changes from LMDB's last commit gives the same tables. That is why each has its own cursor: LMDB
+searches from a cursor's current position, which affects the result if keys are corrupt.
 """
 
 from collections.abc import Iterable, Sequence
@@ -53,7 +53,7 @@ class LmdbWriter(LmdbReader):
         return added
 
     def _append_again(self, table: str, items: Sequence[Pair]) -> int:
-        """Repeat an `_append`: behind all that is there, unless the last key has been damaged since and lies beyond."""
+        """Replay an `_append`, as a plain put if the last key has since been corrupted to a greater one."""
         cursor = self._transaction.cursor(self._tables[table])
         cursor.putmulti(items, append=not cursor.last() or cursor.key() < items[0][0])
         return len(items)
@@ -93,7 +93,7 @@ def _delete_at(cursor: "lmdb.Cursor[bytes]") -> bool:
     """Delete the pair a cursor is at, which moves it on to the next, and return whether there is one."""
     try:
         cursor.delete()
-    except SystemError as error:  # what becomes of an error of LMDB's where only the next pair cannot be read
+    except SystemError as error:  # the binding raises this when only the next pair is unreadable
         if isinstance(error.__cause__, lmdb.Error):
             raise error.__cause__ from None
         raise

@@ -1,14 +1,14 @@
-"""Where a stored log ends: as three witnesses say who cannot all be wrong in the same way.
+"""The last index of a stored log, cross-checked between three independent sources.
 
-A log that is taken to end before what it held has forgotten entries that it acknowledged, and its votes then elect
-leaders without them. So where a log ends is never believed of one place:
+A replica that believes its log shorter than it was has forgotten entries that it acknowledged, and can vote for a
+leader that lacks them. So no single source is trusted:
 
 * the key of its last row, which no checksum covers;
 * the entry in that row, whose header has a checksum that covers the index it tells;
 * the number of its rows, since a log starts at 1 and has no holes. The engine keeps it apart from the rows: a page that
   lost its last rows, or was lost itself, leaves another sound row at the end, and another number than was counted.
 
-The log is sound only if they agree; whoever mends it goes as far as the farthest of them.
+The log is intact only if they agree. Repair uses the highest of them.
 """
 
 from rewind_cluster.entry import HEADER, read_place

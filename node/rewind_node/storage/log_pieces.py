@@ -1,15 +1,15 @@
-"""Entries in pieces, none larger than a page of the database.
+"""Large entries, split into pieces that each fit one database page.
 
-A value that does not fit one page takes pages that are neighbours. After a large deletion LMDB looks for free ones all
-along its list, which takes a hundred milliseconds and more for each value. So a large entry is cut up: its first
-`PIECE_BYTES` stand in the log's table, where a whole entry would, the rest under keys of their own in table `pieces`.
-The log's table thus has one row an entry in either form, and most entries are small enough to stay whole.
+A value larger than a page needs contiguous pages. After a large deletion LMDB searches its whole free list for them,
+which takes 100 ms or more per value. So a large entry is split: its first `PIECE_BYTES` go into the log's table, like a
+whole entry, and the rest into table `pieces`. The log's table thus always has one row per entry, and most entries are
+small enough to stay whole.
 
-The number of pieces follows from the entry's size alone. Where pages are larger than 4 KiB, as on some Arm kernels,
-the first pieces fill a page each and the last ones are empty: values of 4 KiB would leave half of such a page unused.
+The number of pieces depends only on the entry's size. With pages larger than 4 KiB, as on some Arm kernels, the first
+pieces fill a page each and the last ones are empty, because 4 KiB values would leave half of such a page unused.
 
-The entry's own digest proves that its pieces are there, its own, and in order. Each ends with its key all the same: so
-a key that was damaged on its page is told from the sound ones that it hides.
+The entry's digest proves that its pieces are complete, its own, and in order. Each piece still ends with its key, so
+that a corrupt key can be distinguished from the valid ones that it hides.
 """
 
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ _BODY_BYTES_FIELD = 8  # of an entry's header
 
 
 def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Iterator[Pair]:
-    """Yield what table `pieces` holds of an entry: nothing, if it is small."""
+    """Yield an entry's rows for table `pieces`; a small entry has none."""
     rest = memoryview(entry.data)[PIECE_BYTES:]
     size = max(PIECE_BYTES, page_value_bytes) - KEY.size
     for number in range(-(-len(rest) // REST_BYTES)):
@@ -37,7 +37,7 @@ def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Itera
 
 
 def size_of(stored: bytes) -> int:
-    """Return how many bytes an entry has of which the log's table holds these."""
+    """Return the full size of an entry, given its row in the log's table."""
     if len(stored) != PIECE_BYTES or index_of(stored) is None:
         return len(stored)
     body_bytes: int = HEADER.unpack_from(stored)[_BODY_BYTES_FIELD]
@@ -45,7 +45,7 @@ def size_of(stored: bytes) -> int:
 
 
 def whole(reader: TablesReader, partition: int, index: int, stored: bytes) -> bytes:
-    """Return the bytes of an entry, of which the log's table holds these. What is missing shows when it is decoded."""
+    """Reassemble an entry from its row in the log's table. Missing pieces are detected when it is decoded."""
     rest_bytes = size_of(stored) - len(stored)
     if not rest_bytes:
         return stored

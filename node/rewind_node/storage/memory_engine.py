@@ -42,7 +42,7 @@ class MemoryEngine:
     def __init__(self) -> None:
         self._tables: dict[str, _Table] = {}
         self._undo: list[tuple[str, bytes, bytes | None]] = []  # table, key, the value before; b"" for the table itself
-        self._writes = 0  # tells a scan that something was written under it
+        self._writes = 0  # lets a scan detect a write during its iteration
 
     @property
     def dirty(self) -> bool:
@@ -92,7 +92,7 @@ class MemoryEngine:
         return [(key, found.values[key]) for key in found.keys[first : first + count]]
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
-        """Return the pairs that stand around the place of a key, `count` on each side at most."""
+        """Return up to `count` pairs on each side of the position of `key`."""
         found = self._table(table)
         place = bisect_left(found.keys, key)
         return [(each, found.values[each]) for each in found.keys[max(0, place - count) : place + count]]

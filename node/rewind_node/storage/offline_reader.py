@@ -1,7 +1,7 @@
-"""Reading a data directory that no node uses, all of it and without changing a byte: for the offline dump.
+"""Read-only access to the data directory of a stopped node, for the offline dump.
 
-Where the journal holds commits that LMDB does not have, they are repeated in a transaction of LMDB's that is never
-committed: it keeps the pages it changes in memory.
+Commits that only the journal has are replayed in an LMDB transaction that is never committed, so the changed pages stay
+in memory.
 """
 
 import os
@@ -55,7 +55,7 @@ class _JournalReader(LmdbWriter):
         super().__init__(environment)
 
     def _begin(self) -> None:
-        """Read in a transaction within that of the changes: a damaged page then spoils the inner one alone."""
+        """Read in a transaction nested in the replay's, so that a corrupt page invalidates only the inner one."""
         if self._repeated is None:
             super()._begin()
             self._repeat_journal(self._payloads)

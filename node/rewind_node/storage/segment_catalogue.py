@@ -1,9 +1,9 @@
-"""Which segments of a partition count, and proof that none of them is missing.
+"""The catalogue (manifest) of a partition's live segments, with a check that none is missing.
 
-A segment counts from the commit that its row in table `segments` belongs to. Beside these rows stands one under the
-partition alone: how many they are, all their checksums taken together, and the mark that they lead to. It changes in
-the same commits, and the mark is the replica's own. So a row that a damaged page hides, and a segment that the mark
-does not cover, are told when the partition is loaded: streams would seem not to exist, or be shorter than they are.
+A segment is live once its row in table `segments` is committed. One more row, keyed by the partition alone, holds the
+number of segments, their combined checksums, and the applied index that they cover. It changes in the same commits, and
+its index equals the replica's. So loading the partition detects a row hidden by a corrupt page, and a segment that the
+applied index does not cover. Otherwise streams would appear missing or too short.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,13 +15,13 @@ from rewind_node.storage import layout
 from rewind_node.storage.segments import Segment
 from rewind_node.storage.tables import Pair, Tables
 
-_PROOF = Struct(">QII")  # the mark, how many segments, and the exclusive or of their rows' checksums
+_PROOF = Struct(">QII")  # applied index, segment count, and the XOR of their rows' checksums
 
 
 class Catalogue:
-    """The segments of one partition that count, by context and oldest first. Raises `DamagedError` if one is missing.
+    """A partition's live segments, by context and oldest first. Raises `DamagedError` if one is missing.
 
-    `applied` is the replica's mark: the index of the last entry whose rows are stored.
+    `applied` is the replica's applied index: that of the last entry whose rows are stored.
     """
 
     def __init__(self, partition: int, engine: Tables, applied: int) -> None:
@@ -69,7 +69,7 @@ class Catalogue:
         return layout.SEGMENT_KEY.pack(self._partition, context, self.last_number)
 
     def add(self, segments: Sequence[tuple[int, Segment]], applied: int) -> None:
-        """Let segments count, each the newest of its context, from the commit on that moves the mark to `applied`."""
+        """Add segments, each the newest of its context, in the commit that advances the index to `applied`."""
         pairs: list[Pair] = []
         for context, segment in segments:
             self.segments.setdefault(context, []).append(segment)
@@ -79,7 +79,7 @@ class Catalogue:
         self._engine.put(layout.SEGMENTS, [*pairs, self._proof()])
 
     def replace(self, context: int, inputs: Sequence[Segment], merged: Segment) -> None:
-        """Let a segment count in place of others, which follow each other."""
+        """Replace consecutive segments with the result of their merge."""
         segments = self.segments[context]
         first = segments.index(inputs[0])
         assert segments[first : first + len(inputs)] == list(inputs)
@@ -95,7 +95,7 @@ class Catalogue:
         return self._key, layout.seal(self._key, _PROOF.pack(self._applied, self._count, self._sum))
 
     def strangers(self) -> Iterator[bytes]:
-        """Yield the keys of segments that something is stored of and that do not count: a seek for each there is."""
+        """Yield the keys of segments that have stored data but are not live. Costs one seek per segment."""
         counting = {segment.key for segments in self.segments.values() for segment in segments}
         for table in (layout.STREAMS, layout.FILTERS):
             start, stop = layout.partition_range(self._partition)

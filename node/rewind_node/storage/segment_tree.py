@@ -1,13 +1,13 @@
-"""Where a partition's streams are in its log, as the store keeps it: segments, written once, in order, and merged.
+"""The stream index, which locates a partition's streams in its log: an LSM tree of immutable, sorted segments.
 
-A checkpoint writes its rows as one segment for each context, sorted by stream, and segments are merged when there are
-many of a size: a log-structured merge tree ("The Log-Structured Merge-Tree", O'Neil and others, 1996), tiered. A row
-under a key of its own would dirty a page of the database as good as alone, the more so the larger that has grown; here
-a row is written a few times, but always beside its neighbours.
+An index checkpoint writes one segment per context, sorted by stream, and segments are merged when there are many of one
+size (tiered compaction; "The Log-Structured Merge-Tree", O'Neil and others, 1996). With one key per row, almost every
+row would dirty a page of its own, more so as the database grows. Here a row is written a few times, but always together
+with its neighbours.
 
-Which segments count says `rewind_node.storage.segment_catalogue`. What a crash leaves of one that was not finished is
-found when the partition is loaded, and deleted in slices, as the inputs of a merge are. Later segments hold later
-versions of a stream, so the newest that knows a stream knows its head.
+`rewind_node.storage.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
+partition is loaded, and deleted in slices, like the inputs of a merge. Later segments hold later versions of a stream,
+so the newest segment that contains a stream has its head.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,7 @@ from rewind_node.storage.tables import Tables
 
 MERGED_AT_ONCE = 8  # segments of a level: a row is merged once for each power of eight, and a stream that nobody knows
 # is looked for in the filters of some four segments a level
-STEP_COST = 8  # rows that a step of keeping house counts for, whatever it does: it writes a page or two
+STEP_COST = 8  # the minimum cost of a compaction step, in rows, because it writes a page or two
 DELETED_AT_ONCE = 64  # blocks, or pieces of a filter
 _FILTER = attrgetter("filter")
 
@@ -34,15 +34,15 @@ _FILTER = attrgetter("filter")
 class StreamSegments:
     """The stored rows of one partition's streams. Raises `DamagedError` where they are not what was written.
 
-    `applied` is the replica's mark, which the rows lead to.
+    `applied` is the replica's applied index, which the rows cover.
     """
 
     def __init__(self, partition: int, engine: Tables, applied: int) -> None:
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # context
-        self._garbage = dict.fromkeys(self._catalogue.strangers())  # keys of segments that count no more, or never did
-        self._unchecked = set(self._catalogue.segments)  # contexts of which it was not asked what to merge
+        self._garbage = dict.fromkeys(self._catalogue.strangers())  # keys of segments that are not live
+        self._unchecked = set(self._catalogue.segments)  # contexts not yet checked for segments to merge
 
     # Looking up.
 
@@ -150,11 +150,11 @@ class StreamSegments:
         return SegmentWriter(self._engine, self._catalogue.new_key(context), rows)
 
     def publish(self, writers: Sequence[tuple[int, SegmentWriter]], applied: int) -> None:
-        """Let segments that were written count, each with its context: those of the entries up to the mark."""
+        """Make written segments live, each in its context. They cover the entries up to `applied`."""
         self._catalogue.add([(context, writer.segment(applied)) for context, writer in writers], applied)
         self._unchecked.update(context for context, _ in writers)
 
-    # Keeping house.
+    # Compaction.
 
     @property
     def untidy(self) -> bool:
@@ -162,7 +162,7 @@ class StreamSegments:
         return bool(self._garbage or self._unchecked) or self._merging is not None
 
     def tidy(self, rows: int) -> None:
-        """Merge and delete about as much as `rows` rows are."""
+        """Do about `rows` rows' worth of merging and deleting."""
         while rows > 0 and self.untidy:
             rows -= STEP_COST
             if self._garbage:
@@ -189,7 +189,7 @@ class StreamSegments:
         self._merging = None
 
     def _delete_slice(self) -> int:
-        """Delete some of what is stored of a segment that does not count, and return how many rows."""
+        """Delete a slice of a segment that is not live, and return the number of rows."""
         key = next(iter(self._garbage))
         end = layout.beyond_number(key)
         count = 0
@@ -202,7 +202,7 @@ class StreamSegments:
 
 
 def _first_to_merge(segments: Sequence[Segment]) -> int | None:
-    """Return the place of the oldest of the newest segments that are to become one: those of a level and below it."""
+    """Return the index from which the newest segments, those of one level and below, should be merged, or None."""
     first = len(segments)
     for level in sorted({segment.level for segment in segments}):
         of_level = 0

@@ -1,7 +1,7 @@
-"""One segment of a partition's streams: how it is written, merged from others, and known.
+"""One segment of the stream index: writing, merging and reading.
 
-A segment is written in slices, rows ascending, then its filter; it counts once `Catalogue.add` has put its row into
-table `segments`. See `rewind_node.storage.segment_tree` for what segments are there for.
+A segment is written in slices: its rows in ascending order, then its filter. It is live once `Catalogue.add` has put
+its row into table `segments`. See `rewind_node.storage.segment_tree` for the purpose of segments.
 """
 
 from bisect import bisect_right
@@ -25,7 +25,7 @@ from rewind_node.storage.stream_blocks import (
 )
 from rewind_node.storage.tables import Pair, Tables
 
-ROWS_AT_HAND = 128  # of each segment that is merged, so that many are taken from all of them with one look
+ROWS_AT_HAND = 128  # buffered per merge input, so that each step takes many rows at once
 FILTER_PIECES_MAX = 256  # put into the store in one slice: 1 MiB
 _SEGMENT = Struct(">QQ")  # rows, and the index of the last entry that they are of
 
@@ -46,12 +46,12 @@ class Segment:
 
     @property
     def value(self) -> bytes:
-        """What stands under its key in table `segments`."""
+        """Its value in table `segments`."""
         return layout.seal(self.key, _SEGMENT.pack(self.row_count, self.through))
 
     @classmethod
     def load(cls, engine: Tables, key: bytes, value: bytes) -> "Segment":
-        """Return the segment that a row of table `segments` tells of, or raise `DamagedError`."""
+        """Return the segment that a row of table `segments` describes, or raise `DamagedError`."""
         payload = layout.unseal(layout.SEGMENTS, key, value)
         if len(key) != layout.SEGMENT_KEY.size or len(payload) != _SEGMENT.size:
             raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} tells of no segment")
@@ -61,7 +61,7 @@ class Segment:
 
 
 class Blocks:
-    """The blocks of one segment, each read where the one before, or a search, says that it is."""
+    """A reader of one segment's blocks, which it finds by search or through the previous block."""
 
     def __init__(self, engine: Tables, segment: bytes) -> None:
         self._engine = engine
@@ -107,7 +107,7 @@ class Blocks:
 
 
 class SegmentWriter:
-    """A segment on its way into the store. `rows`: how many it will have."""
+    """The writer of one segment. `rows` is the number of rows that it will have."""
 
     def __init__(self, engine: Tables, key: bytes, rows: int) -> None:
         self.key = key
@@ -129,7 +129,7 @@ class SegmentWriter:
         self._put_blocks(whole=True)
 
     def _put_blocks(self, *, whole: bool) -> None:
-        """Put what has gathered into the store, or of it only whole blocks that are known to have a successor."""
+        """Store the buffered rows; with `whole`, only full blocks that are known to have a successor."""
         names, rows = self._names, self._rows
         blocks: list[Pair] = []
         start = 0
@@ -160,7 +160,7 @@ class SegmentWriter:
 
 
 class Merge:
-    """Several segments, each following on the one before, becoming one, in slices.
+    """An incremental merge of consecutive segments into one.
 
     Raises `DamagedError` where a stream's rows do not continue each other.
     """
@@ -228,7 +228,7 @@ class _Source:
         return bool(self.items)
 
     def take(self, bound: Item) -> list[Item]:
-        """Return the items up to `bound`, which are no longer here."""
+        """Remove and return the items up to `bound`."""
         place = bisect_right(self.items, bound)
         taken = self.items[:place]
         del self.items[:place]

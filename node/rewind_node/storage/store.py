@@ -61,7 +61,7 @@ class Store:
     # The node itself
 
     def node_value(self, key: str) -> bytes | None:
-        """Return what the node keeps under a name, or None."""
+        """Return the node-level value stored under `key`, or None."""
         name = key.encode()
         value = self.engine.get(layout.NODE, name)
         return None if value is None else layout.unseal(layout.NODE, name, value)
@@ -80,19 +80,19 @@ class Store:
         return sorted(replicas - dropping.marks(self.engine).keys())
 
     def stateless_partitions(self) -> list[int]:
-        """Return the partitions that have a log and no sound state, though no replica was dropped: it is lost."""
+        """Return the partitions whose replica state is lost: they have a log, no valid state and no tombstone."""
         known = {*self.partitions(), *dropping.marks(self.engine)}
         return [number for number in layout.logged_partitions(self.engine.tables()) if number not in known]
 
     def half_dropped_partitions(self) -> list[int]:
-        """Return the partitions whose replica was dropped and is not all gone: `drop_partition` is to go on."""
+        """Return the partitions whose deletion is unfinished, so that `drop_partition` must continue."""
         return sorted(number for number, word in dropping.marks(self.engine).items() if word != dropping.GONE)
 
     def mend_states(self) -> None:
-        """Keep only sound states where their keys do not ascend, so that a search finds each.
+        """Repair the table of replica states if its keys are out of order, keeping only valid rows.
 
-        A damaged key hides others from a search. What is written then can leave an older state of the same replica
-        beside it, one that has forgotten its vote: of two states of one replica neither is kept.
+        A corrupt key hides others from a search. A later write can then leave an older state of the same replica in the
+        table, with an outdated vote. So if a replica has two states, neither is kept.
         """
         rows = self.engine.run(layout.RAFT, b"", layout.STATES_MAX)
         if all(row[0] < following[0] for row, following in pairwise(rows)):
@@ -136,15 +136,15 @@ class Store:
         return LogStore(self, partition)
 
     def last_index(self, partition: int) -> int:
-        """Return the index of a log's last entry, 0 for an empty log; that it may have ended elsewhere is damage."""
+        """Return a log's last index, 0 if it is empty. Raises `DamagedError` if the index is uncertain."""
         return log_end(self.engine, partition)
 
     def farthest_index(self, partition: int) -> int:
-        """Return the farthest index that a log may end at, though it be damaged."""
+        """Return the highest index at which a possibly corrupt log could end."""
         return max(log_ends(self.engine, partition))
 
     def has_lost_rows(self, partition: int, last_index: int) -> bool:
-        """Return whether a log whose entries are there up to one, with nothing behind it, counts more or fewer."""
+        """Return whether a log that is readable up to `last_index`, and ends there, has a different row count."""
         table, last = layout.log_table(partition), U64.pack(last_index) if last_index else b""
         return self.engine.count(table) != last_index and not self.engine.run(table, last, 1)
 
@@ -190,10 +190,10 @@ class Store:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
 
     def reorder_entries(self, partition: int, index: int) -> bool:
-        """Put the rows that stand at an entry and behind it in order; return whether they were not.
+        """Sort the rows from entry `index` on, and return whether they were out of order.
 
-        A row with a damaged key is found by no search, and hides what follows it from whoever reads entry after entry.
-        It is deleted by its place, with all rows on its page, and each is put where its entry belongs.
+        No search finds a row with a corrupt key, and it hides the following rows from a sequential read. It is deleted
+        by position, with all rows on its page, and each is written back under its entry's index.
         """
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         rows = self.engine.run(table, before, REORDERED_ROWS)
@@ -224,13 +224,13 @@ class Store:
             delete_pieces_from(self.engine, partition, first_index)
 
     def rows_from(self, partition: int, index: int, count: int) -> list[bytes]:
-        """Return the first entries that stand from one on, by their place, whatever their keys say."""
+        """Return up to `count` entries from `index` on, in stored order, regardless of their keys."""
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         rows = self.engine.run(table, before, count)
         return [whole(self.engine, partition, index_of(data) or index, data) for _, data in rows]
 
     def drop_rows_from(self, partition: int, index: int) -> None:
-        """Delete what stands from an entry on, by its place, whatever the keys say."""
+        """Delete the rows from entry `index` on, by position, regardless of their keys."""
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         self.engine.delete_run(table, before, self.engine.count(table))
         if self._in_pieces:
@@ -311,7 +311,7 @@ class Store:
     # Tracking marks
 
     def put_marks(self, partition: int, rows: Iterable[MarkRow]) -> None:
-        """Keep where marks stand."""
+        """Store the values of tracking marks."""
         mark_rows.put(self.engine, partition, rows)
 
     def marks(self, partition: int) -> list[MarkRow]:
@@ -323,8 +323,8 @@ class Store:
     def drop_indexes(self, partition: int, count_max: int) -> bool:
         """Delete up to `count_max` index rows of a partition and return whether all are gone.
 
-        The first slice sets `applied` to 0, so that a crash between two slices leaves no mark beyond the rows: after a
-        restart a replica that has applied nothing drops what is left before it applies again.
+        The first slice sets `applied` to 0, so that a crash between slices cannot leave it ahead of the rows. After a
+        restart, a replica that has applied nothing drops the remaining rows before it applies again.
         """
         state = self.replica_state(partition)
         if state is not None and state.applied:
@@ -366,10 +366,10 @@ class Store:
 
 
 def _in_order(first: int, rows: Sequence[Pair], *, at_end: bool) -> list[Pair]:
-    """Return rows each where its entry belongs. One that says nothing stays where its key says, if that can be.
+    """Return the rows keyed by their entries' indexes. An unreadable entry keeps its key if that is plausible.
 
-    One that can be nowhere stands for an entry all the same. Where the log ends with these rows (`at_end`) and has no
-    hole for it, it is put behind them: a log must not end before what was acknowledged, whatever is damaged.
+    A row that fits nowhere still represents an entry. If the log ends with these rows (`at_end`) and has no gap for it,
+    it goes after them, because a log must never end before an acknowledged entry.
     """
     placed: dict[int, bytes] = {}
     silent: list[tuple[int, bytes]] = []

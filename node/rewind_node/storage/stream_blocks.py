@@ -1,17 +1,16 @@
-"""Where streams are, as a segment keeps it: blocks of rows in the order of their streams, and a filter.
+"""The format of a segment: blocks of rows sorted by stream, and a Bloom filter.
 
-A block is the value of a row of table `streams`: how many rows it has, what the key of the next block ends with, the
-rows, each `ROW`, and their streams' names, joined by 0x00. Its own key ends with its first row's stream and version, so
-that one search leads to the block that holds a row, if any does; the first one's ends with nothing. So from every block
-the next is known: none can be lost unnoticed. The rows of a block share a key, a checksum and one page of the
-database: that is what makes them cheap to write.
+A block is a value in table `streams`. It holds its row count, the key suffix of the next block, the rows (each a
+`ROW`), and their stream names, joined by 0x00. Its own key ends with its first row's stream and version, so one search
+finds the block for a row; the first block's suffix is empty. Because every block names the next, none can be lost
+unnoticed. A block's rows share one key, checksum and database page, which makes them cheap to write.
 
-A filter tells most streams that a segment does not hold, without a look at its blocks: Bloom's, in which one word of
-64 bits holds all four bits of a stream ("Cache-, Hash- and Space-Efficient Bloom Filters", Putze, Sanders and Singler,
-2007). Word and bits both follow from the CRC-32 of the stream's name. It has 24 bits a row and is wrong about one
-stream in four hundred, and about one that shares its CRC-32 with a stream that is there.
+The filter rules out most streams that a segment does not hold, without reading its blocks. It is a blocked Bloom
+filter, with all four bits of a stream in one 64-bit word ("Cache-, Hash- and Space-Efficient Bloom Filters", Putze,
+Sanders and Singler, 2007). Word and bits both derive from the CRC-32 of the stream's name. It uses 24 bits per row.
+False positives are one stream in 400, and any stream that shares its CRC-32 with a stored one.
 
-Rows are packed when their appends are applied, and from then on they are bytes: here and in merges they only move.
+Rows are packed when their appends are applied. From then on, here and in merges, they are only moved as bytes.
 """
 
 import sys
@@ -86,12 +85,12 @@ def pack_block(key: bytes, names: Sequence[bytes], rows: Sequence[bytes], follow
 
 
 def row_key(name: bytes, version: int) -> bytes:
-    """Return what the key of a block ends with that begins with a stream's row at this version."""
+    """Return the key suffix of a block that begins with a stream's row at this version."""
     return name + b"\x00" + U64.pack(version)
 
 
 def key_of(name: bytes, row: bytes) -> bytes:
-    """Return what the key of a block ends with that begins with this row."""
+    """Return the key suffix of a block that begins with this row."""
     return name + b"\x00" + row[:_VERSION_BYTES]
 
 
@@ -148,7 +147,7 @@ def split_items(items: list[Item]) -> tuple[list[bytes], list[bytes]]:
 
 
 class StreamFilter:
-    """The streams that a segment may hold, in words of 64 bits."""
+    """A Bloom filter of a segment's streams, in 64-bit words."""
 
     __slots__ = ("words",)
 
@@ -161,7 +160,7 @@ class StreamFilter:
         return cls(array("Q", [0]) * max(1, rows * FILTER_BITS_PER_ROW // _WORD_BITS))
 
     def add(self, names: Iterable[bytes]) -> None:
-        """Take in streams."""
+        """Add streams to the filter."""
         _set_bits(self.words, names)
 
     def pack(self, segment: bytes) -> Iterator[Pair]:
@@ -189,10 +188,10 @@ class StreamFilter:
 
 @twinned()
 def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[tuple[int, int]]:
-    """Return which filters may hold which streams, by the places of both; the others surely do not.
+    """Return (filter index, stream index) for each filter that may hold a stream.
 
-    A name's checksum itself would not do to find its word. Streams of one partition share up to ten of its bits: with
-    16 partitions they would use one word in seven of a filter that has 3 * 2^18 + 1.
+    The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits:
+    with 16 partitions they would use one word in seven of a filter of 3 * 2^18 + 1 words.
     """
     marks = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
     found = []

@@ -1,12 +1,11 @@
-"""Work on a data file in a process of its own, which the file may end, and not ours.
+"""Subprocess isolation for reading a data file whose corruption could crash the reader.
 
-LMDB follows what stands on its pages. It checks much of it, but not each length and offset: a flipped bit can lead it
-beyond the file (SIGBUS), beyond its memory (SIGSEGV) or to an assertion (SIGABRT). Nothing within the process can tell
-of that, so another one does.
+LMDB validates much of a page, but not every length and offset. A flipped bit can send it beyond the file (SIGBUS),
+beyond its memory (SIGSEGV) or into an assertion (SIGABRT). Only another process can report such a crash.
 
-The offline dump works like this. A node does not: it reads and writes in every turn, and following each page itself
-before LMDB does would cost it more than the read. There such a page ends the node, with the signal as its exit code.
-Nothing wrong is served, the other nodes go on, and deploy/RUNBOOK.md says what to do.
+The offline dump uses this. A node does not: it reads and writes in every loop iteration, and validating each page
+before LMDB reads it would cost more than the read. Such a page kills the node, with the signal as its exit code.
+Nothing wrong is served, the other nodes keep running, and deploy/RUNBOOK.md says what to do.
 """
 
 import faulthandler
@@ -20,15 +19,15 @@ from multiprocessing.connection import Connection
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageFailedError
 
-Work = Callable[[Callable[[str], object]], None]  # it is given what takes its lines
+Work = Callable[[Callable[[str], object]], None]  # called with the function that receives its lines
 
 ENDS_BY_DAMAGE = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV})
 
 
 def run_isolated(work: Work, take: Callable[[str], object]) -> None:
-    """Do `work` in a process forked from this one, which must have no other threads; hand `take` its lines.
+    """Run `work` in a fork of this process, which must have no other threads, and pass its lines to `take`.
 
-    What `work` raises is raised here. Raises `DamagedError` if the process was ended by what it has read.
+    Exceptions of `work` are re-raised here. Raises `DamagedError` if the data crashed the subprocess.
     """
     context = get_context("fork")
     lines, told = context.Pipe(duplex=False)
@@ -44,7 +43,7 @@ def run_isolated(work: Work, take: Callable[[str], object]) -> None:
                 take(line)
         process.join()
     finally:
-        process.kill()  # whoever took the lines may have had enough
+        process.kill()  # `take` may have raised before the last line
         process.join()
         lines.close()
     assert process.exitcode is not None
@@ -54,15 +53,15 @@ def run_isolated(work: Work, take: Callable[[str], object]) -> None:
 
 
 def _work(work: Work, lines: Connection, told: Connection) -> None:
-    lines.close()  # so that it breaks when the process that waits has ended
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C is answered by the process that waits
+    lines.close()  # so that the pipe breaks when the parent exits
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent handles Ctrl-C
     faulthandler.disable()
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # a failed assertion of LMDB's is told by its signal, in one line
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # silence LMDB's assertions: the parent reports the signal
     try:
         work(told.send)
     except BrokenPipeError:
         pass
-    except Exception as error:  # noqa: BLE001 - raised again where somebody can answer it
+    except Exception as error:  # noqa: BLE001 - re-raised in the parent
         told.send(error)
 
 

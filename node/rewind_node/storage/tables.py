@@ -1,9 +1,9 @@
-"""The seam below the store: ordered tables of byte strings under one transaction that is always open.
+"""The storage engine's interface: ordered tables of byte strings under one transaction that is always open.
 
 All reads and writes go through the open transaction: a write is visible to the next read at once and durable when
-`commit()` returns. A crash loses everything since the last commit and nothing before it, in all tables alike. So what
-is derived (an index row from an entry) may be written as soon as it is known, provided that the mark saying how far the
-derivation has come is written in the same transaction.
+`commit()` returns. A crash loses everything since the last commit and nothing before it, in all tables alike. So
+derived data (an entry's index rows) can be written at any time, provided that the applied index that covers it is
+written in the same transaction.
 
 Keys are 1 to `KEY_BYTES_MAX` bytes, compared bytewise. A batch that was handed over belongs to the engine until the
 next commit and must not be changed: the engine may have to repeat it. A table that is missing raises `DamagedError`.
@@ -23,7 +23,7 @@ Pair = tuple[bytes, bytes]  # key and value
 
 
 class TablesReader(Protocol):
-    """What can be asked of tables. `LmdbReader` is one that cannot write."""
+    """The read side of `Tables`. `LmdbReader` implements only this."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
@@ -53,14 +53,14 @@ class TablesReader(Protocol):
         ...
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
-        """Return the pairs that stand next after one that is there, at most `count`; `after` is empty for the first.
+        """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start.
 
-        They come as they stand. In a sound table that is the order of their keys; a damaged key is where it was.
+        They come in stored order. That is key order, except that a corrupt key keeps its old position.
         """
         ...
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
-        """Return the pairs that stand around the place where a search for a key ends, `count` on each side at most."""
+        """Return up to `count` pairs on each side of the position where a search for `key` ends."""
         ...
 
     def tables(self) -> list[str]:
@@ -68,7 +68,7 @@ class TablesReader(Protocol):
         ...
 
     def close(self) -> None:
-        """Let go of the files. What was not committed is lost."""
+        """Close the files. Uncommitted writes are lost."""
         ...
 
 
@@ -115,7 +115,7 @@ class Tables(TablesReader, Protocol):
         ...
 
     def commit_without_journal(self) -> None:
-        """Commit so that a program sees it which reads the tables' own file alone, as one of another version does."""
+        """Commit to the database file itself, so that another version, which reads only that, sees the changes."""
         ...
 
 

@@ -1,4 +1,4 @@
-"""Why a node's process ends early, each reason with the exit code that operators and scripts rely on.
+"""The reasons for a node to exit early, each with the exit code that operators and scripts rely on.
 
     NodeExit                      code
     ├── UsageError                   2  an option is missing, wrong or contradicts another
@@ -8,7 +8,7 @@
 
 4, 6 and 7 are storage's: see `rewind_node.storage.errors`.
 
-A supervisor starts a node again unless the code is 2, 5, 6 or 8: these are only for what never passes by itself.
+A supervisor restarts a node unless the code is 2, 5, 6 or 8, which are reserved for permanent errors.
 
 A message is one line that says what is wrong and what to do. `rewind_node.cli` prints it; nobody prints a traceback.
 """
@@ -17,7 +17,7 @@ INTERNAL_ERROR = 1  # a bug of ours, or an unforeseen refusal of the operating s
 
 
 class NodeExit(Exception):  # noqa: N818 - an exit, as `SystemExit` is one
-    """Base of all reasons to end. `message` is one line for the operator."""
+    """Base of all reasons to exit. `message` is one line for the operator."""
 
     code: int = INTERNAL_ERROR
 

@@ -1,9 +1,8 @@
-"""Text for a descriptor that nobody may wait for: standard error above all.
+"""A non-blocking writer for log output, mainly standard error.
 
-Whoever reads a log may end or stop reading, and the disk that it goes to may be full or hang. The rule: to write here
-neither blocks nor raises. A thread takes the lines and alone waits for the descriptor. What finds no room, or cannot be
-written, is dropped and counted, and the next line that can be written has a line before it that says how many are
-missing.
+A log's reader can exit or stop reading, and its disk can fill up or hang. Writing here neither blocks nor raises: only
+a background thread waits for the descriptor. Lines that do not fit the queue or cannot be written are dropped and
+counted, and the next line that is written is preceded by a notice with their number.
 
 All that Python writes to standard error goes through here, tracebacks and warnings included. In a JSON log,
 their lines are wrapped in objects like the logger's own.
@@ -22,7 +21,7 @@ from datetime import UTC, datetime
 from typing import Any, TextIO, cast
 
 WAITING_BYTES_MAX = 1024 * 1024  # several lines for each of 1,024 partitions, whose leaders all change at once
-FAREWELL_S = 1.0  # who reads has the last lines at once, and who does not must not hold up the end of a process
+FAREWELL_S = 1.0  # enough for an active reader to get the last lines; a stalled one must not delay the exit
 STANDARD_DESCRIPTORS = 3
 
 
@@ -31,7 +30,7 @@ def _plain_notice(lost: int) -> str:
 
 
 class LogWriter(io.RawIOBase):
-    """What stands below a text stream, in the place of a file. `notice` words the line about lost ones."""
+    """The raw file below a text stream. `notice` formats the line that reports dropped lines."""
 
     def __init__(self, descriptor: int) -> None:
         super().__init__()
@@ -39,18 +38,18 @@ class LogWriter(io.RawIOBase):
         self.json_fields: dict[str, Any] | None = None  # if set, plain lines become JSON objects with these fields
         self.lost = 0  # lines since the start
         self._descriptor = descriptor
-        self._changed = threading.Condition()  # of a lock that its thread may take again: a finalizer may write, too
+        self._changed = threading.Condition()  # its lock is reentrant, because a finalizer can write too
         self._waiting: deque[tuple[int, bytes]] = deque()  # how many lines were lost before each text, and the text
         self._waiting_bytes = 0
         self._just_lost = 0  # since the last text that found room
         self._started = False
 
     def write(self, text: Any, /) -> int:
-        """Take a text; it is written soon, or counted as lost."""
+        """Queue text. It is written soon, or counted as lost."""
         given = bytes(text)
         data = given if self.json_fields is None else _as_json(given, self.json_fields)
         with self._changed:
-            if not self._started:  # only now: a process that says nothing has no second thread, and may be forked
+            if not self._started:  # lazily, so that a process that logs nothing has one thread and can fork
                 self._started = True
                 threading.Thread(target=self._run, name="log", daemon=True).start()
             if self._waiting_bytes + len(data) > WAITING_BYTES_MAX:
@@ -64,7 +63,7 @@ class LogWriter(io.RawIOBase):
         return len(given)
 
     def finish(self, patience_s: float) -> bool:
-        """Wait until all has been written, but not for longer; return whether it has been."""
+        """Wait a limited time for the queue to be written; return whether it was."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._waiting, patience_s)
 
@@ -77,7 +76,7 @@ class LogWriter(io.RawIOBase):
         return self._descriptor
 
     def isatty(self) -> bool:
-        """Return whether a person reads."""
+        """Return whether the descriptor is a terminal."""
         return os.isatty(self._descriptor)
 
     # The thread's part.
@@ -108,7 +107,7 @@ class LogWriter(io.RawIOBase):
         while written < len(data):
             try:
                 written += os.write(self._descriptor, data[written:])
-            except BlockingIOError:  # who shares the descriptor has made it so
+            except BlockingIOError:  # another user of the descriptor has made it non-blocking
                 select.select([], [self._descriptor], [])
             except OSError:
                 return written
@@ -131,7 +130,7 @@ def _lines(data: bytes) -> int:
 
 @contextmanager
 def stream_to(stream: TextIO | None, descriptor: int) -> Iterator[io.TextIOWrapper]:
-    """Yield a text stream that writes where `stream`, of that descriptor, does, and give the last lines a moment."""
+    """Yield a non-blocking replacement for `stream` on `descriptor`. On exit, wait briefly for the last lines."""
     writer = LogWriter(descriptor)
     encoding = stream.encoding if stream else "utf-8"
     try:
@@ -142,7 +141,7 @@ def stream_to(stream: TextIO | None, descriptor: int) -> Iterator[io.TextIOWrapp
 
 @contextmanager
 def standard_error_taken_over() -> Iterator[None]:
-    """Let all that this process says on standard error go through a `LogWriter`, to its end."""
+    """Route all of this process's standard error through a `LogWriter`."""
     _fill_standard_descriptors()
     with stream_to(sys.stderr, 2) as sys.stderr:
         yield
@@ -155,15 +154,15 @@ def wrap_plain_lines(**fields: Any) -> None:
 
 
 def lines_lost() -> int:
-    """Return how many lines of this process's log nobody has taken."""
+    """Return how many of this process's log lines were dropped."""
     writer = getattr(sys.stderr, "buffer", None)
     return writer.lost if isinstance(writer, LogWriter) else 0
 
 
 def _fill_standard_descriptors() -> None:
-    """See to it that descriptors 0, 1 and 2 are open.
+    """Ensure that descriptors 0, 1 and 2 are open.
 
-    Else the next file gets one of them, the database perhaps, and whoever prints a message writes it there.
+    Otherwise the next file opened, perhaps the database, would get one of them and receive printed messages.
     """
     while (descriptor := os.open(os.devnull, os.O_RDWR)) < STANDARD_DESCRIPTORS:
         os.set_inheritable(descriptor, True)

@@ -1,8 +1,8 @@
 """Logging: structlog to standard error, one line each, as text for people or JSON for machines.
 
-What is below the level costs one comparison. Results never come here, logs never go to standard output. Other
-libraries' logging is left alone: nothing in the node uses any that speaks without being asked. That nobody waits for a
-line to be written is `log_writer`'s to see to.
+A line below the log level costs one comparison. Results never go to the log, and logs never go to standard output.
+Other libraries' logging is left alone, because none that the node uses logs by default. `log_writer` ensures that
+logging never blocks.
 """
 
 import logging
@@ -20,7 +20,7 @@ AUDIT_LINES_MAX = 600  # of one kind in that time, however many addresses somebo
 
 
 class _Quoted:
-    """A text that a terminal would not only show. It is written as Python writes it: quoted, with escapes."""
+    """Text with terminal control characters. It is rendered as its `repr`: quoted, with escapes."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -30,7 +30,7 @@ class _Quoted:
 
 
 class _StandardError:
-    """Standard error as it is when a line is written. Loggers are kept for good, what `sys.stderr` names may change."""
+    """A proxy for the current `sys.stderr`, which can be replaced after loggers have been cached."""
 
     def write(self, text: str) -> None:
         sys.stderr.write(text)
@@ -80,7 +80,7 @@ def _render(processors: list[structlog.typing.Processor], event: str, **details:
 
 
 def _quote(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-    """Names and reasons may be other nodes' and users' texts."""
+    """Quote unsafe values, because names and reasons can come from other nodes and from users."""
     return {
         key: _Quoted(value) if isinstance(value, str) and shown_text(value) != value else value
         for key, value in event.items()
@@ -103,9 +103,9 @@ def _binder(bound: dict[str, Any]) -> structlog.typing.Processor:
 
 
 class Audit:
-    """Log lines about who came, and who was refused. They have `audit=true`, and nobody can flood the log with them.
+    """The audit log of accepted and refused connections. Its lines have `audit=true` and are rate-limited.
 
-    Writes each line once a minute at most, and counts those that it leaves out.
+    Each distinct line is written at most once a minute, and suppressed lines are counted.
     """
 
     def __init__(self, log: Any) -> None:

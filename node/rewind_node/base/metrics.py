@@ -1,4 +1,4 @@
-"""What a node counts and measures, each with its name, unit and help text, in one place.
+"""A node's metrics, each with its name, unit and help text.
 
 The loop counts with plain attributes, without locks: `metrics.events_appended += 3`. Once a second or so it hands a
 `snapshot()` to the admin process, which serves it to Prometheus. Names are Prometheus's: prefix, unit last, `_total`
@@ -57,7 +57,7 @@ class Histogram:
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """What Prometheus is told of a metric. `label` names the key of one that is counted per key, `known` some keys."""
+    """A metric's Prometheus definition. `label` is its label's name, if any; `known` values are always exposed."""
 
     kind: str  # "counter", "gauge" or "histogram"
     name: str

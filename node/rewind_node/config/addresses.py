@@ -1,8 +1,8 @@
 """Network addresses as options write them: `host:port`, IPv6 in brackets, `[::1]:7070`.
 
-An address to listen on names an interface by its IP address, because ZeroMQ binds nothing else. An address to
-advertise or to dial may be a host name, which is resolved anew at each connection. Every rule broken raises
-`ValueError` with text that reads well after the name of the option.
+A listen address must be an IP address, because ZeroMQ binds nothing else. An address to advertise or to dial can be a
+host name, which is resolved again for each connection. Invalid input raises `ValueError` with text that reads well
+after the name of the option.
 """
 
 import re

@@ -1,8 +1,8 @@
-"""Configuration as people save it: what a TOML file, a variable or a path holds, and what was meant by it.
+"""Lenient parsing of configuration text: TOML files, environment variables and paths.
 
-Editors put marks before a text, `docker --env-file` hands on the quotes around a value, and a shell replaces no `~`
-behind `=`. What can only mean one thing is taken so. What cannot be read is refused with `ValueError`, whose text reads
-well after the name of the file or option, and says what to change.
+Editors add byte order marks, `docker --env-file` keeps the quotes around a value, and a shell does not expand `~` after
+`=`. Unambiguous input is accepted. Anything else raises `ValueError`, whose text reads well after the name of the file
+or option, and says what to change.
 """
 
 import os
@@ -78,13 +78,13 @@ def _hint(line: str) -> str:
 
 
 def bare(text: str) -> str:
-    """Return a variable's value without what files of variables leave around it: quotes, spaces, ends of lines."""
+    """Return a variable's value without the quotes and whitespace that environment files leave around it."""
     text = text.strip()
     return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
 
 
 def path_of(text: str) -> Path:
-    """Return the path that is meant. One that exists as it is written is that one, however odd its name."""
+    """Return the path with `~` expanded, or raise `ValueError`. A path that exists as written is used unchanged."""
     if not text or "\0" in text:
         raise ValueError(f"{text!r} is no path")
     if os.path.lexists(text):

@@ -3,7 +3,7 @@
 An option `data_dir` is the flag `--data-dir`, the variable `REWIND_DATA_DIR` and the TOML key `data-dir` (`data_dir` is
 taken too). A flag beats a variable, a variable beats the file, the file beats the default. Everything is checked here,
 before a socket is opened or a file touched; every mistake is a `UsageError` of one line that names where it came from.
-How each of them is written is `config_text`'s to know.
+`config_text` handles the syntax of files, variables and paths.
 """
 
 import os
@@ -87,7 +87,7 @@ LISTENED = tuple(listened for listened, _ in LISTENED_AND_ADVERTISED)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a node was started with, that all seeds must agree on; `bootstrap` alone is this node's own."""
+    """A node's bootstrap settings. All seeds must agree on them, except on `bootstrap` itself."""
 
     seeds: tuple[str, ...]
     partitions: int
@@ -96,7 +96,7 @@ class Plan:
 
     @property
     def first_seed(self) -> str:
-        """The seed that founds."""
+        """The seed that bootstraps the cluster."""
         return min(self.seeds)
 
 
@@ -305,7 +305,7 @@ def _parse(option: Option, source: str, given: object) -> Any:
 def _variable(name: str, environment: Mapping[str, str]) -> str | None:
     """Return what a variable holds, None if it is not set."""
     given = environment.get(name)
-    # Data may lie in a directory whose name has quotes: nodes have taken them for a part of it.
+    # A data directory's name can contain quotes, because earlier versions treated them as part of the path.
     return given if given is None or os.path.lexists(given) else config_text.bare(given)
 
 
@@ -378,9 +378,9 @@ def _check_together(options: NodeOptions, given: Mapping[str, object]) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HttpOptions:
-    """What of a node's options its HTTP process is told. The cluster's key is not among them.
+    """The options that a node passes to its HTTP process. The cluster key is not among them.
 
-    How HTTP is guarded. As it comes, it is that of a node on loopback without a key.
+    The defaults are those of a node on loopback without a key.
     """
 
     is_secure: bool = False  # the node lets no client in without credentials

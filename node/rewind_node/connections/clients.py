@@ -1,7 +1,7 @@
-"""Clients as the core sees them: the state of each connection, and the outbox of what is to be sent to them.
+"""Clients as the core sees them: the state of each connection, and the outbox of messages to them.
 
-Nothing is sent from here. The loop takes what a turn has gathered; the answers to a client's appends to one partition
-leave as one message, whichever entries they waited for.
+Nothing is sent from here: the loop collects the outbox in each iteration. The replies to a client's appends to one
+partition leave as one message, whichever entries they waited for.
 """
 
 from collections.abc import Iterable, Sequence
@@ -99,7 +99,7 @@ class Outbox:
         self._messages.append((client.route, [CLIENT_CODEC.encode(message), *frames]))
 
     def charge(self, size: int) -> None:
-        """Count bytes that were read for answers, in vain perhaps, like those of the answers themselves."""
+        """Count bytes that were read to build replies, even if unused, like the bytes of the replies."""
         self.bytes += size
 
     def send_to_route(self, route: bytes, message: object) -> None:
@@ -115,7 +115,7 @@ class Outbox:
         burst.answers.append(answer)
 
     def refuse(self, burst: Burst, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]) -> None:
-        """Queue the refusal, its code and what belongs to it, of the first append of runs, and that of all `others`."""
+        """Queue `refusal` (a code and its details) for the first append of `runs`, and `others` for the rest."""
         for run in runs:
             for sequence in run.sequences:
                 self.answer(burst, [sequence, *refusal])

@@ -7,12 +7,12 @@ from rewind_cluster.wire import Frame
 
 Frames = list[Frame]
 OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
-DRAWN_ROUTE = b"\0"  # what a routing ID begins with that a ROUTER has drawn; one that was set could be another's
+DRAWN_ROUTE = b"\0"  # prefix of a generated routing ID; one that a client chose could be another's
 BULK_SUFFIX = "#bulk"  # after an address: a second connection to it, which may be busy with one message for minutes
 
 
 class Caller(NamedTuple):
-    """Who has sent a message, as the sockets know it: the public key that the handshake has proved, and the host."""
+    """The sender of a message: the public key that the handshake has authenticated, and the host."""
 
     key: str = ""
     host: str = ""
@@ -22,7 +22,7 @@ ANYBODY = Caller()
 
 
 class OnClientMessage(Protocol):
-    """What takes a client's message."""
+    """A handler of client messages."""
 
     def __call__(self, route: bytes, frames: Frames, caller: Caller = ANYBODY, /) -> None:
-        """Take it. Only a node with a key asks who the caller is."""
+        """Handle a message. Only a node with a key passes `caller`."""

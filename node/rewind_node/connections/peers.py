@@ -1,27 +1,24 @@
-"""Other nodes: the links that this node dials, the routes on which others have dialled it, and the handshake of both.
+"""Peer connections: outgoing links, incoming routes, and the handshake of both.
 
-A link carries this node's messages to one address; a route brings another node's. Neither is used before its handshake:
-cluster ID and protocol version are checked on both sides, and a stranger is refused with a reason. Raft messages are
-sent to a node by its ID, never to whoever happens to answer at its address.
+A link carries this node's messages to one address; a route brings another node's. Neither is used before its handshake,
+in which both sides check cluster ID and protocol version and refuse a mismatch with a reason. Raft messages are
+addressed by node ID, never to whichever node answers at an address.
 
-Several links may lead to one node: it is dialled as a seed and as a member, and the two addresses may be spelled
-differently. The first that was welcomed carries what is sent to the node; when it drops, another takes over. So a node
-counts as dropped when its last link has.
+Several links can lead to one node, because it is dialled as a seed and as a member, possibly under different spellings.
+The first to complete its handshake carries the messages; when it drops, another takes over. A node counts as
+disconnected when its last link has dropped.
 
-Several processes may say that they are one node. Of each node one is heard, its `Speaker`, and all routes are that
-process's; `rewind_node.peers.clone_detection` decides which it is.
+Several processes can claim to be the same node. Only the current incarnation (`Speaker`) is accepted, and all of the
+node's routes belong to it; `rewind_node.peers.clone_detection` decides which process that is.
 
-A link may have a *bulk link* beside it, a second connection to the same address, so that heartbeats never queue behind
-large appends. `choose_link` says what passes there; it lives no longer than the link that it is beside.
+On a slow network a leader's appends can take longer than a follower's election timeout or a connection's heartbeat
+timeout. So once many bytes are in flight to a follower, its appends use a *bulk link*: a second connection to the same
+address, which can be busy for minutes and closes with the main link. Heartbeats, votes and replies stay on the main
+link, which quickly shows whether the node is up. See `choose_link`.
 
-A leader's appends may take longer on a slow line than a follower waits before it doubts its leader, or than a silent
-connection is believed in. So once much is under way to a follower, its appends pass on a bulk link, which may be busy
-for minutes; heartbeats, votes and answers stay on the link beside it, which tells within moments whether the node is
-there.
-
-A follower refuses entries that overtake those before them, and is sent them again. So a partition's entries stay on the
-bulk link for as long as that lives, empty appends between them too. Only probes pass beside it: one is under way at a
-time, and it is small.
+A follower rejects entries that arrive out of order, and they must be resent. So a partition's entries, and its empty
+appends, stay on the bulk link for as long as that lives. Only probes use the main link, because they are small and only
+one is in flight at a time.
 """
 
 from collections import deque
@@ -57,13 +54,13 @@ LOOKUPS_MAX = 256  # that wait: all that the dashboards of eight nodes ask at on
 FOUND_MAX = 32  # answers that wait: as many as this node's dashboard asks for at once
 ROUTES_MAX = 6 * NODES_MAX  # a node that dials us as a seed, as a member and with a bulk link has three, six once back
 
-BULK_BYTES = 256 * 1024  # under way to one follower: a fifth of a second at 10 Mbit/s; a busy leader gets there too
+BULK_BYTES = 256 * 1024  # in flight to one follower: 0.2 s at 10 Mbit/s; a busy leader reaches it too
 BULK_TIMEOUT_US = 2_000_000  # for a bulk link to come up: then the other link has to do
 
 
 @dataclass(frozen=True, slots=True)
 class Seed:
-    """What a seed answered: who it is, its plan, and whether it belongs to a cluster."""
+    """A seed's reply: its identity, its plan, and its cluster, if it has one."""
 
     node: NodeInfo
     plan: Plan
@@ -72,9 +69,10 @@ class Seed:
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """A connection that this node dials. `node` is who welcomed us; `self_link`: we did.
+    """An outgoing connection. `node` is the node that welcomed us; `self_link` means that it is this node.
 
-    Each hello is answered once, in order. So who has answered as many as were sent by some moment lived after it.
+    Each hello is answered once, in order. So a peer that has answered all hellos sent by some moment was alive after
+    that moment.
     """
 
     address: str
@@ -103,7 +101,7 @@ class BulkLink(Link):
 
 @dataclass(slots=True)
 class Question:
-    """What waits for the answer to a link's hello of this number, None if the connection drops before."""
+    """A callback for the reply to a link's hello of this number. It gets None if the connection drops first."""
 
     hello: int
     then: Callable[[PeerWelcome | None], None]
@@ -111,18 +109,18 @@ class Question:
 
 @dataclass(slots=True)
 class Speaker:
-    """The process that is heard as a node, and the node as it describes itself."""
+    """The current incarnation of a node: the process whose messages are accepted, and its self-description."""
 
     nonce: bytes
     node: NodeInfo
     member_us: int | None  # see `PeerHello`; as it was at `heard_us`
     heard_us: int
-    reported_us: int = NEVER_US  # when it last told how it is doing, as long as the map does not have it
+    reported_us: int = NEVER_US  # when it last reported its status, while it is not in the map
 
 
 @dataclass(slots=True)
 class PeerReport:
-    """What a node last said of itself, see `PeerStatus`."""
+    """A node's latest report about itself; see `PeerStatus`."""
 
     nonce: bytes  # of the process that sent it
     heard_us: int
@@ -173,7 +171,7 @@ class Peers:
             self.dialled.discard(address)
 
     def met_self(self, link: Link) -> None:
-        """Take in that a link leads to this very node."""
+        """Record that a link leads to this node itself."""
         link.self_link = True
         self.dialled.discard(link.address)
 
@@ -191,7 +189,7 @@ class Peers:
         return [link for link in self.links.values() if link.node and self._carriers[link.node.id] is link]
 
     def welcomed(self, link: Link, node: NodeInfo, nonce: bytes, seed: Seed) -> None:
-        """Take in that a node welcomed us."""
+        """Record that a node has welcomed us."""
         if isinstance(link, BulkLink):
             self._bulk_welcomed(link, node, nonce)
             return
@@ -202,7 +200,7 @@ class Peers:
         self._choose_carrier(node.id)
 
     def _choose_carrier(self, node_id: str) -> None:
-        """Let a link to the process that is heard carry what is sent to a node, if there is one: the first."""
+        """Choose the link for messages to a node: the first to its current incarnation, if there is one."""
         speaker, carrier = self.speakers.get(node_id), self._carriers.get(node_id)
         links = [
             link
@@ -216,7 +214,7 @@ class Peers:
             self._carriers[node_id] = heard[0]
 
     def down(self, address: str) -> str | None:
-        """Take in that a link dropped, and return the ID of the node to which it carried messages, if it did."""
+        """Record that a link dropped, and return the ID of the node whose messages it carried, if any."""
         link = self.links.get(address)
         if link is None:
             return None
@@ -280,7 +278,7 @@ class Peers:
         }
 
     def cut_off_from(self, node_id: str) -> set[str]:
-        """Return the nodes that another one does not hear, by the word of both: one alone may be out of date."""
+        """Return the nodes that `node_id` cannot reach, according to both sides: one report alone can be stale."""
         reports = self.reports
         unheard = reports[node_id].unheard if node_id in reports else ()
         return {other for other in unheard if other in reports and node_id in reports[other].unheard}
@@ -294,7 +292,7 @@ class Peers:
         return {link.address: link.seed for link in self.links.values() if link.seed is not None}
 
     def admit(self, route: bytes, speaker: Speaker) -> None:
-        """Take in that a node has dialled us; it may have several routes, and the oldest of all may be forgotten."""
+        """Record an incoming connection. A node can have several routes; at the limit the oldest of all is dropped."""
         self.hear(speaker)
         self.routes.pop(route, None)
         if len(self.routes) >= ROUTES_MAX:
@@ -302,7 +300,7 @@ class Peers:
         self.routes[route] = speaker.node.id
 
     def hear(self, speaker: Speaker) -> list[bytes]:
-        """Hear this process as its node from now on; return the routes of the one before, which are forgotten."""
+        """Make a process its node's current incarnation; forget and return the routes of the previous one."""
         node_id = speaker.node.id
         before = self.speakers.pop(node_id, None)
         if len(self.speakers) >= ROUTES_MAX:
@@ -346,7 +344,7 @@ class Peers:
 
 
 def plan_of(message: PeerHello | PeerWelcome) -> Plan:
-    """Return the plan that a node told, or raise `ProtocolError`."""
+    """Return the plan that a node sent, or raise `ProtocolError`."""
     if not all(type(seed) is str for seed in message.seeds):
         raise ProtocolError("a seed is not a text")
     return Plan(tuple(message.seeds), message.partitions, message.replication_factor)
@@ -374,7 +372,7 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
 
 
 def check_moved(row: Any) -> tuple[str, str]:
-    """Return ID and address of a node that has moved, by another's word, or raise `ProtocolError`."""
+    """Return ID and address of a node that a peer reports as moved, or raise `ProtocolError`."""
     node_id, address = check_shape("a node that has moved", row, str, str)[:2]
     if not ADDRESS.match(address):
         raise ProtocolError("a node that has moved is at no HOST:PORT")

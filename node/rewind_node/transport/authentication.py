@@ -1,7 +1,7 @@
-"""The handshake at locked ports: CURVE, and the answer to ZeroMQ's question whether a key may come in.
+"""Authentication on encrypted ports: the CURVE handshake, and the ZAP handler that accepts or rejects a key.
 
-The loop itself answers (ZAP, https://rfc.zeromq.org/spec/27), so no other thread looks at the users. Nothing of a
-connection reaches the core before that. Where nobody answers, nobody gets in.
+The node's loop answers ZAP requests (https://rfc.zeromq.org/spec/27) itself, so no other thread accesses the users.
+Nothing from a connection reaches the core before that. Without an answer, no connection is accepted.
 """
 
 import secrets
@@ -17,7 +17,7 @@ from rewind_node.keys.keyring import Keyring
 
 ZAP_ADDRESS = "inproc://zeromq.zap.01"
 CLIENTS, PEERS = b"clients", b"peers"  # the two ports, as domains of ZAP
-LOCKED_HANDSHAKE_MS = 3000  # a stranger who says nothing holds a descriptor for no longer
+LOCKED_HANDSHAKE_MS = 3000  # limits how long a silent, unauthenticated peer holds a descriptor
 ROUTE_BYTES = 16
 FAILURES = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 REASONS: dict[int, str] = {
@@ -28,7 +28,7 @@ UNFINISHED = "it did not finish the handshake: it has no key, speaks no ZeroMQ, 
 
 
 class Authenticator:
-    """What a node with a key has beside its ports. It is made before they are."""
+    """The ZAP handler and handshake monitors of a node with a key. Create it before binding the ports."""
 
     def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", keyring: Keyring) -> None:
         self._context = context
@@ -40,7 +40,7 @@ class Authenticator:
         self._locked: list[zmq.Socket[bytes]] = []
 
     def lock(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
-        """Lock a port if the keyring says so, before it is bound."""
+        """Require encryption on a port if the keyring says so. Call it before binding the port."""
         key = self._keyring.listening
         if key is None or not (self._keyring.locks_clients if port == CLIENTS else self._keyring.locks_peers):
             return
@@ -65,13 +65,13 @@ class Authenticator:
             socket.close(0)
 
     def answer(self, question: Frames) -> Frames:
-        """Return the answer to whether a key may come in, of which the handshake has proved the secret half."""
+        """Return the reply to a ZAP request. The handshake has already proved possession of the secret key."""
         asker, _, version, number, port, host, _, _, public = question
         head = [asker, b"", version, number]
         if not self._admits(port, public.hex()):
             self._refused(port, "its key is not known", host=host.decode())
             return [*head, b"400", b"unknown key", b"", b""]
-        # A routing ID that nobody can guess or choose: who took that of a connection just gone would get its events.
+        # A random routing ID, because a client that could reuse a closed connection's ID would receive its events.
         route = DRAWN_ROUTE + secrets.token_bytes(ROUTE_BYTES)
         return [*head, b"200", b"", public.hex().encode(), b"\x08Identity" + len(route).to_bytes(4) + route]
 
@@ -80,11 +80,11 @@ class Authenticator:
         assert keyring.listening is not None
         if port == PEERS:
             return key == keyring.listening.node.public
-        # A node without a current map says nothing but that. Whose the key is, is asked again at each `Hello`.
+        # A node without a current map replies only that it has none. The key is checked again at each `Hello`.
         return not keyring.access_is_current or keyring.user_of(key) is not None
 
     def failed(self, port: bytes, event: Frames) -> None:
-        """Tell of a handshake that has failed before a key was shown. ZeroMQ does not say whose it was."""
+        """Log a handshake that failed before a key was presented. ZeroMQ does not identify the peer."""
         self._refused(port, REASONS.get(parse_monitor_message(event)["value"], UNFINISHED))
 
     def _refused(self, port: bytes, reason: str, **details: str) -> None:
@@ -92,7 +92,7 @@ class Authenticator:
         self._audit.note(now_us, "refused a connection", port=port.decode(), reason=reason, **details)
 
     def caller(self, frame: zmq.Frame) -> Caller:
-        """Return who has sent a frame to the clients' port. Where that is open, a client could name any `User-Id`."""
+        """Return the sender of a frame on the client port. `User-Id` is ignored on an open port: it can be forged."""
         key = _property(frame, "User-Id") if self._keyring.locks_clients else ""
         return Caller(key, _property(frame, "Peer-Address"))
 

@@ -1,12 +1,12 @@
 """The file descriptors that clients may not use.
 
-ZeroMQ accepts whoever connects, for as long as there are descriptors. Other nodes, the admin process and the store need
+ZeroMQ accepts connections for as long as there are descriptors. Other nodes, the admin process and the store can need
 some at any time, so the last ones are kept from clients in two steps:
 
     0 … ─── for all ─── … soft limit ─── the reserve ─── … all that this process may have
 
-While all is well the process's own soft limit ends before the reserve, so that no crowd can take it, however fast it
-comes. Once that limit is near, new clients are kept out, and only then it is raised.
+Normally the process's soft limit ends before the reserve, so that no burst of connections can use it. When that limit
+is near, new clients are blocked first, and only then is the limit raised.
 """
 
 import fcntl
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from rewind_node.base.exits import UsageError
 from rewind_node.transport.listening import QUEUE_MAX
 
-DESCRIPTORS_WANTED = 8192  # the most clients that a node serves, twice: they may connect anew before the old ones end
+DESCRIPTORS_WANTED = 8192  # twice the maximum of clients, which can reconnect before their old connections close
 RESERVE_MAX = 256  # a cluster of nine takes 40 for its links, the admin process a handful; and see `queue_max`
 RESERVE_SHARE = 4  # of a process that may have few: a quarter
 NEAR = 8  # so few are left when clients are kept out
@@ -25,9 +25,9 @@ DESCRIPTORS_MIN = 64  # a node alone takes 21, and five more for each other one
 
 
 class DescriptorReserve:
-    """Takes the soft limit of this process into its hands. Make it before clients can connect.
+    """The manager of this process's soft descriptor limit. Create it before clients can connect.
 
-    The hard limit is what may be changed from outside (`prlimit`): it is asked for anew each time.
+    The hard limit can be changed from outside (`prlimit`), so it is read each time.
     """
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class DescriptorReserve:
         return min(QUEUE_MAX, self.size // 2)
 
     def look(self, admit_clients: Callable[[bool], None]) -> bool:
-        """See how many descriptors are left, keep clients out or let them in, and return whether they are kept out."""
+        """Check the free descriptors, block or admit new clients, and return whether they are blocked."""
         if not self.is_open and not self._has_free(NEAR):
             admit_clients(False)
             self.is_open = True

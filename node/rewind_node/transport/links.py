@@ -1,9 +1,9 @@
-"""The connections that a node dials: a DEALER each, with a monitor that tells when the connection comes and goes.
+"""Outgoing connections (links): one DEALER each, with a monitor that reports connects and disconnects.
 
-A DEALER lives as long as its first connection: once that has dropped it is closed with what it still had to send, and
-another dials. So nothing stale is sent after a cut, for the core gives messages to a link only while it is up. ZeroMQ's
-`IMMEDIATE` promises the same and must not be used: with it, a socket that learns of a dropped connection between two
-frames of a message ends the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
+A DEALER lives as long as its first connection. When that drops, it is closed with its unsent messages, and a new one
+dials. The core gives messages to a link only while it is up, so nothing stale is sent after a network partition.
+ZeroMQ's `IMMEDIATE` promises the same and must not be used: with it, a socket that learns of a dropped connection
+between two frames of a message aborts the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
 """
 
 import errno
@@ -65,14 +65,14 @@ class Links:
         self._approaches = {address: each for address, each in self._approaches.items() if address in wanted}
         self._resolver.keep(set(map(_place, wanted)))
         for address in wanted - self._dialled.keys() - self._undiallable:
-            if address not in self._approaches:  # nobody needs waking: turns come ten times a second at least
+            if address not in self._approaches:  # no wake-up needed: the loop runs at least ten times a second
                 self._approaches[address] = Approach(_place(address), self._keyring.ways, lambda: None)
             endpoint = self._resolver.endpoint(_place(address))
             if endpoint is None or not self._approaches[address].is_due():
                 continue
             try:
                 self._dialled[address] = self._connect(address, endpoint)
-            except zmq.ZMQError as error:  # an address of another node, which ends no node but is told once
+            except zmq.ZMQError as error:  # another node's bad address is not fatal, and is logged once
                 if error.errno in (errno.EMFILE, errno.ENFILE):
                     break  # no fault of the address: the next turn tries again
                 self._undiallable.add(address)
@@ -87,7 +87,7 @@ class Links:
             self._disconnect(self._dialled.pop(address))
 
     def _follow_names(self) -> None:
-        """Let go of what has not been reached and whose name leads elsewhere by now."""
+        """Close the links that have not connected and whose host name now resolves to another address."""
         for dialled in set(self._dialled.values()) - self._reached:
             if self._poller.has_news(dialled.monitor):
                 continue  # it may just have been reached
@@ -140,7 +140,7 @@ class Links:
         on_down: Callable[[str], None],
         on_message: Callable[[str, Frames], None],
     ) -> None:
-        """Hand over what happened on each link: up, what arrived, down."""
+        """Call back with each link's events, in order: up, received messages, down."""
         for dialled in list(self._dialled.values()):
             dropped = dialled.monitor in ready and self._has_dropped(dialled, on_up)
             if dropped or dialled.socket in ready:
@@ -156,7 +156,7 @@ class Links:
             on_down(dialled.address)
 
     def follow_keys(self, on_down: Callable[[str], None]) -> None:
-        """End links that were dialled in a way that is not allowed any more."""
+        """Close the links whose key, or lack of one, the keyring no longer allows."""
         keyring = self._keyring
         if self._ways_by != (keyring.keys, keyring.stage):
             self._ways_by = keyring.keys, keyring.stage
@@ -165,7 +165,7 @@ class Links:
                     self._drop(dialled, on_down)
 
     def _has_dropped(self, dialled: Dialled, on_up: Callable[[str], None]) -> bool:
-        """Look at what a monitor tells; return whether the connection is gone."""
+        """Handle a monitor's events; return whether the connection has dropped."""
         approach = self._approaches[dialled.address]
         for told in self._poller.messages(dialled.monitor):
             event = parse_monitor_message(told)["event"]

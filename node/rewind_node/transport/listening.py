@@ -1,7 +1,7 @@
-"""Sockets that listen: how each of a node's three addresses is taken, and closed to newcomers for a while.
+"""Listening sockets: binding a node's three addresses, and temporarily blocking new connections.
 
-What may pass by itself, an address that is in use or not there yet, ends a node with an exit code upon which it is
-started again; only what can never work is wrong usage.
+A transient error (the address is in use, or does not exist yet) has an exit code on which a supervisor restarts the
+node. Only a permanent error is a usage error.
 """
 
 import ctypes
@@ -49,9 +49,9 @@ def _explained(what: str, code: int) -> AddressUnavailableError | UsageError:
 
 
 def admit(descriptor: int, *, admitted: bool) -> None:
-    """Let newcomers connect to a listening socket, or let the kernel pass over them; who is connected stays so.
+    """Allow new connections to a listening socket, or have the kernel drop them. Existing ones are unaffected.
 
-    Passed over, they try again by themselves. ZeroMQ knows only how to unbind, which ends the connections as well.
+    Dropped clients retry by themselves. ZeroMQ can only unbind, which also closes existing connections.
     """
     nothing = ctypes.create_string_buffer(pack("HBBI", BPF_RETURN, 0, 0, 0))  # a filter that lets no packet through
     listening = socket.socket(fileno=descriptor)

@@ -1,8 +1,8 @@
-"""Waiting for sockets, reading and writing them, with as few system calls as can be.
+"""Polling, reading and writing ZeroMQ sockets with as few system calls as possible.
 
-ZeroMQ signals a socket's news by a descriptor, and only to who has looked for them in vain before. So `poll` asks the
-sockets that were used since they were last found empty, and waits for the descriptors of all: `zmq.Poller` would ask
-every socket, before it waits and after, with two system calls each.
+A ZeroMQ socket's descriptor is edge-triggered: it signals only after the socket was found empty. So `poll` checks the
+sockets that were used since they were last found empty, and waits on the descriptors of all. `zmq.Poller` would check
+every socket before and after waiting, with two system calls each.
 """
 
 import select
@@ -19,12 +19,12 @@ SEND = zmq.backend.Socket.send  # that of `zmq.Socket` has options that are not 
 
 
 class Poller:
-    """The sockets that a node waits for. Whatever is done with one goes through here, or its signal may be missed."""
+    """The sockets that a node polls. All operations on them must go through here, or a signal can be missed."""
 
     def __init__(self) -> None:
         self._signals = select.poll()
         self._signalled: dict[int, zmq.Socket[bytes]] = {}  # by descriptor
-        self._unheard: set[zmq.Socket[bytes]] = set()  # may have news that no signal tells of
+        self._unheard: set[zmq.Socket[bytes]] = set()  # may have messages that their descriptor will not signal
 
     def watch(self, socket: "zmq.Socket[bytes]") -> None:
         """Wait for a socket, too."""
@@ -49,20 +49,20 @@ class Poller:
                 ready.add(socket)
         # Rounded up: rounding down would spin through the last millisecond before every deadline.
         for descriptor, _ in self._signals.poll(0 if ready else -(-max(0, timeout_us) // 1000)):
-            ready.add(self._signalled[descriptor])  # not asked, for the signal is hardly ever of anything but a message
+            ready.add(self._signalled[descriptor])  # unchecked, because a signal nearly always means a message
         self._unheard = ready
         return set(ready)
 
     def has_news(self, socket: "zmq.Socket[bytes]") -> bool:
         """Return whether a message waits at a socket."""
-        self._unheard.add(socket)  # asking takes its signals in as well
+        self._unheard.add(socket)  # polling consumes the socket's signals
         return bool(socket.poll(0))
 
     def messages(self, socket: "zmq.Socket[bytes]") -> Iterator[Frames]:
-        """Yield what waits at a socket, as much as a turn takes.
+        """Yield the messages that wait at a socket, up to the limit for one loop iteration.
 
-        Whether there is more is asked: to be told by an exception takes twice as long. And each frame says whether
-        others follow, which `recv_multipart` asks the socket: that takes half as long again.
+        It polls for more, because catching `zmq.Again` takes twice as long. And it reads `frame.more`, because
+        `recv_multipart` asks the socket, which takes 50 % longer.
         """
         for _ in range(DRAIN_MESSAGES_MAX):
             try:
@@ -83,7 +83,7 @@ class Poller:
 
     def try_send(self, socket: "zmq.Socket[bytes]", frames: Frames) -> int:
         """Return 0 if the message was taken, EAGAIN if the queue is full, EHOSTUNREACH if nobody is there any more."""
-        self._unheard.add(socket)  # sending takes signals in as well
+        self._unheard.add(socket)  # sending consumes the socket's signals too
         try:
             for frame in frames[:-1]:
                 SEND(socket, frame, NOBLOCK_MORE)

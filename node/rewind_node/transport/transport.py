@@ -1,13 +1,12 @@
-"""The node's sockets: ZeroMQ in, frames out. It decides nothing.
+"""The node's ZeroMQ sockets, which pass frames to and from the core and decide nothing.
 
 Two ROUTERs are bound, for clients and for peers, and a link is dialled to each address that the core wants.
-`ROUTER_MANDATORY` makes a full queue and a vanished peer errors: a client to whom something could not be sent is
-forgotten, so that it asks again, and never left waiting for what was dropped.
+`ROUTER_MANDATORY` turns a full queue and a vanished peer into errors. A client that a message could not be sent to is
+forgotten, so that it retries and does not wait for a dropped message.
 
-Whether a machine is still there, TCP itself is asked: it sees each byte that is acknowledged, while a heartbeat queues
-behind the message before it, however long that takes on a slow line. So connections of machines that have vanished end,
-and with them their descriptors. Only links have ZeroMQ's heartbeats as well, for these are quicker, and what is large
-passes on bulk links.
+TCP detects dead machines, which closes their connections and frees their descriptors. It sees each acknowledged byte,
+whereas a heartbeat queues behind the previous message, however long that takes on a slow network. Only links also use
+ZeroMQ's heartbeats, which are quicker; large messages use bulk links.
 """
 
 from collections import deque
@@ -24,12 +23,12 @@ from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links
 from rewind_node.transport.listening import QUEUE_MAX, admit, listen
 from rewind_node.transport.poller import Poller
 
-CLIENT_QUEUE_MESSAGES = 16  # in ZeroMQ's hands for one client: with the largest answers that is 16 MiB
+CLIENT_QUEUE_MESSAGES = 16  # queued in ZeroMQ per client: 16 MiB with the largest replies
 CLIENT_BACKLOG_BYTES = 8 * 1024 * 1024  # kept here for a client that reads slowly; past it the client is forgotten
 BACKLOG_POLL_US = 5000
 RECEIVE_QUEUE_MESSAGES = 1000  # from one client or node: beyond it TCP holds the sender back
 FIRST_THREAD, SECOND_THREAD = 1, 2  # of ZeroMQ's, as bits: a flood of clients' handshakes does not hold Raft up
-HANDSHAKE_MS = 10_000  # a few bytes each way; who has connected and says nothing holds a descriptor for no longer
+HANDSHAKE_MS = 10_000  # a few bytes each way; limits how long a silent connection holds a descriptor
 VANISHED_S = 20  # a machine that has acknowledged nothing for so long is gone: TCP by itself waits for hours
 TCP_OPTIONS = (
     (zmq.TCP_KEEPALIVE, 1),
@@ -109,7 +108,7 @@ class Transport:
         return socket
 
     def addresses(self) -> list[str]:
-        """Return where clients and peers are listened for, with the ports that the system chose where 0 was given."""
+        """Return the client and peer listen addresses, with the actual ports where 0 was given."""
         return [each.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://") for each in (self._clients, self._peers)]
 
     def admit_clients(self, admitted: bool) -> None:
@@ -135,7 +134,7 @@ class Transport:
         on_down: Callable[[str], None],
         on_message: Callable[[str, Frames], None],
     ) -> None:
-        """Hand over what happened on the connections that this node dialled: up, what arrived, down."""
+        """Call back with the events of outgoing connections, in order: up, received messages, down."""
         if self._gate is not None:
             self._keep_gate(self._gate, ready)
             self._links.follow_keys(on_down)
@@ -174,7 +173,7 @@ class Transport:
             self._poller.try_send(self._peers, [route, *frames])
 
     def send_clients(self, messages: Iterable[tuple[bytes, Frames]], on_gone: Callable[[bytes], None]) -> None:
-        """Send to clients; `on_gone` is told of each that has vanished, or reads too slowly for its backlog."""
+        """Send to clients. Call `on_gone` for each that has vanished, or reads too slowly for its backlog."""
         for route, frames in messages:
             if route in self.backlogs:
                 self.backlogs[route].add(frames)
@@ -191,7 +190,7 @@ class Transport:
                 on_gone(route)
 
     def send_backlogs(self, on_gone: Callable[[bytes], None]) -> None:
-        """Send what clients have room for by now of what waits for them."""
+        """Send as much of each slow client's backlog as its queue now accepts."""
         for route in list(self.backlogs):
             self._send_backlog(route, on_gone)
 

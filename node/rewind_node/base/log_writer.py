@@ -21,12 +21,12 @@ from datetime import UTC, datetime
 from typing import Any, TextIO, cast
 
 WAITING_BYTES_MAX = 1024 * 1024  # several lines for each of 1,024 partitions, whose leaders all change at once
-FAREWELL_S = 1.0  # enough for an active reader to get the last lines; a stalled one must not delay the exit
+FLUSH_TIMEOUT_S = 1.0  # enough for an active reader to get the last lines; a stalled one must not delay the exit
 STANDARD_DESCRIPTORS = 3
 
 
 def _plain_notice(lost: int) -> str:
-    return f"rewind-node: {lost} lines are missing here: nobody took them\n"
+    return f"rewind-node: {lost} log lines dropped: standard error was blocked or not writable\n"
 
 
 class LogWriter(io.RawIOBase):
@@ -62,10 +62,10 @@ class LogWriter(io.RawIOBase):
                 self._changed.notify_all()
         return len(given)
 
-    def finish(self, patience_s: float) -> bool:
+    def finish(self, timeout_s: float) -> bool:
         """Wait a limited time for the queue to be written; return whether it was."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._waiting, patience_s)
+            return self._changed.wait_for(lambda: not self._waiting, timeout_s)
 
     def writable(self) -> bool:
         """Return that it can be written to, for `io`."""
@@ -136,7 +136,7 @@ def stream_to(stream: TextIO | None, descriptor: int) -> Iterator[io.TextIOWrapp
     try:
         yield io.TextIOWrapper(cast("Any", writer), encoding, errors="backslashreplace", line_buffering=True)
     finally:
-        writer.finish(FAREWELL_S)
+        writer.finish(FLUSH_TIMEOUT_S)
 
 
 @contextmanager

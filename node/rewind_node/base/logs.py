@@ -67,7 +67,7 @@ def configure(level: str, log_format: str, **bound: Any) -> None:
     writer = getattr(sys.stderr, "buffer", None)
     if isinstance(writer, LogWriter):
         writer.notice = lambda lost: _render(
-            processors, "lines are missing here: they could not be written", lines=lost
+            processors, "log lines dropped: standard error was blocked or not writable", lines=lost
         )
 
 

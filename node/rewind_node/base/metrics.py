@@ -100,7 +100,7 @@ class Metrics:
     handshakes_refused: dict[str, int] = field(
         default_factory=_zeros,
         metadata=_counter(
-            "handshakes_refused_total", "Clients and peers refused at the door.", "reason", HANDSHAKES_REFUSED
+            "handshakes_refused_total", "Clients and peers refused during the handshake.", "reason", HANDSHAKES_REFUSED
         ),
     )
     commits: int = field(default=0, metadata=_counter("store_commits_total", "Store transactions, each with an fsync."))
@@ -110,7 +110,7 @@ class Metrics:
     )
     turn_seconds: Histogram = field(
         default_factory=Histogram,
-        metadata=_histogram("turn_seconds", "Time of one turn of the loop, without the wait for messages."),
+        metadata=_histogram("turn_seconds", "Time of one iteration of the loop, without the wait for messages."),
     )
     leader_changes: int = field(
         default=0, metadata=_counter("leader_changes_total", "Times that this node saw a partition get another leader.")
@@ -143,7 +143,7 @@ class Metrics:
         default_factory=_zeros,
         metadata=_gauge(
             "group_partitions_idle",
-            "Partitions led here of which no member of the group that lives has a claim.",
+            "Partitions led here that no live member of the group has claimed.",
             "group",
         ),
     )
@@ -174,7 +174,7 @@ class Metrics:
         metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),
     )
     log_lines_lost: int = field(
-        default=0, metadata=_counter("log_lines_lost_total", "Lines of this node's log that nobody took.")
+        default=0, metadata=_counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
     )
 
     def snapshot(self) -> dict[str, dict[str, Any]]:

@@ -69,7 +69,7 @@ def _hint(line: str) -> str:
     if any(quote in line for quote in TYPOGRAPHIC_QUOTES):
         return 'its quotes are typographic; type plain ones, "'
     if odd := ODD_SPACE.search(line):
-        return f"it holds U+{ord(odd[0]):04X}, which only looks like a space or like nothing; type it anew"
+        return f"it holds U+{ord(odd[0]):04X}, which only looks like a space or like nothing; retype it"
     if line.startswith("```"):
         return "that is no part of the file, but of the text that it was copied from"
     if (bare := BARE_VALUE.match(line)) and bare["value"].lower() in ("true", "false"):

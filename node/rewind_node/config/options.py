@@ -219,7 +219,7 @@ def _option(name: str, parse: Callable[[object], Any], metavar: str, text: str, 
 OPTIONS = (
     _option("name", _name, "NAME", "This node's name, unlike any other's in the cluster."),
     _option("data_dir", _path, "DIR", "Where the data is kept."),
-    _option("seeds", _seeds, "HOST:PORT,…", "Peer addresses of the founding nodes, the same on each of them."),
+    _option("seeds", _seeds, "HOST:PORT,…", "Peer addresses of the initial nodes, the same on each of them."),
     _option("listen", _listening, "HOST:PORT", "Where clients are served."),
     _option("peer_listen", _listening, "HOST:PORT", "Where the other nodes are served."),
     _option("http_listen", _listening, "HOST:PORT", "Where health, metrics and the dashboard are served."),
@@ -237,21 +237,26 @@ OPTIONS = (
         "WHEN",
         "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate, or never.",
     ),
-    _option("partitions", _whole(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is founded now."),
+    _option("partitions", _whole(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is bootstrapped now."),
     _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
-    _option("label", _labels, "KEY=VALUE", "Where the node stands, for example zone=west; repeatable.", "labels"),
+    _option("label", _labels, "KEY=VALUE", "The node's location, for example zone=west; repeatable.", "labels"),
     _option(
         "election_timeout_ms", _whole(*ELECTION_TIMEOUT_MS_RANGE), "MS", "Silence after which a leader is replaced."
     ),
-    _option("heartbeat_ms", _whole(*HEARTBEAT_MS_RANGE), "MS", "How often a leader says that it is there."),
-    _option("log_level", _one_of(LOG_LEVELS), "LEVEL", f"The least that is logged: {', '.join(LOG_LEVELS)}."),
+    _option("heartbeat_ms", _whole(*HEARTBEAT_MS_RANGE), "MS", "How often a leader sends a heartbeat."),
+    _option("log_level", _one_of(LOG_LEVELS), "LEVEL", f"The lowest level that is logged: {', '.join(LOG_LEVELS)}."),
     _option("log_format", _one_of(LOG_FORMATS), "FORMAT", f"How it is logged: {' or '.join(LOG_FORMATS)}."),
-    _option("key", _path, "FILE", "The cluster's key: all is encrypted, and nobody gets in without credentials."),
-    _option("insecure", _switch, "", "Let everybody in, without encryption: also beyond loopback, or beside --key."),
+    _option("key", _path, "FILE", "The cluster's key: encrypt all traffic and require authentication."),
+    _option(
+        "insecure",
+        _switch,
+        "",
+        "Accept unauthenticated, unencrypted connections: also beyond loopback, or beside --key.",
+    ),
     _option("http_cert", _path, "FILE", "A certificate with its chain, in PEM: HTTP speaks TLS. Read again on change."),
     _option("http_key", _path, "FILE", "The key of that certificate, in PEM."),
     _option("metrics_open", _switch, "", "Answer /metrics without TLS and without a token."),
-    _option("original", _switch, "", "Use a data directory that was told to be a copy. The other one must not run."),
+    _option("original", _switch, "", "Use a data directory that was reported as a copy. The other one must not run."),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}
 REQUIRED = ("name", "data_dir", "seeds")
@@ -365,7 +370,7 @@ def _check_together(options: NodeOptions, given: Mapping[str, object]) -> None:
     if options.beyond_loopback and not options.insecure and options.key is None:
         raise UsageError(
             "to listen beyond loopback, give --key FILE (rewind-node key FILE makes one), or --insecure if only "
-            "friends can reach this node"
+            "trusted hosts can reach this node"
         )
     if (options.http_cert is None) != (options.http_key is None):
         raise UsageError("--http-cert and --http-key belong together: give both, or neither")

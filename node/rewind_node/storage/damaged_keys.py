@@ -32,7 +32,7 @@ def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_soun
 def delete_estranged(engine: Tables, table: str, key: bytes) -> int:
     """Delete rows near `key` that belong to its partition but whose corrupt key names another; return how many."""
     count = engine.count(table)
-    if keys := [row[0] for row in engine.around(table, key, REACH) if _is_estranged(row, key)]:
+    if keys := [row[0] for row in engine.around(table, key, REACH) if _is_misfiled(row, key)]:
         engine.delete(table, keys)
     return count - engine.count(table)
 
@@ -53,12 +53,12 @@ def check_beside(engine: Tables, table: str, key: bytes) -> None:
         if is_sound(*row):
             continue
         rows = engine.around(table, key, REACH)
-        is_own = row[0][: U16.size] == key[: U16.size] or _is_estranged(row, key)
+        is_own = row[0][: U16.size] == key[: U16.size] or _is_misfiled(row, key)
         if is_own or rows.index(row) in _out_of_order(rows, is_sound):
             raise DamagedError(f"the row {row[0].hex()} of table {table} fails its checksum, and may hide others")
 
 
-def _is_estranged(row: Pair, key: bytes) -> bool:
+def _is_misfiled(row: Pair, key: bytes) -> bool:
     """Return whether a row is corrupt, and would pass its checksum with the partition of `key`."""
     return not is_sound(*row) and is_sound(key[: U16.size] + row[0][U16.size :], row[1])
 

@@ -230,7 +230,7 @@ def _creating(path: Path) -> Iterator[None]:
     except OSError as error:
         raise StorageFailedError(
             f"the data directory {path} cannot be created: {error.strerror}: {error.filename}; "
-            "choose another, or mend its permissions"
+            "choose another, or fix its permissions"
         ) from error
 
 

@@ -60,7 +60,7 @@ def dump(path: Path, write: Callable[[str], object]) -> None:
         run_isolated(partial(_dump, path), write)
     except DamagedError as error:
         write(_written(_damage(None, None, None, error)))
-        raise StorageFailedError(f"{path} cannot be read to its end, as the last line tells: {error}") from error
+        raise StorageFailedError(f"{path} cannot be read to its end, as the last line shows: {error}") from error
 
 
 def _dump(path: Path, write: Callable[[str], object]) -> None:

@@ -2,7 +2,7 @@
 
     StorageError
     ├── AppendOrderError         an append that does not continue its table; nothing was written
-    ├── StorageFailedError       the disk or the file system failed; nobody may be answered, the process ends
+    ├── StorageFailedError       the disk or the file system failed; the process exits without replying
     │   └── StorageFullError     the same because the disk is full
     ├── DataDirectoryInUseError  another process holds the data directory, or a copy of it
     └── UnknownFormatError       a newer version of the program wrote the data, or a build before the first release

@@ -41,7 +41,7 @@ PAYLOAD_BYTES_MAX = RECORD_SECTORS_MAX * (SECTOR_BYTES - 1) - HEAD_BYTES  # LMDB
 MARKED_GENERATIONS = 127  # with two marks each; 0 is a sector that was never written. Then the file is cleared
 # By generation, cyclically: the sector tags of a record's first sector and of its other sectors.
 MARKS = tuple((1 + 2 * number, 2 + 2 * number) for number in range(MARKED_GENERATIONS))
-DRAWN_BYTES = 7  # random bytes of a generation's 8, so that incrementing it never overflows
+RANDOM_BYTES = 7  # random bytes of a generation's 8, so that incrementing it never overflows
 
 
 class JournalState(NamedTuple):
@@ -63,7 +63,7 @@ class Journal:
     def __init__(self, directory: Path, state: JournalState) -> None:
         """Read the journal that the last process left. It is read-only until `create`."""
         self._path = directory / JOURNAL_FILE
-        self._go_on_from(state)
+        self._set_state(state)
         self._descriptor = -1
         self._size_bytes = 0
         self._generation = 0  # the last that was begun
@@ -71,7 +71,7 @@ class Journal:
         self._end = 0
         self.records = len(read_journal(directory, state))
 
-    def _go_on_from(self, state: JournalState) -> None:
+    def _set_state(self, state: JournalState) -> None:
         self._state = state  # as LMDB has it
         self.in_use = state.size_bytes > 0  # LMDB names a generation that goes on from its data
 
@@ -96,7 +96,7 @@ class Journal:
 
     def begin(self) -> None:
         """Start over, after LMDB has committed `next_state`."""
-        self._go_on_from(self.next_state)
+        self._set_state(self.next_state)
         self.records = self._end = 0
         if self.in_use:
             self._generation = self._state.generation
@@ -143,7 +143,7 @@ class Journal:
             os.fsync(self._descriptor)
         except OSError as error:
             raise self._failure(error) from error
-        self._generation = int.from_bytes(os.urandom(DRAWN_BYTES))
+        self._generation = int.from_bytes(os.urandom(RANDOM_BYTES))
         self._generations_left = MARKED_GENERATIONS
 
     def _write_at(self, place: int, data: bytes | bytearray) -> None:
@@ -174,7 +174,7 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
             f"{path}, which has the latest commits, cannot be read: {error.strerror}; {RESTORE}"
         ) from error
     if not state.size_bytes:
-        if _goes_on(data, 0, state.generation + 1):
+        if _has_unapplied_record(data, 0, state.generation + 1):
             raise StorageFailedError(f"{path} goes on from other data than there is beside it; {RESTORE}")
         return []
     if found_bytes != state.size_bytes:
@@ -241,10 +241,10 @@ def _is_damaged(data: bytes, place: int, generation: int, number: int) -> bool:
         place += SECTOR_BYTES
     elif data[place] == first_mark:
         return True
-    return _goes_on(data, place, generation)
+    return _has_unapplied_record(data, place, generation)
 
 
-def _goes_on(data: bytes, place: int, generation: int) -> bool:
+def _has_unapplied_record(data: bytes, place: int, generation: int) -> bool:
     """Return whether a record at or after `place` is of any generation but those just before this one.
 
     LMDB has applied those since the file was cleared.

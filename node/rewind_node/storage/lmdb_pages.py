@@ -34,7 +34,7 @@ def holds_all_pages(file: Path, page_bytes: int) -> bool:
     """Return whether every page that the newest transaction uses lies within the file."""
     descriptor = os.open(file, os.O_RDONLY)
     try:
-        return _Walk(descriptor, page_bytes).ends_well()
+        return _Walk(descriptor, page_bytes).stays_in_file()
     except (error, IndexError):  # a page that is none of LMDB's
         return False
     finally:
@@ -49,7 +49,7 @@ class _Walk:
         self._page_bytes = page_bytes
         self._page_count = os.fstat(descriptor).st_size // page_bytes
 
-    def ends_well(self) -> bool:
+    def stays_in_file(self) -> bool:
         metas = (self._page(0), self._page(1))
         newest = max(metas, key=lambda meta: NUMBER.unpack_from(meta, META_TRANSACTION))
         waiting = [NUMBER.unpack_from(newest, place)[0] for place in META_ROOTS]

@@ -54,7 +54,7 @@ class Segment:
         """Return the segment that a row of table `segments` describes, or raise `DamagedError`."""
         payload = layout.unseal(layout.SEGMENTS, key, value)
         if len(key) != layout.SEGMENT_KEY.size or len(payload) != _SEGMENT.size:
-            raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} tells of no segment")
+            raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} describes no segment")
         row_count, through = _SEGMENT.unpack(payload)
         pieces = engine.scan(layout.FILTERS, key, layout.beyond_number(key))
         return cls(key, row_count, through, StreamFilter.unpack(key, row_count, pieces))

@@ -21,7 +21,7 @@ from rewind_node.storage.errors import StorageFailedError
 
 Work = Callable[[Callable[[str], object]], None]  # called with the function that receives its lines
 
-ENDS_BY_DAMAGE = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV})
+CORRUPTION_SIGNALS = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV})
 
 
 def run_isolated(work: Work, take: Callable[[str], object]) -> None:
@@ -30,10 +30,10 @@ def run_isolated(work: Work, take: Callable[[str], object]) -> None:
     Exceptions of `work` are re-raised here. Raises `DamagedError` if the data crashed the subprocess.
     """
     context = get_context("fork")
-    lines, told = context.Pipe(duplex=False)
-    process = context.Process(target=_work, args=(work, lines, told))
+    lines, sender = context.Pipe(duplex=False)
+    process = context.Process(target=_work, args=(work, lines, sender))
     process.start()
-    told.close()
+    sender.close()
     try:
         with suppress(EOFError):  # it has ended, or was ended in the middle of a line
             while True:
@@ -52,21 +52,21 @@ def run_isolated(work: Work, take: Callable[[str], object]) -> None:
         raise _end(-process.exitcode)
 
 
-def _work(work: Work, lines: Connection, told: Connection) -> None:
+def _work(work: Work, lines: Connection, sender: Connection) -> None:
     lines.close()  # so that the pipe breaks when the parent exits
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent handles Ctrl-C
     faulthandler.disable()
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # silence LMDB's assertions: the parent reports the signal
     try:
-        work(told.send)
+        work(sender.send)
     except BrokenPipeError:
         pass
     except Exception as error:  # noqa: BLE001 - re-raised in the parent
-        told.send(error)
+        sender.send(error)
 
 
 def _end(number: int) -> DamagedError | StorageFailedError:
     name = signal.Signals(number).name
-    if number in ENDS_BY_DAMAGE:
+    if number in CORRUPTION_SIGNALS:
         return DamagedError(f"a page leads nowhere: following it ended the process that reads ({name})")
     return StorageFailedError(f"the process that reads was ended by {name}; start again")

@@ -17,14 +17,14 @@ from rewind_node.keys.keyring import Keyring
 
 ZAP_ADDRESS = "inproc://zeromq.zap.01"
 CLIENTS, PEERS = b"clients", b"peers"  # the two ports, as domains of ZAP
-LOCKED_HANDSHAKE_MS = 3000  # limits how long a silent, unauthenticated peer holds a descriptor
+CURVE_HANDSHAKE_MS = 3000  # limits how long a silent, unauthenticated peer holds a descriptor
 ROUTE_BYTES = 16
 FAILURES = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 REASONS: dict[int, str] = {
     zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "it does not encrypt: a client needs --credentials, a node --key",
     zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "it has another cluster key",
 }
-UNFINISHED = "it did not finish the handshake: it has no key, speaks no ZeroMQ, or has only looked"
+UNFINISHED = "it did not finish the handshake: it has no key, speaks no ZeroMQ, or is only a port probe"
 
 
 class Authenticator:
@@ -48,7 +48,7 @@ class Authenticator:
         socket.set(zmq.CURVE_SECRETKEY, bytes.fromhex((key.clients_port if port == CLIENTS else key.peers_port).secret))
         socket.set(zmq.ZAP_DOMAIN, port)
         socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # else everybody gets in where nobody answers: zeromq/libzmq#2711
-        socket.set(zmq.HANDSHAKE_IVL, LOCKED_HANDSHAKE_MS)
+        socket.set(zmq.HANDSHAKE_IVL, CURVE_HANDSHAKE_MS)
         address = f"inproc://failures.{port.decode()}"
         socket.monitor(address, FAILURES)
         monitor = self._context.socket(zmq.PAIR)

@@ -79,7 +79,7 @@ class Links:
                 structlog.get_logger().warning("cannot dial an address", address=address, reason=str(error))
         for address in self._dialled.keys() - wanted:
             self._disconnect(self._dialled.pop(address))
-        self._tell_rebuffs()
+        self._publish_handshake_failures()
 
     def _end_vain_handshakes(self) -> None:
         for address in [address for address in self._dialled if self._approaches[address].is_in_vain()]:
@@ -94,7 +94,7 @@ class Links:
             if self._resolver.endpoint(_place(dialled.address)) != dialled.endpoint:
                 self._disconnect(self._dialled.pop(dialled.address))
 
-    def _tell_rebuffs(self) -> None:
+    def _publish_handshake_failures(self) -> None:
         self._keyring.rebuffs = {address: each.rebuff for address, each in self._approaches.items() if each.rebuff}
 
     def _connect(self, address: str, endpoint: str) -> Dialled:
@@ -167,13 +167,13 @@ class Links:
     def _has_dropped(self, dialled: Dialled, on_up: Callable[[str], None]) -> bool:
         """Handle a monitor's events; return whether the connection has dropped."""
         approach = self._approaches[dialled.address]
-        for told in self._poller.messages(dialled.monitor):
-            event = parse_monitor_message(told)["event"]
+        for frames in self._poller.messages(dialled.monitor):
+            event = parse_monitor_message(frames)["event"]
             if event == zmq.EVENT_CONNECTED:
                 approach.connected()
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 approach.succeeded()
-                self._tell_rebuffs()
+                self._publish_handshake_failures()
                 self._reached.add(dialled)
                 self._resolver.reached(_place(dialled.address))
                 on_up(dialled.address)

@@ -13,7 +13,7 @@ from struct import pack
 from rewind_node.base.exits import AddressUnavailableError, UsageError
 
 QUEUE_MAX = 100  # connections that wait to be accepted
-HOPELESS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6
+PERMANENT_ERRORS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27  # of Linux's asm-generic/socket.h
 BPF_RETURN = 0x06
 
@@ -43,7 +43,7 @@ def _explained(what: str, code: int) -> AddressUnavailableError | UsageError:
         return AddressUnavailableError(f"{what} is in use by another program; stop it, or choose another address")
     if code == errno.EADDRNOTAVAIL:
         return AddressUnavailableError(f"{what} is no address of this machine, or not yet; see `ip address`")
-    if code in HOPELESS:
+    if code in PERMANENT_ERRORS:
         return UsageError(f"{what}: {os.strerror(code)}; choose another address")
     return AddressUnavailableError(f"cannot listen on {what}: {os.strerror(code)}")
 

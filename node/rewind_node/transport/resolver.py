@@ -37,7 +37,7 @@ class EndpointPicker:
         return endpoints[turn.number % len(endpoints)] if endpoints else None
 
     def reached(self, address: str) -> None:
-        """Take note that a name's endpoint has answered: it keeps its turn."""
+        """Record that a name's current endpoint has answered, so that it is not rotated out."""
         if address in self._turns:
             self._turns[address].ends_s = None
 

@@ -136,11 +136,11 @@ class Transport:
     ) -> None:
         """Call back with the events of outgoing connections, in order: up, received messages, down."""
         if self._gate is not None:
-            self._keep_gate(self._gate, ready)
+            self._authenticate(self._gate, ready)
             self._links.follow_keys(on_down)
         self._links.receive(ready, on_up, on_down, on_message)
 
-    def _keep_gate(self, gate: Authenticator, ready: set[object]) -> None:
+    def _authenticate(self, gate: Authenticator, ready: set[object]) -> None:
         """Answer handshakes, and take note of those that failed."""
         if gate.questions in ready:
             for question in self._poller.messages(gate.questions):

@@ -1,4 +1,4 @@
-"""Nobody waits for a log, and none of its lines is missing without being counted."""
+"""The log writer never blocks, and counts every dropped line."""
 
 import json
 import os
@@ -68,7 +68,10 @@ def test_what_a_full_disk_does_not_take_is_counted_before_the_next_line(pipe: Pi
     os.close(kept)
     writer.write(b"space again\n")
 
-    assert pipe.read_lines(2) == [b"rewind-node: 3 lines are missing here: nobody took them\n", b"space again\n"]
+    assert pipe.read_lines(2) == [
+        b"rewind-node: 3 log lines dropped: standard error was blocked or not writable\n",
+        b"space again\n",
+    ]
     assert writer.lost == 3
 
 
@@ -85,13 +88,13 @@ def test_a_reader_that_stops_costs_lines_and_no_time_and_learns_how_many(pipe: P
         while heard[-1] != b"read again\n":
             heard.append(reader.readline())
 
-    missing = [int(number) for line in heard for number in re.findall(rb": (\d+) lines are missing", line)]
+    missing = [int(number) for line in heard for number in re.findall(rb": (\d+) log lines dropped", line)]
     assert 0 < sum(missing) == writer.lost
     assert heard.count(LINE) + sum(missing) == count
 
 
 @pytest.mark.parametrize("end", ["reading", "writing"])
-def test_a_closed_pipe_is_no_error_to_who_writes(pipe: Pipe, end: str) -> None:
+def test_a_closed_pipe_is_no_error_to_the_writer(pipe: Pipe, end: str) -> None:
     writer = LogWriter(pipe.writing)
     os.close(getattr(pipe, end))
 
@@ -113,7 +116,7 @@ def test_a_pipe_that_its_reader_has_made_non_blocking_loses_nothing(pipe: Pipe) 
     assert writer.lost == 0
 
 
-def test_missing_lines_are_told_in_the_format_of_the_log(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_lines_are_reported_in_the_format_of_the_log(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
     with stream_to(None, pipe.writing) as stream:
         monkeypatch.setattr(sys, "stderr", stream)
         logs.configure("info", "json", node="n1")
@@ -122,7 +125,7 @@ def test_missing_lines_are_told_in_the_format_of_the_log(pipe: Pipe, monkeypatch
         told = json.loads(stream.buffer.notice(7))
 
     assert (told["level"], told["node"], told["lines"]) == ("warning", "n1", 7)
-    assert "missing" in told["event"]
+    assert "dropped" in told["event"]
 
 
 @pytest.mark.parametrize("reader", ["ended", "stopped"])

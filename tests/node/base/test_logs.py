@@ -39,7 +39,7 @@ def test_text_is_one_line_without_colours_for_a_file(capsys: pytest.CaptureFixtu
 COMMANDING = "x\x1b]0;t\x07\x9b2J\u202e"
 
 
-def test_a_text_of_others_tells_a_terminal_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_untrusted_text_cannot_control_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     logs.configure("info", "text")
 
     structlog.get_logger().warning(COMMANDING, peer=COMMANDING, reason="plain")
@@ -70,7 +70,7 @@ def test_json_says_what_was_said_in_characters_that_any_terminal_shows(capsys: p
     assert told.removesuffix("\n").isprintable()
 
 
-def test_what_is_below_the_level_is_not_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_what_is_below_the_level_is_not_logged(capsys: pytest.CaptureFixture[str]) -> None:
     logs.configure("warning", "text")
 
     structlog.get_logger().info("chatter")

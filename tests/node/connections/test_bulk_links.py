@@ -1,4 +1,4 @@
-"""Large appends on slow lines: what is urgent does not queue behind them."""
+"""Bulk links: urgent messages do not queue behind large appends on a slow network."""
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest

@@ -107,7 +107,7 @@ def test_a_leader_that_dies_with_both_connections_is_replaced_at_once(doubled):
     assert new is not leader
 
 
-def test_a_node_is_told_everything_once_however_often_it_is_dialled(doubled):
+def test_a_node_receives_everything_once_however_often_it_is_dialled(doubled):
     host = doubled.hosts[0]
 
     host.core.peer_protocol.report(report(host.state))

@@ -1,4 +1,4 @@
-"""What a node remembers of those that have dialled it."""
+"""A node's state about incoming peer connections."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Keys of index rows that are damaged on their pages: a dropped index is gone, and what others hold is not."""
+"""Corrupt index keys: dropping an index deletes all its rows, and none of another partition."""
 
 from contextlib import suppress
 from itertools import chain
@@ -113,7 +113,7 @@ def test_rows_of_other_partitions_outlive_the_dropping_of_one_whatever_a_key_say
     assert [pair for pair in rows if pair in others] == sound
 
 
-def test_several_damaged_keys_beside_each_other_keep_no_row_of_a_dropped_index(filled: Path) -> None:
+def test_several_corrupt_keys_beside_each_other_keep_no_row_of_a_dropped_index(filled: Path) -> None:
     flips = [(2, 75, 9), (2, 76, 11), (2, 77, 1), (2, 78, 9), (2, 140, 10), (2, 141, 9)]
     store = with_flips(filled, layout.POSITIONS, *flips)
 
@@ -124,7 +124,7 @@ def test_several_damaged_keys_beside_each_other_keep_no_row_of_a_dropped_index(f
     assert rows == rows_of(layout.POSITIONS, 1, 3)
 
 
-def test_a_damaged_value_of_another_partition_stays_for_that_one_to_meet(filled: Path) -> None:
+def test_a_corrupt_value_of_another_partition_stays_for_that_one_to_meet(filled: Path) -> None:
     store = with_flips(filled, layout.POSITIONS, (2, ROWS, 9))
     key, value = position(3, 1)
     bad = bytes([value[0] ^ 1]) + value[1:]
@@ -139,7 +139,7 @@ def test_a_damaged_value_of_another_partition_stays_for_that_one_to_meet(filled:
 
 @pytest.mark.parametrize("said", [0, 3, 258])
 @pytest.mark.parametrize("name", "abc")
-def test_a_mark_that_its_key_hides_is_missed_until_the_index_is_made_anew(tmp_path: Path, name: str, said: int) -> None:
+def test_a_mark_that_its_key_hides_is_missed_until_the_index_is_rebuilt(tmp_path: Path, name: str, said: int) -> None:
     marks = [MarkRow(1, each, 7) for each in "abc"]
     store = Store(LmdbEngine.open(tmp_path))
     store.put_marks(2, marks)
@@ -176,7 +176,7 @@ COUNTED = {
 @pytest.mark.parametrize("said", [0, 2, 258])
 @pytest.mark.parametrize("place", range(9))
 @pytest.mark.parametrize("table", COUNTED)
-def test_rows_that_a_key_hides_are_missed_until_the_index_is_made_anew(
+def test_rows_that_a_key_hides_are_missed_until_the_index_is_rebuilt(
     tmp_path: Path, table: str, place: int, said: int
 ) -> None:
     pack, count = COUNTED[table]

@@ -1,4 +1,4 @@
-"""Keys of a log that are damaged on their pages: what no search finds and every reader stumbles over is mended."""
+"""Corrupt log keys: rows that searches miss and that block reads are repaired."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -149,7 +149,7 @@ def damaged(tmp_path: Path, entries: list[Entry]) -> Iterator[Damaged]:
 
 @pytest.fixture
 def unapplied(tmp_path: Path, entries: list[Entry]) -> Iterator[Callable[[int], Damaged]]:
-    """Return what makes a log of some entries of which none was applied: nothing but the log tells where it ends."""
+    """Return a factory of logs with no applied entries, so that only the log itself shows where it ends."""
     made: list[Damaged] = []
 
     def make(count: int) -> Damaged:
@@ -163,7 +163,7 @@ def unapplied(tmp_path: Path, entries: list[Entry]) -> Iterator[Callable[[int], 
 
 @pytest.mark.parametrize("bit", range(16))
 @pytest.mark.parametrize("index", [2, 150, 200, ENTRIES - 1])
-def test_an_entry_whose_key_is_damaged_is_put_back_and_what_it_hid_is_read_again(
+def test_an_entry_whose_key_is_corrupt_is_put_back_and_what_it_hid_is_read_again(
     damaged: Damaged, index: int, bit: int
 ) -> None:
     damaged.flip_keys({index: bit})
@@ -179,7 +179,7 @@ def test_an_entry_whose_key_is_damaged_is_put_back_and_what_it_hid_is_read_again
 
 
 @pytest.mark.parametrize("damaged_entries", [[ENTRIES], [ENTRIES - 1, ENTRIES], [150], [1], [149, 150, 151]])
-def test_where_bodies_are_damaged_and_no_keys_no_row_is_moved_and_the_log_ends_where_it_did(
+def test_where_bodies_are_corrupt_and_no_keys_no_row_is_moved_and_the_log_ends_where_it_did(
     damaged: Damaged, damaged_entries: list[int]
 ) -> None:
     damaged.spoil_bodies(*damaged_entries)
@@ -192,7 +192,7 @@ def test_where_bodies_are_damaged_and_no_keys_no_row_is_moved_and_the_log_ends_w
     assert damaged.read() == [entry.data for entry in damaged.entries]
 
 
-def test_the_end_of_a_log_whose_last_key_is_damaged_is_where_it_was(damaged: Damaged) -> None:
+def test_the_end_of_a_log_whose_last_key_is_corrupt_is_where_it_was(damaged: Damaged) -> None:
     damaged.flip_keys({ENTRIES: 13})
 
     damaged.repair()
@@ -220,7 +220,7 @@ def test_a_log_ends_where_it_did_though_neither_key_nor_body_of_its_last_entry_i
     assert damaged.read() == [entry.data for entry in damaged.entries]
 
 
-def test_several_damaged_keys_beside_each_other_are_mended(damaged: Damaged) -> None:
+def test_several_corrupt_keys_beside_each_other_are_repaired(damaged: Damaged) -> None:
     damaged.flip_keys({150: 12, 151: 12, 153: 9, 154: 0})
 
     damaged.repair()
@@ -257,7 +257,7 @@ def test_no_flipped_bit_of_the_last_key_ends_a_log_elsewhere(
 @pytest.mark.parametrize("bit", [0, 1, 2, 5, 6, 8, 20])
 @pytest.mark.parametrize("lost", [1, 2, 3])
 @pytest.mark.parametrize("count", [63, 100, ENTRIES])
-def test_a_log_that_lost_keys_and_bodies_of_its_last_entries_is_mended_whole_or_given_up(
+def test_a_log_that_lost_keys_and_bodies_of_its_last_entries_is_repaired_whole_or_given_up(
     unapplied: Callable[[int], Damaged], count: int, lost: int, bit: int
 ) -> None:
     damaged = unapplied(count)

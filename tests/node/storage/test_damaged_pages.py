@@ -1,4 +1,4 @@
-"""Pages that lead nowhere: a replica that cannot be repaired is given up, and nothing is lost by the attempt."""
+"""Unreachable pages: a replica that cannot be repaired is abandoned, and the attempt loses nothing."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Keys of table `raft` that are damaged on their pages: one replica loses its state, and no other one does."""
+"""Corrupt keys in table `raft`: only the affected replica loses its state."""
 
 from pathlib import Path
 
@@ -50,7 +50,7 @@ def flip_key(path: Path, partition: int, bit: int) -> None:
 
 @pytest.mark.parametrize("bit", range(16))
 @pytest.mark.parametrize("partition", [0, 1, 7, 8, 16])
-def test_a_damaged_key_loses_one_state_and_leaves_the_others_to_be_found_and_written(
+def test_a_corrupt_key_loses_one_state_and_leaves_the_others_to_be_found_and_written(
     path: Path, partition: int, bit: int
 ) -> None:
     others = [number for number in PARTITIONS if number != partition]
@@ -86,7 +86,7 @@ def test_of_two_sound_states_of_one_replica_neither_is_taken(path: Path) -> None
     store.engine.close()
 
 
-def test_states_in_order_are_left_as_they_are_though_one_of_them_is_damaged(path: Path) -> None:
+def test_states_in_order_are_left_as_they_are_though_one_of_them_is_corrupt(path: Path) -> None:
     store = open_store(path)
     value = bytearray(store.engine.get("raft", U16.pack(3)) or b"")
     value[0] ^= 1

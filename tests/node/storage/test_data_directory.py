@@ -1,4 +1,4 @@
-"""Who may use a data directory, and in which format."""
+"""The data directory's lock and format version."""
 
 import errno
 import os
@@ -200,7 +200,7 @@ def test_a_database_of_something_else_is_refused(tmp_path: Path) -> None:
         DataDirectory.open(tmp_path)
 
 
-def test_a_damaged_format_row_is_told(tmp_path: Path) -> None:
+def test_a_corrupt_format_row_is_reported(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path).close()
     engine = LmdbEngine.open(tmp_path / "shard-0")
     engine.put("node", [(FORMAT_KEY, b"\x00\x00\x00\x01\x00\x00\x00\x00")])
@@ -240,7 +240,7 @@ def test_a_directory_whose_database_is_gone_is_not_taken_for_a_new_one(tmp_path:
     assert not file.exists() or file.read_bytes() == b""
 
 
-def test_a_first_start_that_ended_before_the_database_was_there_is_begun_anew(tmp_path: Path) -> None:
+def test_a_first_start_that_ended_before_the_database_was_there_is_repeated(tmp_path: Path) -> None:
     (tmp_path / "shard-0.new").mkdir()
     (tmp_path / "shard-0.new" / "data.mdb").write_bytes(b"")
 
@@ -259,7 +259,7 @@ def test_a_refused_directory_is_not_left_locked(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path).close()
 
 
-def test_a_file_in_the_directory_s_place_is_told(tmp_path: Path) -> None:
+def test_a_file_in_the_directory_s_place_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
 
     for path in (tmp_path / "file", tmp_path / "file" / "node"):
@@ -268,7 +268,7 @@ def test_a_file_in_the_directory_s_place_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("refused", ["os.open", "os.mkdir"])
-def test_a_missing_permission_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str) -> None:
+def test_a_missing_permission_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str) -> None:
     def refuse(path: object, *_: object, **__: object) -> int:
         raise PermissionError(errno.EACCES, "Permission denied", path)
 

@@ -1,4 +1,4 @@
-"""How much of a disk appends leave alone."""
+"""The disk reserve: free space that appends may not use."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A replica that is dropped goes in slices, is none from the first one on, and leaves nothing."""
+"""Replica deletion: it runs in slices, takes effect with the first one, and leaves no rows."""
 
 from itertools import pairwise
 from typing import Any
@@ -95,7 +95,7 @@ def test_a_replica_is_not_placed_on_the_remains_of_one_that_is_going(filled: Sto
         filled.create_partition(1)
 
 
-def test_a_state_that_damage_brings_back_makes_no_replica_of_what_was_dropped(filled: Store) -> None:
+def test_a_state_that_corruption_brings_back_makes_no_replica_of_what_was_dropped(filled: Store) -> None:
     filled.drop_partition(1, 1)
     key = U16.pack(1)
     filled.engine.put("raft", [(key, pack_state(key, STATE))])
@@ -103,7 +103,7 @@ def test_a_state_that_damage_brings_back_makes_no_replica_of_what_was_dropped(fi
     assert (filled.partitions(), filled.stateless_partitions()) == ([2], [])
 
 
-def test_a_damaged_mark_deletes_nothing(filled: Store) -> None:
+def test_a_corrupt_mark_deletes_nothing(filled: Store) -> None:
     filled.drop_partition(1, 1)
     ((key, value),) = filled.engine.scan("node", b"dropped:", b"dropped;")
     filled.engine.delete("node", [key])

@@ -1,4 +1,4 @@
-"""The offline dump: everything stored, in lines for a checker, and damage told instead of hidden."""
+"""The offline dump: all stored data as JSON lines, with corruption reported."""
 
 import json
 import shutil
@@ -96,7 +96,7 @@ def flipped(data: bytes, place: int) -> bytes:
     return data[:place] + bytes((data[place] ^ 1,)) + data[place + 1 :]
 
 
-def test_a_dump_tells_state_and_entries(directory: Path, entries: list[Entry]) -> None:
+def test_a_dump_reports_state_and_entries(directory: Path, entries: list[Entry]) -> None:
     lines = lines_of(directory)
 
     def line(entry: Entry, appends: list[Line]) -> Line:
@@ -117,7 +117,7 @@ def test_a_dump_tells_state_and_entries(directory: Path, entries: list[Entry]) -
     ]
 
 
-def test_a_dump_tells_marks_and_their_damaged_rows(directory: Path, log: Any) -> None:
+def test_a_dump_reports_marks_and_their_corrupt_rows(directory: Path, log: Any) -> None:
     entry = log.entry(pack_record(RecordKind.MARK, Marking(1, 3, 1, {"ö": 17})), term=2, context=4)
     change(directory, "log:1", entry.index.to_bytes(8), entry.data)
     change(directory, "marks", b"\0\1\0\0\0\4m", bytes(12))
@@ -140,7 +140,7 @@ def test_a_dump_changes_nothing(directory: Path) -> None:
     assert contents() == before
 
 
-def test_a_dump_of_a_killed_node_tells_what_only_the_journal_has_and_changes_nothing(
+def test_a_dump_of_a_killed_node_reports_what_only_the_journal_has_and_changes_nothing(
     directory: Path, tmp_path: Path, log: Any
 ) -> None:
     copy = tmp_path / "copy"
@@ -159,7 +159,7 @@ def test_a_dump_of_a_killed_node_tells_what_only_the_journal_has_and_changes_not
     assert {path.name: path.read_bytes() for path in (copy / "shard-0").iterdir()} == before
 
 
-def test_damaged_pages_of_a_killed_node_cost_a_dump_only_what_they_hold(
+def test_corrupt_pages_of_a_killed_node_cost_a_dump_only_what_they_hold(
     directory: Path, tmp_path: Path, log: Any
 ) -> None:
     opened = DataDirectory.open(directory)
@@ -219,7 +219,7 @@ def test_a_dump_lets_go_of_the_directory(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "nowhere"])
-def test_a_directory_without_data_is_told(tmp_path: Path, name: str) -> None:
+def test_a_directory_without_data_is_reported(tmp_path: Path, name: str) -> None:
     with pytest.raises(StorageFailedError, match="holds no data"):
         lines_of(tmp_path / name)
 
@@ -242,7 +242,9 @@ def test_a_file_that_is_no_database_is_refused(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("place", range(0, HEADER_BYTES, 3))
-def test_a_damaged_entry_is_told_and_the_others_are_dumped(directory: Path, entries: list[Entry], place: int) -> None:
+def test_a_corrupt_entry_is_reported_and_the_others_are_dumped(
+    directory: Path, entries: list[Entry], place: int
+) -> None:
     change(directory, "log:1", (2).to_bytes(8), flipped(entries[1].data, place))
 
     lines = lines_of(directory)
@@ -251,7 +253,7 @@ def test_a_damaged_entry_is_told_and_the_others_are_dumped(directory: Path, entr
     assert [line["index"] for line in lines if line["kind"] == "entry"] == [1, 3]
 
 
-def test_entries_on_a_damaged_page_are_told_and_those_beyond_it_are_dumped(directory: Path, log: Any) -> None:
+def test_entries_on_a_corrupt_page_are_reported_and_those_beyond_it_are_dumped(directory: Path, log: Any) -> None:
     opened = DataDirectory.open(directory)
     more = [log.entry(b"x" * 500, kind=EntryKind.NOOP, term=2) for _ in range(97)]
     opened.store.append_entries(1, more)
@@ -268,7 +270,7 @@ def test_entries_on_a_damaged_page_are_told_and_those_beyond_it_are_dumped(direc
     assert dumped | told == set(range(1, 101))
 
 
-def test_entries_that_a_damaged_tree_does_not_lead_to_are_told(
+def test_entries_that_a_corrupt_tree_does_not_lead_to_are_reported(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scan = LmdbReader.scan
@@ -284,7 +286,7 @@ def test_entries_that_a_damaged_tree_does_not_lead_to_are_told(
     assert [line["index"] for line in lines if line["kind"] == "entry"] == [1, 3]
 
 
-def test_a_missing_entry_is_told(directory: Path) -> None:
+def test_a_missing_entry_is_reported(directory: Path) -> None:
     change(directory, "log:1", (2).to_bytes(8), None)
 
     lines = lines_of(directory)
@@ -293,7 +295,7 @@ def test_a_missing_entry_is_told(directory: Path) -> None:
     assert [line["index"] for line in lines if line["kind"] == "entry"] == [1, 3]
 
 
-def test_an_entry_that_does_not_continue_the_one_before_is_told(directory: Path, entries: list[Entry]) -> None:
+def test_an_entry_that_does_not_continue_the_one_before_is_reported(directory: Path, entries: list[Entry]) -> None:
     other = Entry.build(EntryKind.NOOP, term=1, index=2, timestamp=99, previous_digest=entries[0].digest)
     change(directory, "log:1", (2).to_bytes(8), other.data)
 
@@ -303,20 +305,20 @@ def test_an_entry_that_does_not_continue_the_one_before_is_told(directory: Path,
     assert "digest" in lines[3]["error"]
 
 
-def test_an_entry_of_an_older_term_than_the_one_before_is_told(directory: Path, entries: list[Entry]) -> None:
+def test_an_entry_of_an_older_term_than_the_one_before_is_reported(directory: Path, entries: list[Entry]) -> None:
     older = Entry.build(EntryKind.NOOP, term=0, index=2, timestamp=1, previous_digest=entries[0].digest)
     change(directory, "log:1", (2).to_bytes(8), older.data)
 
     assert (1, "log:1", 2) in damage_in(lines_of(directory))
 
 
-def test_an_entry_in_another_s_place_is_told(directory: Path, entries: list[Entry]) -> None:
+def test_an_entry_in_another_s_place_is_reported(directory: Path, entries: list[Entry]) -> None:
     change(directory, "log:1", (2).to_bytes(8), entries[0].data)
 
     assert damage_in(lines_of(directory)) == [(1, "log:1", 2)]
 
 
-def test_a_damaged_state_is_told_and_the_log_is_dumped(directory: Path) -> None:
+def test_a_corrupt_state_is_reported_and_the_log_is_dumped(directory: Path) -> None:
     change(directory, "raft", b"\x00\x01", b"\x00" * 60)
 
     lines = lines_of(directory)
@@ -325,14 +327,14 @@ def test_a_damaged_state_is_told_and_the_log_is_dumped(directory: Path) -> None:
     assert [line["kind"] for line in lines] == ["damage", "entry", "entry", "entry"]
 
 
-def test_a_log_without_a_state_is_told(directory: Path) -> None:
+def test_a_log_without_a_state_is_reported(directory: Path) -> None:
     change(directory, "raft", b"\x00\x01", None)
 
     assert damage_in(lines_of(directory)) == [(1, "raft", None)]
 
 
 @pytest.mark.parametrize("bytes_max", [1, 1 << 20])
-def test_a_replica_that_was_dropped_is_not_told_of(directory: Path, bytes_max: int) -> None:
+def test_a_replica_that_was_dropped_is_not_reported(directory: Path, bytes_max: int) -> None:
     opened = DataDirectory.open(directory)
     opened.store.drop_partition(1, bytes_max)
     opened.store.commit()
@@ -341,7 +343,7 @@ def test_a_replica_that_was_dropped_is_not_told_of(directory: Path, bytes_max: i
     assert lines_of(directory) == []
 
 
-def test_a_state_without_a_log_is_told(directory: Path) -> None:
+def test_a_state_without_a_log_is_reported(directory: Path) -> None:
     opened = DataDirectory.open(directory)
     opened.store.put_replica_state(2, STATE)
     opened.store.commit()
@@ -350,14 +352,14 @@ def test_a_state_without_a_log_is_told(directory: Path) -> None:
     assert (2, "log:2", None) in damage_in(lines_of(directory))
 
 
-def test_an_applied_mark_beyond_the_log_is_told(directory: Path) -> None:
+def test_an_applied_mark_beyond_the_log_is_reported(directory: Path) -> None:
     change(directory, "log:1", (3).to_bytes(8), None)
 
     assert damage_in(lines_of(directory)) == [(1, "raft", None)]
 
 
 @pytest.mark.parametrize("table", ["streams", "filters", "segments", "positions", "sessions", "groups"])
-def test_a_damaged_index_row_is_told_with_its_key(directory: Path, table: str) -> None:
+def test_a_corrupt_index_row_is_reported_with_its_key(directory: Path, table: str) -> None:
     opened = DataDirectory.open(directory)
     key, value = next(opened.store.engine.scan(table, b"", b"\xff" * 9))
     opened.close()
@@ -369,7 +371,7 @@ def test_a_damaged_index_row_is_told_with_its_key(directory: Path, table: str) -
     assert [line["kind"] for line in lines] == ["state", "entry", "entry", "entry", "damage"]
 
 
-def test_a_damaged_format_is_told_and_the_rest_is_dumped(directory: Path) -> None:
+def test_a_corrupt_format_is_reported_and_the_rest_is_dumped(directory: Path) -> None:
     change(directory, "node", b"format", b"\x00" * 8)
 
     lines = lines_of(directory)

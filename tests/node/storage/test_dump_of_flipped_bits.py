@@ -1,4 +1,4 @@
-"""A dump of a data file with flipped bits ends in a known way, and never leaves anything out without a word."""
+"""A dump of a data file with flipped bits exits with a known code, and never omits data silently."""
 
 import json
 import random
@@ -64,7 +64,7 @@ def flipped(data: bytes, draw: random.Random) -> bytes:
     return bytes(changed)
 
 
-def test_a_dump_of_flipped_bits_ends_with_a_known_exit_code_and_tells_the_damage(
+def test_a_dump_of_flipped_bits_ends_with_a_known_exit_code_and_reports_the_corruption(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     data = file.read_bytes()
@@ -90,7 +90,7 @@ def test_a_dump_of_flipped_bits_ends_with_a_known_exit_code_and_tells_the_damage
     assert codes == {0, 7}
 
 
-def test_a_length_that_leads_beyond_the_file_is_told_with_what_was_read_before(
+def test_a_length_that_leads_beyond_the_file_is_reported_with_what_was_read_before(
     file: Path, entries: list[Entry], capfd: pytest.CaptureFixture[str]
 ) -> None:
     data = bytearray(file.read_bytes())

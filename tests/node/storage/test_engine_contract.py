@@ -1,4 +1,4 @@
-"""What any engine must do, checked on both."""
+"""The storage engine's contract, checked on both implementations."""
 
 from typing import Any
 
@@ -196,7 +196,7 @@ def test_a_range_is_deleted_from_its_start_up_to_a_count(
     ("start", "count", "values"),
     [(b"b", 2, b"BC"), (b"bb", 2, b"CD"), (b"", 9, b"ABCDE"), (b"e", 3, b"E"), (b"x", 1, b""), (b"a", 0, b"")],
 )
-def test_the_values_from_a_key_on_are_told(engine: Tables, start: bytes, count: int, values: bytes) -> None:
+def test_the_values_from_a_key_on_are_returned(engine: Tables, start: bytes, count: int, values: bytes) -> None:
     engine.put("t", A_TO_E)
 
     assert b"".join(engine.values("t", start, count)) == values
@@ -213,7 +213,7 @@ def test_the_values_from_a_key_on_are_told(engine: Tables, start: bytes, count: 
         (b"a", 0, b"", b"abcde"),
     ],
 )
-def test_a_run_of_pairs_is_told_and_deleted_by_where_it_stands(
+def test_a_run_of_pairs_is_returned_and_deleted_by_where_it_stands(
     engine: Tables, after: bytes, count: int, deleted: bytes, left: bytes
 ) -> None:
     engine.put("t", A_TO_E)
@@ -239,7 +239,7 @@ def test_a_run_of_pairs_is_told_and_deleted_by_where_it_stands(
         (b"e", 2, b"cde"),
     ],
 )
-def test_the_pairs_around_a_key_are_told_whether_it_is_there_or_not(
+def test_the_pairs_around_a_key_are_returned_whether_it_is_there_or_not(
     engine: Tables, key: bytes, count: int, around: bytes
 ) -> None:
     engine.put("t", A_TO_E)
@@ -281,7 +281,7 @@ def test_creating_a_table_again_keeps_what_it_holds(engine: Tables) -> None:
     assert engine.get("t", b"a") == b"1"
 
 
-def test_a_missing_table_is_damage(engine: Tables) -> None:
+def test_a_missing_table_is_corruption(engine: Tables) -> None:
     with pytest.raises(DamagedError, match="nowhere"):
         engine.get("nowhere", b"a")
 

@@ -1,4 +1,4 @@
-"""An engine that leaves its commits to a journal: what it takes over from the last process, and what it refuses."""
+"""The LMDB engine with a journal: recovery after the last process, and the files that it refuses."""
 
 import errno
 import os
@@ -128,7 +128,7 @@ def test_a_transaction_that_outgrows_the_map_keeps_what_the_journal_has(engine: 
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_a_journal_that_cannot_be_written_fails_the_engine_for_good(
+def test_a_journal_that_cannot_be_written_fails_the_engine_permanently(
     engine: LmdbEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     def fail(*_: object) -> None:
@@ -147,7 +147,7 @@ def test_a_journal_that_cannot_be_written_fails_the_engine_for_good(
     engine.close()
 
     again = opened(tmp_path)
-    assert content(again) in (rows(0), rows(0, 2))  # nobody was told whether the second was committed
+    assert content(again) in (rows(0), rows(0, 2))  # the second commit was never acknowledged
     again.close()
 
 
@@ -170,7 +170,7 @@ def test_a_full_disk_at_lmdb_s_commit_loses_nothing_that_the_journal_has(engine:
     again.close()
 
 
-def test_a_damaged_page_that_the_journal_leads_to_is_told_and_nothing_is_changed(
+def test_a_corrupt_page_that_the_journal_leads_to_is_reported_and_nothing_is_changed(
     engine: LmdbEngine, tmp_path: Path
 ) -> None:
     put(engine, rows(0, 1000, value_bytes=400))  # more than the journal takes
@@ -196,10 +196,10 @@ def test_a_damaged_page_that_the_journal_leads_to_is_told_and_nothing_is_changed
         (LmdbEngine.put, b"00000011", b"00000051"),
     ],
 )
-def test_a_row_is_repeated_where_it_was_though_a_damaged_key_leads_searches_astray(
+def test_a_row_is_repeated_where_it_was_though_a_corrupt_key_leads_searches_astray(
     tmp_path: Path, write: Callable[[LmdbEngine, str, Rows], None], key: bytes, damaged: bytes
 ) -> None:
-    """Else an append may replace a row whose key is equal now: the table ends earlier, and nothing tells."""
+    """Else an append may replace a row whose key is equal now: the table would silently end earlier."""
     engine = opened(tmp_path)
     engine.append("t", rows(1, 21))
     engine.commit()
@@ -221,7 +221,7 @@ def test_a_row_is_repeated_where_it_was_though_a_damaged_key_leads_searches_astr
     engine.close()
 
 
-def test_an_append_is_repeated_though_the_last_key_has_been_damaged_since(engine: LmdbEngine, tmp_path: Path) -> None:
+def test_an_append_is_repeated_though_the_last_key_has_been_corrupt_since(engine: LmdbEngine, tmp_path: Path) -> None:
     put(engine, rows(0, 1000, value_bytes=400))  # more than the journal takes
     engine.append("t", rows(1000))
     engine.commit()
@@ -283,7 +283,7 @@ def test_lmdb_commits_before_a_deletion_frees_more_pages_than_one_page_lists(
     assert left == [1000] * 5 + [700] * 5
 
 
-def test_a_commit_without_journal_is_seen_by_who_reads_the_database_alone(engine: LmdbEngine, tmp_path: Path) -> None:
+def test_a_commit_without_journal_is_seen_by_a_reader_of_the_database_alone(engine: LmdbEngine, tmp_path: Path) -> None:
     put(engine, rows(0))
     engine.put("t", rows(1))
 

@@ -117,7 +117,7 @@ def test_no_flipped_byte_changes_or_hides_a_commit(tmp_path: Path, payload: byte
     assert refused >= len(b"".join(SMALL) + payload)
 
 
-def test_a_lost_sector_before_others_is_damage(tmp_path: Path) -> None:
+def test_a_lost_sector_before_others_is_corruption(tmp_path: Path) -> None:
     records = packed(b"first", b"second", b"third")
     lost = records[:SECTOR_BYTES] + bytes(SECTOR_BYTES) + records[2 * SECTOR_BYTES :]
 
@@ -140,7 +140,7 @@ def test_a_journal_that_goes_on_from_other_data_is_refused(tmp_path: Path, gener
 
 
 @pytest.mark.parametrize(("later", "is_taken_in"), [(0, True), (-1, True), (1, False), (-200, False), (10**6, False)])
-def test_where_lmdb_has_everything_a_journal_may_hold_what_it_has_taken_in(
+def test_where_lmdb_has_everything_a_journal_may_hold_what_it_has_applied(
     tmp_path: Path, later: int, is_taken_in: bool
 ) -> None:
     """A settled database does not go with the journal of a time when it was another's."""
@@ -184,7 +184,7 @@ def test_a_client_cannot_know_which_generation_is_next(tmp_path: Path) -> None:
     assert len({generation >> 8 for generation in generations}) == 4
 
 
-def test_what_the_disk_has_lost_while_the_journal_was_open_is_told(tmp_path: Path) -> None:
+def test_what_the_disk_has_lost_while_the_journal_was_open_is_reported(tmp_path: Path) -> None:
     journal = begun(tmp_path)
     journal.write(b"kept")
     journal.write(b"lost")
@@ -197,7 +197,7 @@ def test_what_the_disk_has_lost_while_the_journal_was_open_is_told(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("code", "expected"), [(errno.ENOSPC, StorageFullError), (errno.EIO, StorageFailedError)])
-def test_a_full_disk_is_told_from_a_broken_one(
+def test_a_full_disk_is_distinguished_from_a_broken_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, expected: type[Exception]
 ) -> None:
     def fail(*_: object) -> None:

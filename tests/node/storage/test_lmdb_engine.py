@@ -1,4 +1,4 @@
-"""What only LMDB has: a map that grows, a transaction that is repeated, a disk that fails."""
+"""Behaviour specific to LMDB: map growth, transaction replay and disk failures."""
 
 import errno
 import resource
@@ -225,7 +225,7 @@ def test_a_commit_that_the_disk_refuses_fails_and_so_does_everything_after_it(
         (lmdb.PanicError("meta"), StorageFailedError),
     ],
 )
-def test_errors_of_lmdb_say_whether_the_disk_is_full_failing_or_damaged(
+def test_errors_of_lmdb_say_whether_the_disk_is_full_failing_or_corrupt(
     tmp_path: Path, error: lmdb.Error, expected: type[Exception]
 ) -> None:
     assert type(as_storage_error(error, tmp_path)) is expected
@@ -260,7 +260,7 @@ def damaged(open_engine: Open, tmp_path: Path) -> LmdbEngine:
     return open_engine(1 << 20)
 
 
-def test_a_damaged_page_is_told_and_leaves_the_transaction_usable(damaged: LmdbEngine) -> None:
+def test_a_corrupt_page_is_reported_and_leaves_the_transaction_usable(damaged: LmdbEngine) -> None:
     damaged.put("u", [(b"a", b"1")])
 
     for attempt in (
@@ -277,7 +277,9 @@ def test_a_damaged_page_is_told_and_leaves_the_transaction_usable(damaged: LmdbE
     assert damaged.last("t") == rows(999, 1)[0]
 
 
-def test_a_damaged_value_behind_a_deleted_row_is_told_and_nothing_is_deleted(open_engine: Open, tmp_path: Path) -> None:
+def test_a_corrupt_value_behind_a_deleted_row_is_reported_and_nothing_is_deleted(
+    open_engine: Open, tmp_path: Path
+) -> None:
     engine = open_engine(1 << 20)
     engine.create_table("t")
     engine.put("t", [(b"%d" % number, b"value %d" % number + bytes(PAGESIZE)) for number in range(9)])
@@ -294,7 +296,7 @@ def test_a_damaged_value_behind_a_deleted_row_is_told_and_nothing_is_deleted(ope
     assert engine.get("t", b"3") == b"value 3" + bytes(PAGESIZE)
 
 
-def test_what_was_written_before_a_damaged_page_was_met_is_committed(damaged: LmdbEngine, open_engine: Open) -> None:
+def test_what_was_written_before_a_corrupt_page_was_met_is_committed(damaged: LmdbEngine, open_engine: Open) -> None:
     damaged.put("u", [(b"a", b"1")])
     with pytest.raises(DamagedError):
         damaged.get("t", b"00000000")

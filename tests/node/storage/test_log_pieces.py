@@ -1,4 +1,4 @@
-"""Large entries are stored in pieces of a page; whoever reads, cuts or repairs a log finds them whole."""
+"""Large entries in page-sized pieces: reading, truncating and repairing a log keeps them intact."""
 
 import re
 import struct
@@ -80,7 +80,7 @@ def test_entries_are_whole_until_pieces_begin_and_both_stand_in_one_log(
     assert_whole(restarted, entries)
 
 
-def test_pieces_begin_for_good_with_the_call(machine: Any, store: Store, entries: list[Entry]) -> None:
+def test_pieces_begin_permanently_with_the_call(machine: Any, store: Store, entries: list[Entry]) -> None:
     store.begin_pieces()
     restarted = Store(machine.crash())
     restarted.begin_pieces()
@@ -135,7 +135,7 @@ def spoil(store: Store, number: int, damage: str, entry: int = 7) -> None:
 
 @pytest.mark.parametrize("damage", ["lost", "a flipped bit", "foreign"])
 @pytest.mark.parametrize("number", [0, 10, 23])
-def test_a_damaged_missing_or_foreign_piece_is_damage_of_its_entry_and_is_replaced(
+def test_a_corrupt_missing_or_foreign_piece_is_corruption_of_its_entry_and_is_replaced(
     cut: Store, entries: list[Entry], damage: str, number: int
 ) -> None:
     cut.append_entries(1, entries)
@@ -186,7 +186,7 @@ def test_a_log_that_ends_with_a_large_entry_ends_there_whatever_its_key_says(cut
 
 @pytest.mark.parametrize("bit", [0, 1, 2, 4, 8, 14, 17, 40, 81])
 @pytest.mark.parametrize("number", [0, 200, 350])
-def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_damaged_on_its_page(
+def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_corrupt_on_its_page(
     tmp_path: Path, log: Any, number: int, bit: int
 ) -> None:
     entries = [log.entry(body(200_000, 100_000 * place)) for place in range(8)]

@@ -17,7 +17,7 @@ def mounts(tmp_path: Path) -> Path:
 
 
 def mount(directory: Path, kind: str) -> str:
-    """Return a line that tells of a bind mount: it names neither the directory nor the root of the file system."""
+    """Return a line that describes a bind mount: it names neither the directory nor the root of the file system."""
     device = directory.stat().st_dev
     place = f"{os.major(device)}:{os.minor(device)}"
     return f"36 35 {place} /deep\\040inside /elsewhere rw,noatime master:1 - {kind} server:/export rw,errors=continue\n"

@@ -1,4 +1,4 @@
-"""The layout on both engines: what is put is found again, and what is damaged is told."""
+"""The storage format on both engines: writes are read back, and corruption is reported."""
 
 from typing import Any
 
@@ -65,7 +65,7 @@ def test_partitions_are_those_with_a_replica(store: Store) -> None:
 
 
 @pytest.mark.parametrize("table", ["node", "raft", "streams", "filters", "segments", "positions", "sessions", "groups"])
-def test_every_flipped_bit_of_a_value_is_told(store: Store, table: str) -> None:
+def test_every_flipped_bit_of_a_value_is_reported(store: Store, table: str) -> None:
     store.put_node_value("k", b"value")
     store.put_replica_state(1, STATE)
     segments = segments_of(store)
@@ -94,7 +94,7 @@ def test_every_flipped_bit_of_a_value_is_told(store: Store, table: str) -> None:
     reads[table]()
 
 
-def test_a_whole_row_under_another_key_is_damage(store: Store) -> None:
+def test_a_whole_row_under_another_key_is_corruption(store: Store) -> None:
     store.put_positions(1, 1, [PositionRow(1, 3, 10)])
     ((key, value),) = store.engine.scan("positions", b"", b"\xff" * 9)
     store.engine.put("positions", [(key[:-1] + b"\x04", value)])
@@ -104,7 +104,7 @@ def test_a_whole_row_under_another_key_is_damage(store: Store) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x00", b"\x00" * 4])
-def test_a_value_cut_short_is_damage(store: Store, value: bytes) -> None:
+def test_a_value_cut_short_is_corruption(store: Store, value: bytes) -> None:
     store.engine.put("raft", [(b"\x00\x01", value)])
 
     with pytest.raises(DamagedError):
@@ -156,7 +156,7 @@ def test_entries_are_read_up_to_a_size_and_never_fewer_than_one(
 
 
 @pytest.mark.parametrize("missing", [1, 3, 5])
-def test_a_hole_in_a_log_is_damage(store: Store, log: Any, missing: int) -> None:
+def test_a_hole_in_a_log_is_corruption(store: Store, log: Any, missing: int) -> None:
     store.append_entries(1, [log.entry() for _ in range(5)])
     store.engine.delete("log:1", [missing.to_bytes(8)])
 
@@ -184,7 +184,7 @@ def test_a_truncation_beyond_the_end_changes_nothing(store: Store, log: Any) -> 
     assert store.last_index(1) == 1
 
 
-def test_a_damaged_or_lost_entry_is_replaced_in_place(store: Store, log: Any) -> None:
+def test_a_corrupt_or_lost_entry_is_replaced_in_place(store: Store, log: Any) -> None:
     entries = [log.entry(b"body") for _ in range(3)]
     store.append_entries(1, entries)
     flip(store, "log:1", (1).to_bytes(8), 5)

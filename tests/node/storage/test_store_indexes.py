@@ -60,7 +60,7 @@ def test_groups_are_kept_replaced_and_forgotten_each_in_its_partition_and_contex
     assert list(store.groups(1)) == [GroupRow(1, "a", b"elsewhere")]
 
 
-def test_a_key_that_names_no_group_is_damage(store: Store) -> None:
+def test_a_key_that_names_no_group_is_corruption(store: Store) -> None:
     for key in (b"\x00\x01", b"\x00\x01\x00\x00\x00\x01\xff"):
         store.engine.put("groups", [(key, seal(key, b"state"))])
 

@@ -1,4 +1,4 @@
-"""Stored rows of streams: what was written is found in whatever segment it is; what is missing is told."""
+"""The stream index: rows are found in any segment, and missing rows are reported."""
 
 from random import Random
 from typing import Any
@@ -246,7 +246,7 @@ def test_what_an_unfinished_checkpoint_left_does_not_count_and_is_deleted(machin
 
 
 @pytest.mark.parametrize("lost", range(5))
-def test_a_lost_block_is_damage_wherever_it_is_missed(store: Store, lost: int) -> None:
+def test_a_lost_block_is_corruption_wherever_it_is_missed(store: Store, lost: int) -> None:
     segments = segments_of(store)
     put_segment(segments, {f"s{number:03}": run_of(1, 1) for number in range(590)}, through=1)
     keys = [key for key, _ in store.engine.scan(STREAMS, b"", b"\xff")]
@@ -265,7 +265,7 @@ def test_a_lost_block_is_damage_wherever_it_is_missed(store: Store, lost: int) -
     assert damaged > 9
 
 
-def test_a_lost_piece_of_a_filter_is_damage(store: Store) -> None:
+def test_a_lost_piece_of_a_filter_is_corruption(store: Store) -> None:
     rows = {f"s{number}": run_of(1, 1) for number in range(2000)}
     put_segment(segments_of(store), rows, through=1, slice_rows=5000)
     keys = [key for key, _ in store.engine.scan(FILTERS, b"", b"\xff")]
@@ -283,7 +283,7 @@ def test_a_lost_piece_of_a_filter_is_damage(store: Store) -> None:
 
 
 @pytest.mark.parametrize("lost", range(4))
-def test_a_lost_row_of_the_catalogue_is_damage(store: Store, lost: int) -> None:
+def test_a_lost_row_of_the_catalogue_is_corruption(store: Store, lost: int) -> None:
     segments = segments_of(store)
     for number in range(3):
         put_segment(segments, {f"s{number}": run_of(1, 1)}, through=1 + number)
@@ -298,7 +298,7 @@ def test_a_lost_row_of_the_catalogue_is_damage(store: Store, lost: int) -> None:
 
 
 @pytest.mark.parametrize("applied", [0, 1, 3, 4])
-def test_segments_that_lead_to_another_mark_are_damage(store: Store, applied: int) -> None:
+def test_segments_that_lead_to_another_mark_are_corruption(store: Store, applied: int) -> None:
     put_segment(segments_of(store), {"s": run_of(1, 2)}, through=2)
 
     with pytest.raises(DamagedError, match="lead to"):
@@ -333,7 +333,7 @@ def test_many_small_contexts_are_kept_tidy_by_few_turns(store: Store) -> None:
 @pytest.mark.parametrize("rows", [9, 20, 1000])
 @pytest.mark.parametrize("second", [1, 2, 4])
 @pytest.mark.parametrize("around", ["at", "a"], ids=["amid others", "at a segment's end"])
-def test_rows_that_do_not_continue_their_stream_are_damage_where_they_meet(
+def test_rows_that_do_not_continue_their_stream_are_corruption_where_they_meet(
     store: Store, rows: int, second: int, around: str
 ) -> None:
     segments = segments_of(store)
@@ -356,7 +356,7 @@ def test_a_block_fits_a_page_and_fills_it(store: Store, name: str) -> None:
     assert sum(sizes) / len(sizes) > 3400
 
 
-def test_a_filter_forgets_nothing_and_is_wrong_about_one_stranger_in_two_hundred_at_most() -> None:
+def test_a_filter_forgets_nothing_and_is_wrong_about_one_absent_stream_in_two_hundred_at_most() -> None:
     count = 1 << 14
     names = [f"stream-{number}".encode() for number in range(2 * count)]
     found = StreamFilter.empty(count)
@@ -387,7 +387,7 @@ def test_a_filter_is_no_worse_for_streams_of_one_partition_of_many(monkeypatch: 
 
 
 def test_a_filter_holds_what_stored_ones_hold() -> None:
-    """Whoever changes what filters hold changes the format of what nodes have on disk, and migrates it."""
+    """A change to the contents of filters changes the storage format, and needs a migration."""
     kept = StreamFilter.empty(16)
 
     kept.add([b"order-1", b"order-2", "Aufträge".encode()])

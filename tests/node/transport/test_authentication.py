@@ -1,4 +1,4 @@
-"""Locked ports: nothing of a stranger's reaches the core, whatever arrives before or amid a handshake."""
+"""Encrypted ports: no unauthenticated message reaches the core, before or during a handshake."""
 
 import random
 import select
@@ -51,7 +51,7 @@ class Ports:
                 each.turn()
 
     def knock(self, address, way, text=b"knock"):
-        """Dial and send; return what tells whether the connection has ended."""
+        """Dial and send; return something that shows whether the connection has ended."""
         dealer = self.context.socket(zmq.DEALER)
         dealer.set(zmq.RECONNECT_IVL, -1)
         Approach(address, lambda: [way], print).prepare(dealer)
@@ -133,13 +133,13 @@ def test_a_message_comes_with_the_key_that_was_proved_and_its_host(ports):
         (PEERS, AS_NODE._replace(own=OTHER.node)),
     ],
 )
-def test_a_stranger_is_refused_before_any_message_is_taken_in(ports, port, way):
+def test_an_unknown_key_is_refused_before_any_message_is_received(ports, port, way):
     ports.until(ports.knock(ports.addresses[port], way))
 
     assert ports.heard == []
 
 
-def test_where_nobody_answers_for_keys_nobody_gets_in(ports):
+def test_no_connection_is_accepted_without_a_zap_handler(ports):
     ports.transport._gate.questions.unbind("inproc://zeromq.zap.01")
 
     ports.until(ports.knock(ports.addresses[CLIENTS], AS_ADMINISTRATOR))
@@ -171,7 +171,7 @@ def test_no_replayed_changed_or_made_up_handshake_leads_in_or_floods_the_log(por
     assert len(logs) <= 7  # three reasons, in two minutes at most
 
 
-def test_a_look_tells_what_a_port_speaks(make_ports):
+def test_a_probe_detects_a_port_s_protocol(make_ports):
     half_open = make_ports(KEY, insecure=True, stage=Stage.SECURE)
 
     assert list(map(look, half_open.addresses)) == [Port.PLAIN, Port.ENCRYPTED]
@@ -200,7 +200,7 @@ def test_a_link_by_a_secret_ends_with_it_and_comes_back_with_it(make_ports):
     ports.until(lambda: ports.up and not ports.keyring.rebuffs, old)
 
 
-def test_an_unknown_key_gets_through_to_be_told_to_wait_while_the_users_are_not_current(ports):
+def test_an_unknown_key_gets_through_to_be_asked_to_wait_while_the_users_are_not_current(ports):
     ports.keyring.access_is_current = False
 
     has_ended = ports.knock(ports.addresses[CLIENTS], Curve(KEY.clients_port.public, OTHER.administrator))

@@ -1,4 +1,4 @@
-"""A crowd of connections leaves a node the descriptors that it needs, and who was there before is served on."""
+"""The descriptor reserve: a flood of connections neither exhausts it nor disturbs connected clients."""
 
 import os
 import resource
@@ -87,7 +87,7 @@ def nothing_can_be_opened() -> bool:
     return False
 
 
-def test_a_crowd_takes_no_descriptor_of_the_reserve_and_ends_no_connection(door: Door) -> None:
+def test_a_connection_flood_takes_no_descriptor_of_the_reserve_and_ends_no_connection(door: Door) -> None:
     with zmq.Context() as context, context.socket(zmq.DEALER) as early, context.socket(zmq.DEALER) as late:
         early.connect(door.address)
         early.send(b"early")
@@ -109,7 +109,7 @@ def test_a_crowd_takes_no_descriptor_of_the_reserve_and_ends_no_connection(door:
         door.until(lambda: door.heard[2:] == [b"late"])
 
 
-def test_a_process_that_may_open_hardly_any_file_is_told_what_to_raise(
+def test_a_process_that_may_open_hardly_any_file_reports_which_limit_to_raise(
     limit_to: Callable[[int], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(descriptor_reserve, "DESCRIPTORS_MIN", LIMIT + 1)

@@ -1,4 +1,4 @@
-"""What may pass by itself ends a node with a code upon which it is started again."""
+"""Transient listen errors have an exit code on which the node is restarted."""
 
 import errno
 import socket

@@ -1,4 +1,4 @@
-"""Names of other nodes: nobody waits for a name server, and what it last said holds while it is silent."""
+"""DNS resolution never blocks, and keeps the last result while the name server is unresponsive."""
 
 import socket
 import threading
@@ -13,7 +13,7 @@ NAMED = "b.example:7071"
 
 
 class NameServer:
-    """Answers when it is told to, in place of the system's."""
+    """A fake name server that answers on demand."""
 
     def __init__(self) -> None:
         self.resolver = EndpointPicker()

@@ -20,7 +20,7 @@ PATIENCE_S = 20.0
 
 
 class Linked:
-    """A transport with one link, and what it tells of that."""
+    """A transport with one link, and the events that it reports."""
 
     def __init__(self, address: str) -> None:
         self.transport = Transport("127.0.0.1:0", "127.0.0.1:0")
@@ -58,7 +58,7 @@ def linked(peer: ComingAndGoing) -> Iterator[Linked]:
     made.transport.close()
 
 
-def test_a_link_that_dropped_is_dialled_anew_and_nothing_stale_is_sent(peer: ComingAndGoing, linked: Linked) -> None:
+def test_a_link_that_dropped_is_redialled_and_nothing_stale_is_sent(peer: ComingAndGoing, linked: Linked) -> None:
     peer.stop()
     linked.send(b"stale")  # nobody knows of the drop yet
 
@@ -84,7 +84,7 @@ def test_what_came_before_a_drop_is_handed_over_before_it(peer: ComingAndGoing, 
     assert linked.told == ["up", "last words", "down"]
 
 
-def test_an_address_that_cannot_be_dialled_is_told_again_when_it_is_wanted_again() -> None:
+def test_an_address_that_cannot_be_dialled_is_reported_again_when_it_is_wanted_again() -> None:
     structlog.reset_defaults()  # other tests keep all lines but the worst from being written
     transport = Transport("127.0.0.1:0", "127.0.0.1:0")
 
@@ -138,7 +138,7 @@ def test_a_bulk_link_is_a_second_connection_to_the_same_address(peer: ComingAndG
 
 
 class SlowClient:
-    """A client that reads when it is told to, of a transport of its own."""
+    """A client that reads on demand, with a transport of its own."""
 
     def __init__(self) -> None:
         self.transport = Transport("127.0.0.1:0", "127.0.0.1:0")

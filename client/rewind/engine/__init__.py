@@ -1,1 +1,1 @@
-"""What runs the core and its sockets: on a thread of its own, or on an event loop."""
+"""The engines that run the client core and its sockets, on a dedicated thread or on an event loop."""

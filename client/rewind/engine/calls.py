@@ -1,6 +1,6 @@
-"""Arguments into calls: each is checked, named and packed here, the same for the blocking and the asyncio store.
+"""Construction of calls from their arguments, with validation and packing, for the blocking and the asyncio store.
 
-Nothing here waits. What depends on the map reads it without a lock: it is replaced as a whole.
+Nothing here blocks. The cluster map is read without a lock, because it is only ever replaced as a whole.
 """
 
 from bisect import bisect_right
@@ -47,7 +47,7 @@ from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, shown, slo
 
 METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
 MARK_BYTES = 12  # what it adds to a mark's name, the value included
-CLOCKS_APART_MAX = timedelta(minutes=1)  # a time that is further ahead is not another machine's present
+CLOCK_SKEW_MAX = timedelta(minutes=1)  # clock skew cannot explain a time that is further ahead
 CLOSED = "the store is closed; call with_context again"
 
 EventsArgument = NewEvent | Iterable[NewEvent]
@@ -56,12 +56,12 @@ After = str | int | datetime | None  # a checkpoint, a position, a time, or the 
 
 
 class Calls:
-    """Makes the calls of one store. `open_context` comes before any that is about streams."""
+    """Builds the calls of one store. Call `open_context` before any call about streams."""
 
     def __init__(self, routing: Routing, timeout_us: int, tracing: Tracing | None = None) -> None:
         self.timeout_us = timeout_us
         self._tracing = tracing
-        self._tells_brought = tracing is not None and takes_brought(tracing)
+        self._passes_brought = tracing is not None and takes_brought(tracing)
         self.origin = Origin("", 0)
         self._routing = routing
         self._context: Context | None = None
@@ -161,17 +161,17 @@ class Calls:
         return append
 
     def failed(self, append: Append, error: RewindError) -> None:
-        """Take in that the thread or task that runs here is told how an append failed."""
+        """Record that an append failed in the current thread or task, so that a retry can be deduplicated."""
         if isinstance(error, OutcomeUnknown) or (append.repeats and error.retriable):
             self.repeats.told(append, this_caller())
 
     def _trace(self, append: Append, tracing: Tracing) -> None:
-        """Begin an append's trace, and have its events carry what it adds, unless the append is full."""
+        """Begin an append's trace, and add the trace's metadata to its events if the size limit allows."""
         assert self._context is not None
         streams = [stream for stream, _, _ in append.parts]
         types = [kind for _, _, events in append.parts for kind in events.types]
         told = {}
-        if self._tells_brought:
+        if self._passes_brought:
             told["brought"] = brought_by(
                 metadata for _, _, events in append.parts for metadata in events.metadatas or ()
             )
@@ -269,12 +269,12 @@ class Calls:
         *,
         from_leaders: bool = False,
     ) -> StartPosition:
-        """Return the beginning of a subscription."""
+        """Return the start position of a subscription."""
         wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
         leaders = arguments.check_flag("from_leaders", from_leaders)
         seek = self._seek(after)
-        if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCKS_APART_MAX:
+        if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
         return StartPosition(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
@@ -282,7 +282,7 @@ class Calls:
     def subscribe_stream(
         self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
     ) -> StartPosition:
-        """Return the beginning of a subscription to one stream."""
+        """Return the start position of a subscription to one stream."""
         name = arguments.check_stream(stream)
         version = None if after is NOW else arguments.check_after(after)
         leaders = arguments.check_flag("from_leaders", from_leaders)
@@ -300,7 +300,7 @@ class Calls:
         prefix: str,
         timeout: float | None,
     ) -> PendingMember:
-        """Return what it takes to become a member of a group."""
+        """Return a group member that has yet to join."""
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
         wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
@@ -313,7 +313,7 @@ class Calls:
         return PendingMember(who, beginning)
 
     def _seek(self, after: object) -> Seek | None:
-        """Return how to find where to start, None where `after` says it."""
+        """Return the search for the start position, or None if `after` needs no search."""
         if isinstance(after, datetime):
             return partial(seek_time, arguments.check_time(after))
         if type(after) is int and any(self._positions(after).values()):
@@ -373,7 +373,7 @@ class Calls:
         return request_types.create_context(arguments.check_context(name), self.timeout(timeout), ordered=flag)
 
     def delete_context(self, name: str, listing: Request, now_us: int) -> Request:
-        """Return a request to delete a context of an answered `listing`, in the time that this has left."""
+        """Return a request to delete a context found in the completed `listing`, within the listing's deadline."""
         checked = arguments.check_context(name)
         found = next((context for context in listing.result if context.name == checked), None)
         if found is None:
@@ -385,5 +385,5 @@ class Calls:
         return request_types.list_contexts(self.timeout(timeout))
 
     def status(self, timeout: float | None) -> Request:
-        """Return a request for what a node knows of the cluster."""
+        """Return a request for a node's view of the cluster status."""
         return request_types.get_status(self.timeout(timeout))

@@ -1,4 +1,4 @@
-"""The client's clock, and timers of an event loop that go by it.
+"""The client's clock, and event loop timers that follow it.
 
 Applications' tests freeze time by replacing `time.monotonic`, for some threads and not for others. Deadlines, retries
 and heartbeats must go on, so the client reads a clock that such tools leave alone. An event loop's timers stand still
@@ -43,7 +43,7 @@ class ThreadTimer:
         self._timer.start()
 
     def cancel(self) -> None:
-        """Keep the callback from being called. Call it on the loop."""
+        """Cancel the callback. Call this on the event loop."""
         self._cancelled = True
         self._timer.cancel()
 

@@ -1,8 +1,8 @@
 """The deadlines of threads that wait for a blocking store.
 
-The I/O thread ends each call by its deadline, and knows best how. But it can be stuck: in a callback, or in a log
-handler whose lock the caller holds. So each caller watches its deadline too, and shortly after it gives up by itself,
-with an error that claims nothing: a write then has an unknown outcome.
+The I/O thread normally completes each call by its deadline, with the most precise error. But it can be stuck in a
+callback, or in a log handler whose lock the caller holds. So each caller also watches its own deadline, and gives up
+shortly after it with a conservative error: a write then has an unknown outcome.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ STUCK = "the store's I/O thread does not respond: does a callback or a log handl
 
 
 class Watchdog:
-    """Gives up calls that the I/O thread has not ended. `withdraw` has that thread drop a call, once it runs again."""
+    """Times out calls that the I/O thread has not completed. `withdraw` makes that thread drop a call later."""
 
     __slots__ = ("grace_until_us", "pid", "withdraw")
 
@@ -61,7 +61,7 @@ def _overdue(call: Call) -> RewindError:
 
 
 class CallFuture(Future[Any]):
-    """The future of a call. It cannot be cancelled: what may have been sent cannot be called back.
+    """The future of a call. It cannot be cancelled, because the request may already have been sent.
 
     `result` and `exception` return by the call's deadline, whatever the I/O thread does.
     """
@@ -76,7 +76,7 @@ class CallFuture(Future[Any]):
         return False
 
     def running(self) -> bool:
-        """Return whether the call is still under way."""
+        """Return whether the call is still in flight."""
         return not self.done()
 
     def set_result(self, result: Any) -> None:
@@ -97,7 +97,7 @@ class CallFuture(Future[Any]):
         try:
             return Future.result(self, timeout if self.call is None else self._wait(timeout))
         finally:
-            del self  # which the error's traceback would keep, and it the error
+            del self  # avoids a reference cycle through the error's traceback
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's error, None if it has succeeded."""
@@ -130,7 +130,7 @@ class CallFuture(Future[Any]):
         asker = None
         if isinstance(call, Append) and call.error is None:
             asker, call.asker = call.asker, None  # else the I/O thread would record this attempt a second time
-        with suppress(InvalidStateError):  # the I/O thread has come after all
+        with suppress(InvalidStateError):  # the I/O thread has completed it after all
             try:
                 self.set_result(self.watchdog.give_up(call))
             except RewindError as error:

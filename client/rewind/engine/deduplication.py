@@ -1,11 +1,11 @@
-"""Who appends the same again: how a store knows the repetition of an append whose outcome is unknown.
+"""Retry deduplication: how a store recognises the retry of an append whose outcome is unknown.
 
-An event without an ID is given one for each append, so that one object may be appended often. Only a repetition goes
-out as the first attempt did, under the same IDs. The rule: it is of the same event objects, to the same streams with
-the same `expected`, by the thread or task that made the first attempt, once for each `OutcomeUnknown` and within a
-minute. Events that are only equal are not the same, and two who share a constant never have one append between them.
+An event without an ID gets a new one for each append, so that one object can be appended many times. Only a retry
+reuses the IDs of the first attempt. An append is a retry if it has the same event objects, streams and `expected`, and
+comes from the thread or task that made the first attempt, once for each `OutcomeUnknown` and within a minute. Events
+that are merely equal do not count, and two callers that share a constant never have their appends merged.
 
-An attempt is written down when its outcome has become unknown. Until then all this costs an append nothing.
+An attempt is recorded only when its outcome becomes unknown, so other appends pay nothing for this.
 """
 
 import threading
@@ -18,12 +18,12 @@ from rewind.core.append import Append, AppendAttempt, Same
 from rewind.engine.clock import now_us
 from rewind.events import NewEvent
 
-KNOWN_S = 60.0  # more than programs wait between two attempts; who uses a constant may mean another event by then
-ATTEMPTS_MAX = 16_384  # as many as a store has under way
+RETRY_WINDOW_S = 60.0  # longer than programs wait to retry; later, a reused constant may mean a new event
+ATTEMPTS_MAX = 16_384  # a store's limit of appends in flight
 
 
 class _Thread:
-    """Stands for a thread as long as it lives. The system gives its number to another one afterwards."""
+    """A thread's identity. Its ID would not do, because the system reuses that after the thread exits."""
 
 
 class _Here(threading.local):
@@ -35,29 +35,29 @@ _here = _Here()
 
 
 def this_caller() -> object:
-    """Return the task that runs here, or what stands for the thread where there is none."""
+    """Return the current task, or the current thread's identity if there is no task."""
     loop = _get_running_loop()  # every `submit` asks, and the error of `get_running_loop` would take five times as long
     return _here.thread if loop is None else current_task(loop) or _here.thread
 
 
 class RetryDeduplicator:
-    """The attempts of one store that may be repeated. `any`: whether there are some."""
+    """The append attempts of one store that can be retried. `any`: whether there are any."""
 
     def __init__(self) -> None:
         self.any = False
-        # The thread that tells of outcomes takes no lock that callers take: who holds it may be in a signal handler,
-        # and wait there for that very thread.
+        # The thread that reports outcomes takes no lock that callers take, because the lock's holder may be in a signal
+        # handler that waits for that same thread.
         self._news: deque[AppendAttempt] = deque()
         self._lock = threading.RLock()
-        self._attempts: dict[AppendAttempt, None] = {}  # as they were told
+        self._attempts: dict[AppendAttempt, None] = {}  # in the order of reporting
         self._known: dict[Same, list[AppendAttempt]] = {}
 
     def told(self, append: Append, caller: object) -> None:
-        """Take in that a caller is told that an append's outcome is unknown. Any thread may say so."""
+        """Record that `caller` got an unknown outcome for an append. Safe to call from any thread."""
         last, told = append.repeats, (ref(caller), now_us() / 1e6)
         if last is not None:  # a repetition may expect another version by now than its caller did
             attempt = AppendAttempt(*told, last.same, last.given, last.single, last.parts, last.size)
-        elif _has_drawn_ids(append):
+        elif _has_generated_ids(append):
             parts = append.parts if append.single is None else ()
             attempt = AppendAttempt(*told, _same(append), append.given, append.single, parts, append.size)
         else:
@@ -66,7 +66,7 @@ class RetryDeduplicator:
         self.any = True
 
     def recognise(self, append: Append) -> None:
-        """Have an append go out as its last attempt did, if it is a repetition of one."""
+        """If an append is a retry, give it the IDs and content of its previous attempt."""
         with self._lock:
             self._learn()
             alike = self._known.get(_same(append))
@@ -80,16 +80,16 @@ class RetryDeduplicator:
                     append.repeats = attempt
             if not self._attempts:
                 self.any = False
-                self.any = bool(self._news)  # looked at afterwards: more may have been told meanwhile
+                self.any = bool(self._news)  # read last, because more may have been reported meanwhile
 
     def _learn(self) -> None:
-        """Take in what was told, and forget what is too old or too much."""
+        """Index the newly reported attempts, and evict those that have expired or exceed the limit."""
         with suppress(IndexError):
             while True:
                 attempt = self._news.popleft()
                 self._attempts[attempt] = None
                 self._known.setdefault(attempt.same, []).append(attempt)
-        since_s = now_us() / 1e6 - KNOWN_S
+        since_s = now_us() / 1e6 - RETRY_WINDOW_S
         while self._attempts:
             oldest = next(iter(self._attempts))
             if oldest.told_s > since_s and len(self._attempts) <= ATTEMPTS_MAX:
@@ -110,8 +110,8 @@ def _events(append: Append) -> list[tuple[NewEvent, ...]]:
     return [(part,) if isinstance(part, NewEvent) else part for part in given]
 
 
-def _has_drawn_ids(append: Append) -> bool:
-    """Return whether an event has no ID of its own: by those that have one, an append is known without this."""
+def _has_generated_ids(append: Append) -> bool:
+    """Return whether an event has a generated ID. Appends with the caller's own IDs need no record here."""
     return any(event.id is None for events in _events(append) for event in events)
 
 

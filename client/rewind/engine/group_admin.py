@@ -3,8 +3,8 @@
 Each call is a generator: it yields the requests of one step, is sent their results, and returns the call's result.
 `run` and `run_async` drive it. All steps share the call's one deadline.
 
-A group is not created: it exists from its first member's first claim, in each partition for itself. A request has no
-effect in a partition in which the group was never claimed.
+A group is not created explicitly: it exists in a partition from the first claim there. A request has no effect in a
+partition in which the group was never claimed.
 """
 
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
@@ -47,12 +47,12 @@ Steps = Generator[Mapping[int, Request], dict[int, Any], T]
 Chosen = Iterable[ParkedEvent | Event | tuple[int, int]]  # a pair is a partition and a position
 
 PARKED_PAGE = 100  # parked events that are read at once: a few megabytes as a rule
-CLASHES = frozenset({Code.HELD})  # another claim was under way at the moment
+CLAIM_CONFLICTS = frozenset({Code.HELD})  # another claim was in progress
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The groups with a state in one partition; members, where it coordinates the one that was asked for."""
+    """The groups with state in one partition, and the requested group's members if it is the coordinator."""
 
     groups: list[GroupRow]
     members: list[MemberRow]
@@ -107,7 +107,7 @@ def reset_group(origin: Origin, partition: int, group: str, timeout_us: int, *, 
         partition,
         timeout_us,
         lambda number, deadline_us: ResetGroup(number, partition, origin.context, group, checkpoint, deadline_us),
-        patient_with=CLASHES,
+        patient_with=CLAIM_CONFLICTS,
     )
 
 
@@ -132,7 +132,7 @@ def replay_parked(
 
     what = "discarding" if discard else "replaying"
     text = f"{what} parked events of group {group!r} (partition {partition})"
-    return _change(text, partition, timeout_us, make, patient_with=CLASHES)
+    return _change(text, partition, timeout_us, make, patient_with=CLAIM_CONFLICTS)
 
 
 def _change(

@@ -1,11 +1,11 @@
 """The engine behind an asyncio store: the core, run by the event loop itself, without a thread.
 
-ZeroMQ's descriptors tell of changes, not of states: once one is heard its socket must be drained, and looked at again
-after sending, for sending takes the news in as well. That costs a fraction of what `zmq.asyncio` does with a future
-per message.
+ZeroMQ's descriptors are edge-triggered: after an event the socket must be drained, and it must be polled again after
+sending, because a send consumes the notification too. That costs a fraction of `zmq.asyncio`, which uses a future per
+message.
 
-A program may hold its loop up with work that does not await, and then nothing here goes on. The log says so, and
-consumer groups, whose members nodes would take for dead, have a thread.
+A program can block its event loop with work that does not await, and then the engine stalls and logs a warning.
+Consumer groups therefore run on a thread, because nodes would otherwise consider their members dead.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread import Engine, hand_on
 from rewind.errors import Closed, InvalidArgument, RewindError
 
-HELD_UP_US = 2_000_000  # the loop is late by two signs of life: nodes forget a client after the third
+HELD_UP_US = 2_000_000  # two heartbeats missed; nodes drop a client after the third
 
 logger = logging.getLogger("rewind.client")
 
@@ -46,19 +46,19 @@ class LoopEngine:
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain) -> None:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
-        _check_watches(self._loop)
+        _check_add_reader(self._loop)
         self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
         self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
         self._callers = PendingCalls()
         self.room = InFlightLimit()
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
-        self._drained: asyncio.Future[None] | None = None  # told when no append is under way any more
+        self._drained: asyncio.Future[None] | None = None  # completed when no append is in flight
         self._is_forgotten = False
         self._turn_due = False
         self._timer: Timer | None = None
-        self._timer_us = now_us()  # when a turn was to come at the latest
-        self._warn_us = 0  # when to complain of a loop that is held up (again)
+        self._timer_us = now_us()  # when the next iteration was due
+        self._warn_us = 0  # the earliest time to warn of a blocked loop
         self._addresses = addresses
         self._program = program
         self._for_groups: Engine | None = None
@@ -91,7 +91,7 @@ class LoopEngine:
             raise InvalidArgument("this store belongs to another event loop; connect in the one that uses it")
 
     def for_groups(self) -> Engine:
-        """Return the engine of this store's consumer groups, whose thread goes on whatever holds the loop up."""
+        """Return the engine of this store's consumer groups, whose thread runs even while the loop is blocked."""
         if self._for_groups is None:
             self.check_open()
             known = self.core.routing.addresses.values()
@@ -124,36 +124,36 @@ class LoopEngine:
         return [(number, result) for (number, _), result in zip(asked, results, strict=True)]
 
     def append(self, append: Append) -> "asyncio.Future[Any]":
-        """Begin an append that has entered `room` and return its future. The store must be open."""
+        """Start an append that `room` has admitted and return its future. The store must be open."""
         future = append.future = self._loop.create_future()
         self._callers.calls.add(append)
-        # Not in the next turn, with one look at the clock for all: a program may hold its loop for long, and a call's
-        # time runs meanwhile.
+        # Not deferred to the next iteration, although that would save clock reads, because a program can block its loop
+        # for a long time, and the call's timeout must run meanwhile.
         self.core.append(append, now_us())
         if not self._turn_due:
             self._schedule()
         return future
 
     def tell(self, news: Callable[[int], None]) -> None:
-        """Call `news` with the time; it is passed over if the store has closed."""
+        """Call `news` with the current time, unless the store has closed."""
         if not self._closed and self.is_ours:
             news(now_us())
             self._schedule()
 
     def tell_soon(self, news: Callable[[int], None]) -> None:
-        """Do what `tell` does in a turn of the loop's own: whoever collects garbage may be anywhere, in any thread."""
+        """Schedule `tell` on the event loop. For finalizers, which can run at any point and in any thread."""
         if self.is_ours:
             with suppress(RuntimeError):  # the loop has ended, and the store with it
                 self._loop.call_soon_threadsafe(self.tell, news)
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
-        """Call `begin` with the time for a consumer, who is told when the store ends."""
+        """Register a consumer to be notified when the store closes, and call `begin` with the current time."""
         self.check_open()
         self._callers.watch_over(consumer)
         self.tell(begin)
 
     async def wait_for_room(self, append: Append) -> None:
-        """Return once an append has found room. Raises `Overloaded` if there is none in time, `Closed` if it ends."""
+        """Wait until the in-flight limit admits an append. Raises `Overloaded` on timeout, and `Closed`."""
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         try:
             async with time_limit(append.timeout_us):
@@ -171,7 +171,7 @@ class LoopEngine:
             raise
 
     async def close(self, timeout_us: int) -> None:
-        """Take no more calls, wait for what is being written, and stop. `InvalidArgument` on another event loop."""
+        """Reject new calls, wait for writes in flight, and stop. Raises `InvalidArgument` on another loop."""
         if self._closed or not self.is_ours:
             return
         if self._loop.is_closed():  # nobody waits any more, and nothing is watched
@@ -187,12 +187,12 @@ class LoopEngine:
                 async with time_limit(timeout_us):
                     await self._drained
         except TimeoutError:
-            pass  # each append is told below what is known of it
+            pass  # `_stop` fails each append with what is known of its outcome
         finally:
             self._stop()
 
     def forget(self) -> None:
-        """Stop once nothing is being written, in a turn of the loop's own: a garbage collector may run anywhere."""
+        """Stop once no write is in flight. Deferred to the event loop, because a finalizer can run anywhere."""
         self.tell_soon(self._stop_when_drained)
 
     def _stop_when_drained(self, _: int) -> None:
@@ -210,7 +210,7 @@ class LoopEngine:
         self._deliver(self.core.take(now_us()))
 
     def _do(self, step: Callable[..., None], *arguments: object) -> None:
-        """Do what asks the core, and close the store if it breaks."""
+        """Run a step that uses the core, and close the store if it raises."""
         try:
             step(*arguments)
         except Exception:
@@ -219,7 +219,7 @@ class LoopEngine:
             self._end_all()
 
     def _end_all(self) -> None:
-        """Leave nobody waiting and nothing open, whatever the core is worth by now."""
+        """Fail all pending calls and close all sockets, without relying on the core's state."""
         if self._sockets.closed:
             return
         try:
@@ -240,13 +240,13 @@ class LoopEngine:
     # ── on the loop ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _schedule(self) -> None:
-        # At the end of the loop's turn, so that all appends of the tasks it wakes now go out together.
+        # Deferred, so that the appends of all tasks that run in this loop iteration are sent together.
         if not self._turn_due:
             self._turn_due = True
             self._loop.call_soon(self._turn)
 
     def _wake(self) -> None:
-        """Have a turn come, whatever thread asks for it."""
+        """Schedule an iteration, from any thread."""
         with suppress(RuntimeError):  # the loop has ended, and the store with it
             self._loop.call_soon_threadsafe(self._schedule)
 
@@ -273,7 +273,7 @@ class LoopEngine:
             self._drained.set_result(None)
 
     def _catch_up(self, time_us: int) -> None:
-        """Hear what came while the loop was held up, before nodes are judged by their silence, and say whose it was."""
+        """After a blocked loop, receive pending messages before nodes are deemed unresponsive, and warn."""
         for link in list(self._links):
             self._accept_news(link)
         if time_us >= self._warn_us:
@@ -285,12 +285,12 @@ class LoopEngine:
             )
 
     def _readable(self, link: Link) -> None:
-        """Receive a link's messages. If they answer all calls, the turn comes at once and not from the event loop."""
+        """Receive a link's messages. If they answer all calls, run the next iteration at once."""
         if link not in self._links:
             return
         time_us = now_us()
         self._do(self._receive, link, time_us)
-        # A turn that judges the time has to wait: other links may have messages too.
+        # An iteration that checks timeouts has to wait, because other links may have messages too.
         if self.core.all_answered and not self._turn_due and time_us < self.core.wake_us:
             self._turn()
         else:
@@ -311,7 +311,7 @@ class LoopEngine:
             self._loop.call_soon(self._hear, link)
 
     def _set_timer(self, time_us: int) -> None:
-        """See to it that a turn comes when the core wants one; an earlier one does no harm."""
+        """Set a timer for the core's next wake-up time, unless an earlier one is set."""
         wake_us = self.core.wake_us
         if self._timer is not None and self._timer_us <= wake_us and (type(self._timer) is ThreadTimer) is is_patched():
             return
@@ -334,7 +334,7 @@ class LoopEngine:
                 self._wake_waiting()
 
     def _wake_waiting(self) -> None:
-        # All of them: each looks again, and the rest come back.
+        # Wake all of them: each checks again, and waits again if it is not admitted.
         while self._waiting_for_room:
             waiter = self._waiting_for_room.popleft()
             if not waiter.done():
@@ -344,7 +344,7 @@ class LoopEngine:
         self._links.add(link)
         self._loop.add_reader(link.dealer.fileno(), self._readable, link)
         self._loop.add_reader(link.monitor.fileno(), self._hear, link)
-        self._loop.call_soon(self._hear, link)  # news is only signalled to those who have looked in vain before
+        self._loop.call_soon(self._hear, link)  # edge-triggered: ZeroMQ signals only after an empty poll
 
     def _closing(self, link: Link) -> None:
         self._links.discard(link)
@@ -353,7 +353,7 @@ class LoopEngine:
             self._loop.remove_reader(link.monitor.fileno())
 
 
-def _check_watches(loop: asyncio.AbstractEventLoop) -> None:
+def _check_add_reader(loop: asyncio.AbstractEventLoop) -> None:
     ends = socket.socketpair()
     try:
         loop.add_reader(ends[0], lambda: None)

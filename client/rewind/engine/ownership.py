@@ -28,7 +28,7 @@ class OwnedEngine(Protocol):
         ...
 
     def forget(self) -> None:
-        """Close once what is being written has ended, without waiting for that."""
+        """Close once no write is in flight, without waiting for that."""
 
 
 E = TypeVar("E", bound=OwnedEngine)

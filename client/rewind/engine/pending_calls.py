@@ -1,10 +1,10 @@
-"""Who waits for a store, and how many may: whatever breaks inside, each of them is told an end.
+"""Pending calls and backpressure. Every waiting caller gets a result or an error, even after an internal failure.
 
-A call is written down here, apart from the core, from when the core is given it until its future was told, a consumer
-for as long as anybody holds it. A core that has broken is asked nothing more: what it was given and may have sent has
+A call is tracked here, outside the core, from when the core gets it until its future is completed. A consumer is
+tracked as long as it is referenced. A core that has failed is not used again, and the writes that it may have sent have
 an unknown outcome.
 
-Past so many appends under way a caller waits until some have ended, so that no queue grows with the load.
+At the limit of appends in flight, a caller waits until some complete, so that no queue grows with the load.
 """
 
 import asyncio
@@ -26,9 +26,9 @@ logger = logging.getLogger("rewind.client")
 
 
 class InFlightLimit:
-    """Counts the appends under way.
+    """Counts the appends in flight, for backpressure.
 
-    Threads that enter hold a lock; the one that runs the core needs none to take off, for it alone writes `_left`.
+    Threads call `enter` under a lock. The core's thread calls `leave` without one, because only it writes `_left`.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class InFlightLimit:
         self._left = self._left_bytes = 0  # … and those of them that have ended
 
     def enter(self, append: Append) -> bool:
-        """Count an append that begins, or return False where there is no room for it."""
+        """Admit and count an append, or return False if the limit is reached."""
         if self._entered - self._left >= APPENDS_MAX or self._entered_bytes - self._left_bytes >= APPEND_BYTES_MAX:
             return False
         self._entered += 1
@@ -44,7 +44,7 @@ class InFlightLimit:
         return True
 
     def leave(self, ended: Iterable[Call]) -> bool:
-        """Take off the appends among the calls that ended, and return whether there were any."""
+        """Subtract the appends among the completed calls, and return whether there were any."""
         left_before = self._left
         for call in ended:
             if type(call) is Append:
@@ -53,25 +53,25 @@ class InFlightLimit:
         return self._left > left_before
 
     def overloaded(self, append: Append) -> Overloaded:
-        """Return the error of an append that found no room in time."""
+        """Return the error for an append that was not admitted in time."""
         appends, size = self._entered - self._left, self._entered_bytes - self._left_bytes
         return Overloaded(
-            f"{append.what()}: {appends} appends of {size} bytes are under way in this store, which is "
+            f"{append.what()}: {appends} appends of {size} bytes are in flight in this store, which is "
             "the limit; nothing was written: try again, more slowly"
         )
 
 
 class Consumer(Protocol):
-    """Who waits for events or deliveries."""
+    """The receiving end of a subscription or a consumer group."""
 
     def end(self, error: RewindError | None) -> None:
-        """Take in that nothing comes any more. More than once does no harm: the first counts."""
+        """Signal that nothing more will arrive. Only the first call has an effect."""
 
 
 class PendingCalls:
-    """The calls and consumers of one core. The shell changes them where it runs the core, or under its lock.
+    """The calls and consumers of one core. The engine changes them on the core's thread, or under its lock.
 
-    Each call that the core is given next is added to `calls`.
+    The engine adds each call to `calls` before it passes the call to the core.
     """
 
     def __init__(self) -> None:
@@ -85,11 +85,11 @@ class PendingCalls:
         return len(self._consumers)
 
     def watch_over(self, consumer: Consumer) -> None:
-        """Take in a consumer."""
+        """Register a consumer."""
         self._consumers.add(consumer)
 
     def tell(self, ended: Iterable[Call]) -> None:
-        """Tell who waits for calls that they ended, and their futures how."""
+        """Wake the threads that wait for these completed calls, and complete their futures."""
         for call in ended:
             self.calls.discard(call)
             try:
@@ -101,16 +101,16 @@ class PendingCalls:
                 else:
                     if self.relay.locks:
                         self.relay.wake_all()  # a callback may take long, or wait for one of them
-                    _tell_future(call)
+                    _complete_future(call)
 
     def end_all(self, why: str) -> None:
-        """Tell everybody who is left that the store has ended."""
+        """Fail all remaining calls and consumers, because the store has closed."""
         for call in list(self.calls):
             call.error = _unanswered(call, why)
             try:
                 self.tell([call])
             except Exception:
-                logger.exception("%s: could not be told its end in good order", call.what())
+                logger.exception("%s: could not be completed cleanly", call.what())
         self.end_consumers(why)
 
     def end_consumers(self, why: str) -> None:
@@ -119,17 +119,17 @@ class PendingCalls:
             try:
                 consumer.end(Closed(why))
             except Exception:
-                logger.exception("a consumer could not be told its end")
+                logger.exception("a consumer could not be notified that its store has closed")
 
 
-def _tell_future(call: Call) -> None:
+def _complete_future(call: Call) -> None:
     try:
         if call.error is None:
             call.future.set_result(call.result)
         else:
             call.future.set_exception(call.error)
     except (asyncio.InvalidStateError, futures.InvalidStateError):
-        pass  # its task was cancelled, or somebody else has completed it; what it began goes on
+        pass  # cancelled, or already completed; the operation itself continues
 
 
 def _unanswered(call: Call, why: str) -> RewindError:

@@ -1,25 +1,25 @@
-"""Waking threads whose calls have ended: one after the other, each by the one before.
+"""Chained wake-up of the threads whose calls have completed: each thread wakes the next.
 
-Only one can have the interpreter. Woken all at once, each would take a processor, find that out, and sleep again.
+Only one thread can hold the GIL. If all were woken at once, each would get a CPU, find the GIL taken, and sleep again.
 
-The rule: nobody depends on another thread for longer than `RELAY_US`. That one may have given up waiting, or be in a
-signal handler; so the engine wakes all who are left by then.
+No thread depends on another for longer than `RELAY_US`, because the other may have stopped waiting or be in a signal
+handler. After that time the engine wakes all that are left.
 """
 
 from collections import deque
 from operator import methodcaller
 from threading import Lock
 
-RELAY_US = 2000  # some thirty threads take so long
+RELAY_US = 2000  # enough for about thirty threads
 
 
 class Relay:
-    """The locks that threads wait for, though their calls have ended. `pass_on` is for any thread."""
+    """The locks of threads that still wait although their calls have completed. Any thread can call `pass_on`."""
 
     def __init__(self) -> None:
         self.locks: deque[Lock] = deque()
         self._begun_us: int | None = None
-        # Taken and released without a step of Python's in between, at which a signal handler could raise.
+        # Pops and releases with no bytecode in between, where a signal handler could raise.
         self._releases = map(methodcaller("release"), iter(self.locks.popleft, None))
 
     def add(self, lock: Lock) -> None:
@@ -29,7 +29,7 @@ class Relay:
         self.locks.append(lock)
 
     def look(self, now_us: int) -> bool:
-        """Wake the first thread, or all where that was too long ago; return whether some are left."""
+        """Wake the first thread, or all once `RELAY_US` has passed; return whether some are left."""
         if not self.locks:
             return False
         if self._begun_us is None:

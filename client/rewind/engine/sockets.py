@@ -1,18 +1,17 @@
 """The sockets of a client: a DEALER and its monitor per address, opened, closed and drained as the core says.
 
-Shared by both shells. A name may lead to several endpoints: each has a socket of its own until one of them has its
-connection, and the others are closed then. ZeroMQ itself would dial the first alone, and hold up all connections while
-it looks a name up.
+Both engines use them. A host name can resolve to several endpoints: each gets its own socket until one connects, and
+then the others are closed. ZeroMQ itself would dial only the first, and block all connections during a DNS lookup.
 
-A socket lives as long as its first connection: once that has dropped, the socket is closed with what it still had to
-send, and another dials. So nothing stale is sent after a cut, for the core gives messages to a connection only from
-its greeting on; what a broken connection swallowed it counts as sent and unanswered.
+A socket lives as long as its first connection. When that drops, the socket is closed with its unsent messages, and a
+new one dials. So nothing stale is sent after a network partition, because the core sends on a connection only after its
+greeting. The core counts the messages lost with a connection as sent and unanswered.
 
 ZeroMQ's `IMMEDIATE` promises the same and must not be used: with it, a socket that learns of a dropped connection
 between two frames of a message ends the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
 
-Heartbeats are ZeroMQ's. Where the kernel tells what comes and goes, the core judges by that: ZeroMQ itself gives up
-any connection on which one message takes longer than the heartbeats' timeout.
+Heartbeats are ZeroMQ's. Where the kernel reports TCP statistics, the core uses those to detect dead connections,
+because ZeroMQ drops any connection on which one message takes longer than the heartbeat timeout.
 """
 
 import weakref
@@ -33,16 +32,16 @@ from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.resolver import Resolution, Resolver
 
 HEARTBEAT_INTERVAL_MS = 500
-HEARTBEAT_TIMEOUT_MS = 1500  # three heartbeats: then the kernel's idea of the connection is not believed
+HEARTBEAT_TIMEOUT_MS = 1500  # three heartbeats; then the connection is dead, whatever TCP's state
 CONNECT_TIMEOUT_MS = 2000  # the system's own is two minutes, with ever longer pauses between its attempts
-HANDSHAKE_TIMEOUT_MS = 5000  # a few times there and back on the slowest line
+HANDSHAKE_TIMEOUT_MS = 5000  # a few round trips on the slowest link
 RECONNECT_FIRST_MS = 50
 RECONNECT_MAX_MS = 500
 RESOLVE_INTERVAL_S = 2.5  # for a name that is not reached: longer than an attempt to connect may take
 ENDPOINTS_MAX = 8  # of one name, dialled at once; the others have their turn after the next lookup
 DRAIN_MESSAGES_MAX = 256  # from one socket in one turn: then others have theirs
 
-# As plain numbers: each operation on those of pyzmq, which are enums, takes longer than a system call.
+# Plain integers, because each operation on pyzmq's enums takes longer than a system call.
 _NO_WAIT = int(zmq.NOBLOCK)
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _READABLE = int(zmq.POLLIN)
@@ -77,9 +76,9 @@ class Link:
 
 
 class Sockets:
-    """All links of a client. `opened` and `closing` are called with each, for the shell to poll.
+    """All links of a client. `opened` and `closing` are called with each link, so that the engine can poll it.
 
-    `wake` is called in any thread when `carry_out` has something to do though nothing was heard.
+    `wake` is called, from any thread, when `carry_out` has work although nothing was received.
     """
 
     def __init__(
@@ -154,14 +153,14 @@ class Sockets:
             self._resolving[address] = Resolution()
 
     def _dial_resolved(self) -> None:
-        """Dial the endpoints that names lead to, and hang up those that they lead to no longer."""
+        """Dial the endpoints that names resolve to, and close those that they no longer resolve to."""
         for address, last in self._resolving.items():
             found = self._resolving[address] = self._resolver.resolve(address)
             if found == last:
                 continue
             if found.error:
                 self._core.unreachable(address, found.error)
-                continue  # with what it led to before, if it did
+                continue  # keep the previous endpoints, if any
             endpoints = _endpoints_to_dial(found)
             links = {link.endpoint: link for link in self._to(address)}
             for endpoint in links.keys() - endpoints:
@@ -206,7 +205,7 @@ class Sockets:
         approach.prepare(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, int(endpoint.startswith("[")))
-        dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is under way, and none of it must be lost here
+        dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is in flight, and none of it may be dropped here
         dealer.setsockopt(zmq.RCVHWM, 0)
         dealer.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_INTERVAL_MS)
@@ -240,10 +239,10 @@ class Sockets:
         self._links.clear()
         self._context.destroy()  # with its sockets: one that could not be made to the end is no link yet
 
-    # ── hearing ─────────────────────────────────────────────────────────────────────────────────────────────────────
+    # ── receiving ───────────────────────────────────────────────────────────────────────────────────────────────────
 
     def heard_while_sending(self, work: Work) -> list[Link]:
-        """Return the links that work was sent on and that have messages: sending takes the news of them in."""
+        """Return the links just sent on that have incoming messages, because a send consumes the notification."""
         return [
             link
             for address, _ in work.send
@@ -252,7 +251,7 @@ class Sockets:
 
     def hear(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages and one event of its monitor, and return whether there may be more."""
-        has_event = bool(zmq.zmq_poll(link.events, _AT_ONCE))  # asked first: what came before it is told before it
+        has_event = bool(zmq.zmq_poll(link.events, _AT_ONCE))  # polled first, so earlier messages are handled first
         if self.receive(link, now_us):
             return True
         if has_event:
@@ -262,7 +261,7 @@ class Sockets:
     def receive(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages, and return whether there may be more. The monitor is not asked."""
         for _ in range(DRAIN_MESSAGES_MAX):
-            # To receive in vain is an exception, and costs more than to ask.
+            # Receiving from an empty socket raises, which costs more than polling.
             if not zmq.zmq_poll(link.messages, _AT_ONCE):
                 return False
             frames = _receive(link.dealer)
@@ -271,7 +270,7 @@ class Sockets:
         return True
 
     def _hear_event(self, link: Link, now_us: int) -> None:
-        """Take in how a link fares, and tell the core if it has reached its node, lost it, or cannot reach it."""
+        """Handle one monitor event, and report a connection, disconnection or failed attempt to the core."""
         told = parse_monitor_message(link.monitor.recv_multipart(_NO_WAIT))
         event, value = told["event"], told["value"]
         if link in self._over:
@@ -325,7 +324,7 @@ def _endpoints_to_dial(found: Resolution) -> frozenset[str]:
 
 
 def _weakly(wake: Callable[[], None]) -> Callable[[], None]:
-    """Return what calls a method as long as its object lives, and does not keep that alive."""
+    """Return a function that calls a method while its object lives, without keeping the object alive."""
     method = weakref.WeakMethod(wake)
 
     def call() -> None:
@@ -336,7 +335,7 @@ def _weakly(wake: Callable[[], None]) -> Callable[[], None]:
 
 
 def _why(link: Link, now_us: int) -> str:
-    """Return why an attempt to connect has failed, for people. ZeroMQ tells only how far it came."""
+    """Return a readable reason for a failed connection attempt. ZeroMQ reports only how far it got."""
     if link.descriptor is not None:
         why = "connected, but nobody greets as a node does: is it a node's address for clients, and does it run?"
     elif link.attempt_us is None:
@@ -349,7 +348,7 @@ def _why(link: Link, now_us: int) -> str:
 
 
 def _close_forgotten(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
-    """Close what nobody has closed and nobody can any more: a context that is collected before its sockets hangs."""
+    """Close the sockets of an unclosed client, because a context that is collected before its sockets hangs."""
     for link in links:
         link.monitor.close()
         link.dealer.close()
@@ -357,7 +356,7 @@ def _close_forgotten(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]"
 
 
 def _receive(dealer: "zmq.Socket[bytes]") -> list[bytes]:
-    # As `recv_multipart` does, which asks the socket whether more frames follow, and takes as long again for it.
+    # Like `recv_multipart`, which takes twice as long because it asks the socket whether more frames follow.
     frame = dealer.recv(_NO_WAIT, copy=False)
     frames = [frame.bytes]
     while frame.more:

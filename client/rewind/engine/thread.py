@@ -1,11 +1,10 @@
-"""The thread behind a blocking store: it alone touches the core and its sockets.
+"""The I/O thread of a blocking store. No other thread touches the core or its sockets.
 
-Other threads leave calls in a queue and wake it through a pair of sockets. Futures are told their results here, with no
-lock held, so a callback may call the store again, though not wait for it. A calling thread that ran the core by
-itself while it waits would save a fifteenth of an append's time; but what a signal handler raises there could break off
-the core in the middle.
+Other threads queue calls and wake it through a socket pair. It completes futures with no lock held, so a callback can
+call the store again, but cannot wait for it. Running the core in the calling thread would save a fifteenth of an
+append's time, but an exception from a signal handler could then interrupt the core halfway.
 
-The store takes calls and closes under one lock: so whatever was taken is there when the thread looks for the last time.
+Accepting a call and closing use the same lock, so every accepted call is queued before the thread's last check.
 """
 
 import logging
@@ -44,17 +43,17 @@ __all__ = ["PROGRAM", "Engine", "hand_on", "now_us"]
 
 logger = logging.getLogger("rewind.client")
 
-# What nodes' logs and the status call this client: its script, or the package that was run.
+# The client's name in node logs and in the status: its script, or the package that was run.
 PROGRAM = (
     re.sub(r"[^\w.-]", "", Path("".join(sys.argv[:1]).removesuffix("__main__.py")).stem, flags=re.ASCII) or "rewind"
 )
 WAITS_FOR_ITSELF = "a callback of a future must not wait for its store: use submit, or another thread"
 CLOSE_GRACE_US = 1_000_000  # for the thread to close its sockets, once what was being written has ended
-NEWS_RETRY_US = 1_000  # until those who wait for room are told again, where their lock was held
+NOTIFY_RETRY_US = 1_000  # before waking the threads blocked by backpressure again, if their lock was held
 
 
 def hand_on(work: Work) -> None:
-    """Give the consumers of subscriptions what is theirs."""
+    """Deliver batches and errors to the consumers of subscriptions."""
     for batch in work.batches:
         batch.consumer.put(batch)
     for tail in work.ended:
@@ -69,7 +68,7 @@ class Engine:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._inbox: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
-        self._missing: dict[tuple[int, int], int] = {}  # as the core said before the last look into the queue
+        self._missing: dict[tuple[int, int], int] = {}  # from the core, before the last check of the queue
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_out.setblocking(False)
         self._wake_in.setblocking(False)
@@ -78,17 +77,17 @@ class Engine:
         self._relay = self._callers.relay
         self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
-        self._changed = threading.Condition(self._lock)  # there is room, or the store takes no more calls
-        self._crowd = 0  # how many threads wait for room
-        self._has_left = False  # an append, and those who wait for room have not been told
+        self._changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
+        self._crowd = 0  # threads blocked by backpressure
+        self._has_left = False  # an append has completed, and the blocked threads have not been woken
         self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
         self._stop_us: int | None = None  # when to stop even if something is being written
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_out, selectors.EVENT_READ)
-        self._unheard: set[Link] = set()  # links that may have news and will not tell of it
+        self._unheard: set[Link] = set()  # links that may have input but will not signal it
         self._sockets = Sockets(self.core, self._opened, self._closing, self._have_turn, keychain)
-        self._thread_id = 0  # the thread's, while anybody may be called there: the system gives it to others afterwards
+        self._thread_id = 0  # set only while the thread runs, because the system reuses thread IDs
         self._thread = threading.Thread(target=self._run, name="rewind", daemon=True)
         self._thread.start()
 
@@ -121,7 +120,7 @@ class Engine:
         call.told = told = threading.Lock()
         told.acquire()
         left_us = self._hand_over(call)
-        # Until the thread releases it; what a signal handler raises ends this wait, and not the call.
+        # The I/O thread releases the lock. An exception from a signal handler ends this wait, but not the call.
         if not (told.acquire(True, left_us / 1e6) or told.acquire(True, self._watchdog.grace_s())):
             return self._watchdog.give_up(call)
         if not self._relay.pass_on() and self._inbox and not self._woken:
@@ -131,7 +130,7 @@ class Engine:
         try:
             raise call.error
         finally:
-            del call  # which the error's traceback would keep, and it the error
+            del call  # avoids a reference cycle through the error's traceback
 
     def start(self, call: Call) -> Future[Any]:
         """Hand a call to the thread and return its future. `check_open` must have passed."""
@@ -158,7 +157,7 @@ class Engine:
         left_us = call.timeout_us
         try:
             if call.told is not None:
-                if self._pid != getpid():  # first: in a fork nobody may be left to give the lock back
+                if self._pid != getpid():  # first, because after a fork the lock may be held forever
                     raise fork_error(self._pid)
                 if threading.get_ident() == self._thread_id:
                     raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
@@ -166,13 +165,13 @@ class Engine:
                 if self._closed:
                     raise Closed(self._closed)
                 if type(call) is Append and not self._room.enter(call):
-                    self._wait_for_room(call)
+                    self._wait_for_capacity(call)
                     left_us = max(0, call.deadline_us - now_us())
                 self._inbox.append(call)
         except BaseException as error:
             call.end_trace(error)
             raise
-        # A turn would take the interpreter from the threads that are about to bring more: the last of them wakes it.
+        # Waking the I/O thread now would take the GIL from threads that are about to submit. The last of them wakes it.
         if self._woken or self._relay.locks:
             return left_us
         if type(call) is not Append or len(self._inbox) >= self._missing.get((call.origin.context, call.partition), 0):
@@ -180,7 +179,7 @@ class Engine:
         return left_us
 
     def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
-        """Have the thread call `begin` with the time for a consumer, who is told when the store ends."""
+        """Register a consumer to be notified when the store closes, and run `begin` on the I/O thread."""
         with self._changed:
             self.check_open()
             self._callers.watch_over(consumer)
@@ -196,7 +195,7 @@ class Engine:
                 raise tail.error
 
     def tell(self, news: Callable[[int], None]) -> None:
-        """Have the thread call `news` with the time; it is passed over if the store has closed."""
+        """Have the I/O thread call `news` with the current time, unless the store has closed."""
         if self.is_ours and not self._closed:
             self._inbox.append(news)
             if not self._woken:
@@ -206,7 +205,7 @@ class Engine:
         self.tell(lambda _: None)
 
     def wait(self, reply: Reply) -> Any:
-        """Return a reply's result, in any thread but the engine's own, and in no other process: nobody comes there."""
+        """Wait for a reply's result. Raises on the I/O thread and after a fork, where no reply could arrive."""
         self.check_thread()
         self.check_process()
         return reply.result()
@@ -222,7 +221,7 @@ class Engine:
             raise InvalidArgument(WAITS_FOR_ITSELF)
 
     def close(self, timeout_us: int) -> None:
-        """Take no more calls, wait for what is being written, and stop."""
+        """Reject new calls, wait for writes in flight, and stop."""
         if not self.is_ours:
             return  # the parent's thread and sockets are not ours to close
         if not self._closed:
@@ -237,7 +236,7 @@ class Engine:
             self._callers.end_consumers(self._closed)
 
     def forget(self) -> None:
-        """Have the thread stop once nothing is being written. No waiting: a garbage collector may hold any lock."""
+        """Stop the thread once no write is in flight. Does not block, because a finalizer may hold any lock."""
         self.tell(self._stop)
 
     def _stop(self, time_us: int) -> None:
@@ -249,14 +248,14 @@ class Engine:
             self._closed = why
             self._changed.notify_all()
 
-    def _wait_for_room(self, append: Append) -> None:
-        """Wait for room with the lock held, and take it. Raises `Overloaded`, and `Closed` if the store closes."""
-        # The thread that makes room must not wait for it.
-        patience_s = 0 if self.is_current else append.timeout_us / 1e6
+    def _wait_for_capacity(self, append: Append) -> None:
+        """With the lock held, wait until the in-flight limit admits an append. Raises `Overloaded` or `Closed`."""
+        # The I/O thread must not wait, because only it completes appends.
+        timeout_s = 0 if self.is_current else append.timeout_us / 1e6
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         self._crowd += 1
         try:
-            has_entered = self._changed.wait_for(lambda: self._closed or self._room.enter(append), patience_s)
+            has_entered = self._changed.wait_for(lambda: self._closed or self._room.enter(append), timeout_s)
         finally:
             self._crowd -= 1
         self.check_open()
@@ -264,7 +263,7 @@ class Engine:
             raise self._room.overloaded(append)
 
     def _wake(self) -> None:
-        # The thread takes the mark away before it looks into the queue: a call left here is seen then, or by its byte.
+        # The thread clears the flag before it checks the queue, so it finds a call then or is woken by the byte.
         self._woken = True
         try:
             self._wake_in.send(b"\0")
@@ -287,7 +286,7 @@ class Engine:
             self._end_all()
 
     def _end_all(self) -> None:
-        """Leave nobody waiting and nothing open, whatever the core is worth by now."""
+        """Fail all pending calls and close all sockets, without relying on the core's state."""
         try:
             self._callers.end_all(self._closed)
             self._drop_inbox()
@@ -300,13 +299,13 @@ class Engine:
             self._wake_out.close()
 
     def _turn(self) -> None:
-        """Wait for something to happen, and see to it: what somebody waits for comes first."""
+        """Run one loop iteration: wait for input and handle it, with the work that callers wait for first."""
         core, unheard = self.core, self._unheard
         time_us = now_us()
         due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.look(time_us) else core.wake_us
-        wait_us = 0 if unheard or self._inbox else max(0, due_us - time_us)  # last: who found the relay busy is there
+        wait_us = 0 if unheard or self._inbox else max(0, due_us - time_us)  # checked last: callers skip the wake-up
         if self._has_left:
-            wait_us = min(wait_us, NEWS_RETRY_US)
+            wait_us = min(wait_us, NOTIFY_RETRY_US)
         ready = self._selector.select(wait_us / 1e6)
         time_us = now_us()
         self._watchdog.grace_until_us = 0
@@ -357,12 +356,12 @@ class Engine:
             self._has_left = self._room.leave(work.completed) or self._has_left
             self._callers.tell(work.completed)
         if self._has_left:
-            self._tell_of_room()
+            self._wake_blocked()
 
-    def _tell_of_room(self) -> None:
-        """Wake those who wait for room, now or in a later turn.
+    def _wake_blocked(self) -> None:
+        """Wake the threads blocked by backpressure, now or in a later iteration.
 
-        This thread never waits for their lock: one that holds it may be in a signal handler, which waits for an answer.
+        The I/O thread never waits for their lock, because its holder may be in a signal handler that awaits a reply.
         """
         if self._crowd:
             if not self._lock.acquire(blocking=False):
@@ -381,7 +380,7 @@ class Engine:
     def _opened(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):
             self._selector.register(polled, selectors.EVENT_READ, link)
-        self._unheard.add(link)  # news is only signalled to those who have looked in vain before
+        self._unheard.add(link)  # edge-triggered: ZeroMQ signals only after an empty poll
 
     def _closing(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):

@@ -1,7 +1,7 @@
-"""What the kernel has seen of a TCP connection, whatever ZeroMQ makes of it.
+"""TCP statistics of a connection, read from the kernel.
 
-ZeroMQ delivers a message whole or not at all, and in order: while a large one is on its way nothing else is heard, a
-heartbeat as little as an answer. The kernel tells whether bytes move meanwhile.
+ZeroMQ delivers messages whole and in order, so while a large one is in transit nothing else arrives, not even a
+heartbeat. The kernel's statistics show whether bytes are still moving.
 """
 
 import os
@@ -18,7 +18,7 @@ _INFO = struct.Struct("=52xI64xQQ8xI")
 
 
 def is_told() -> bool:
-    """Return whether this kernel tells: Linux does, from 4.6 on, where no sandbox refuses it."""
+    """Return whether the kernel provides the statistics: Linux does from 4.6 on, unless a sandbox blocks it."""
     if sys.platform != "linux":
         return False
     try:
@@ -29,12 +29,12 @@ def is_told() -> bool:
 
 
 def traffic_on(descriptor: int) -> Traffic | None:
-    """Return what was seen on a connection of ZeroMQ's, or None if it has just been closed.
+    """Return the statistics of a ZeroMQ connection, or None if it has just been closed.
 
-    The program may have opened something else under its number by then. So nothing is duplicated: to close a duplicate
-    of a file gives up the program's locks on it.
+    The program may have reused the descriptor by then. It is therefore not duplicated, because closing a duplicate of a
+    file would release the program's locks on that file.
     """
-    # Made before it has the descriptor: whoever is interrupted here must not close what is ZeroMQ's.
+    # Created without the descriptor, so that an interruption here cannot close ZeroMQ's socket.
     borrowed = socket.SocketType.__new__(socket.SocketType)
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):

@@ -1,8 +1,8 @@
 """A bank: many tellers move money between few accounts, and not a cent is lost or made.
 
-Each account is a stream. To transfer is to read both accounts, decide, and append to both at once, on the condition
-that they are still at the versions the decision was made on. If another teller was faster, nothing was written: look
-again and decide again. The two appends are atomic because all accounts live in one ordered context.
+Each account is a stream. A transfer reads both accounts, decides, and appends to both with the versions that it read as
+`expected` (optimistic concurrency control). If another teller was faster, nothing is written, and the transfer reads
+and decides again. The append is atomic because all accounts live in one ordered context.
 
 Run it against `rewind-node dev`, as often as you like, and kill it or nodes in the middle:
 
@@ -33,7 +33,7 @@ class InsufficientFundsError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """An account as its events tell it. `version`: of the last of them, 0 if it was never opened."""
+    """An account's state. `version`: that of its last event, 0 if it was never opened."""
 
     version: int = 0
     cents: int = 0
@@ -48,7 +48,7 @@ class Account:
 
 
 def account_of(events: Iterable[Event]) -> Account:
-    """Return what an account's events make of it."""
+    """Rebuild an account from its events."""
     account = Account()
     for event in events:
         account = account.after(event)
@@ -70,7 +70,7 @@ def open_account(store: rewind.Store, account: str) -> bool:
 
 
 def transfer(store: rewind.Store, source: str, target: str, cents: int, transfer_id: UUID) -> int:
-    """Move money, once however often this is called with the same ID; return how many decisions it took."""
+    """Move money, idempotently for each `transfer_id`; return how many decisions it took."""
     decisions = 0
     while True:
         giver, taker = account_of(store.read(source)), account_of(store.read(target))
@@ -87,7 +87,7 @@ def transfer(store: rewind.Store, source: str, target: str, cents: int, transfer
                 ]
             )
         except (rewind.WrongExpectedVersion, rewind.OutcomeUnknown):
-            continue  # somebody was faster, or nobody knows: what the accounts hold now tells what to do
+            continue  # a conflict or an unknown outcome: read the accounts again
         return decisions
 
 

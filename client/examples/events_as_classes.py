@@ -20,7 +20,7 @@ from rewind import NO_STREAM, Event, NewEvent
 
 
 class Codec:
-    """Classes by the types that they are stored under. A class may get another name; its type stays for ever."""
+    """Maps stored event types to classes. A class can be renamed; its stored type must never change."""
 
     def __init__(self, **classes: type[object]) -> None:
         self._classes = classes

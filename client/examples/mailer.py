@@ -1,11 +1,11 @@
 """A mailer: a welcome letter for every customer, written by as many of these programs as you like.
 
-The programs are members of one consumer group, so they share the customers out among themselves; when one is killed,
-the others take over what it had. An event comes at least once, hence maybe twice; each customer gets one letter all the
-same, because the letter is named after the event, and what is there is not written again.
+The programs are members of one consumer group, so they share the customers, and the others take over when one is
+killed. Delivery is at least once, so an event can arrive twice. The handler is idempotent: it names the letter after
+the event's ID, and does not write a letter that exists.
 
-A customer whose address makes no sense is parked for an operator (`rewind --context shop group parked mailer`). While
-letters cannot be written, events are given back, and come again a little later. Run several:
+An event with an invalid address is parked, or dead-lettered (`rewind --context shop group parked mailer`). While
+letters cannot be written, events are rejected with `nack` and redelivered a little later. Run several:
 
     python client/examples/mailer.py --register 100
     python client/examples/mailer.py outbox &
@@ -29,7 +29,7 @@ RETRY_AFTER_S = 2.0
 
 
 class NoAddressError(Exception):
-    """What the event says is no address."""
+    """The event's address is invalid."""
 
 
 def register(store: rewind.Store, count: int) -> None:
@@ -57,7 +57,7 @@ def write(outbox: Path, event: Event) -> None:
 
 
 def handle(outbox: Path, delivery: Delivery) -> None:
-    """Deal with one event, and say how that went."""
+    """Handle one event, and settle its delivery."""
     try:
         write(outbox, delivery.event)
     except NoAddressError as error:

@@ -1,11 +1,11 @@
-"""A gateway for clients of the original Rewind, github.com/JensRantil/rewind: its protocol before an ordered context.
+"""A gateway that serves the protocol of the original Rewind, github.com/JensRantil/rewind, from an ordered context.
 
     on REP   PUBLISH, data               → PUBLISHED
              QUERY, after ID, up to ID   → ID, data, ID, data, …, END    (an empty ID sets no bound)
     on PUB   ID, the ID before, data     for each new event
 
-An ID is the event's version, written as a UUID. So a gateway keeps nothing, and several serve the same events. Like the
-original it answers one request at a time, and asks nobody who they are.
+An ID is the event's version, written as a UUID. So a gateway is stateless, and several can serve the same events. Like
+the original, it answers one request at a time and has no authentication.
 
     python client/examples/original_protocol.py
 """
@@ -54,13 +54,13 @@ def answer(store: rewind.Store, request: list[bytes]) -> list[bytes]:
 
 
 def broadcast(subscription: rewind.Subscription, news: zmq.Socket[bytes]) -> None:
-    """Send each new event to whoever listens, until the subscription is closed."""
+    """Publish each new event, until the subscription is closed."""
     for event in subscription:
         news.send_multipart([id_of(event.version), id_of(event.version - 1), event.data])
 
 
 def serve(store: rewind.Store, requests: zmq.Socket[bytes], news: zmq.Socket[bytes]) -> None:
-    """Answer requests while new events are broadcast. That begins first, so that none that is published is missed."""
+    """Answer requests and broadcast new events. The subscription starts first, so that no event is missed."""
     with ThreadPoolExecutor(1) as thread, store.subscribe(after=rewind.NOW, prefix=STREAM) as subscription:
         broadcasting = thread.submit(broadcast, subscription, news)
         while not broadcasting.done():

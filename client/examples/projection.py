@@ -1,7 +1,7 @@
-"""A projection: the bank's accounts as a table in SQLite, right to the last event, whatever is killed.
+"""A projection: the bank's accounts as a table in SQLite, with each event applied exactly once.
 
-The table and its checkpoint change in the same transaction. So there is no moment at which one of them has an event
-and the other has not: each takes effect once, though this program may be killed at any instruction and run again.
+The table and its checkpoint change in the same transaction, so they always agree, even if this program is killed at any
+point and run again.
 
 First it catches up; then it follows what comes. `poll` returns the events that have arrived, so a transaction has one
 event while there are few, and many under load. Run it beside `bank.py`:
@@ -38,7 +38,7 @@ MOVE_ON = "UPDATE progress SET checkpoint = ? WHERE checkpoint IS ?"
 
 
 class AnotherProjectionError(Exception):
-    """Somebody else has moved the table on."""
+    """Another process has advanced the table's checkpoint."""
 
 
 class Accounts:
@@ -50,8 +50,8 @@ class Accounts:
         (self.checkpoint,) = database.execute("SELECT checkpoint FROM progress").fetchone()
 
     def take(self, events: Sequence[Event], checkpoint: str) -> None:
-        """Take in events and the checkpoint that includes them: all of it or nothing."""
-        with self._database:  # commits at its end, and undoes everything if it is left by an error
+        """Apply events and store the checkpoint that includes them, in one transaction."""
+        with self._database:  # commits at the end, or rolls back on an error
             for event in events:
                 cents = SIGNS[event.type] * json.loads(event.data)["cents"]
                 self._database.execute(ADD, (event.stream.removeprefix(PREFIX), cents))
@@ -61,7 +61,7 @@ class Accounts:
 
 
 def catch_up(accounts: Accounts, store: rewind.Store) -> int:
-    """Take in all that there is by now, and return how many events that were."""
+    """Apply all existing events, and return how many there were."""
     count = 0
     events = store.read_all(after=accounts.checkpoint, types=SIGNS, prefix=PREFIX)
     while batch := list(islice(events, TRANSACTION_EVENTS_MAX)):
@@ -71,7 +71,7 @@ def catch_up(accounts: Accounts, store: rewind.Store) -> int:
 
 
 def follow(accounts: Accounts, store: rewind.Store) -> None:
-    """Take in what comes, without end."""
+    """Apply new events as they arrive, without end."""
     with store.subscribe(after=accounts.checkpoint, types=SIGNS, prefix=PREFIX) as subscription:
         while True:
             events = subscription.poll(max_events=TRANSACTION_EVENTS_MAX, timeout=1.0)

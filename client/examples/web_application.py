@@ -28,7 +28,7 @@ from rewind import AsyncGroup, AsyncStore, AsyncSubscription, Event, NewEvent
 
 PREFIX = "order-"
 GROUP = "receipts"
-CATCH_UP_S = 5.0  # that a query waits for the read model
+CATCH_UP_S = 5.0  # how long a query waits for the read model
 
 routes = APIRouter()
 
@@ -115,7 +115,7 @@ async def lifespan(servers: str | None, _: FastAPI) -> AsyncGenerator[dict[str, 
 async def pay(
     request: Request, order: str, payment: Payment, idempotency_key: Annotated[str, Header()]
 ) -> dict[str, int | str]:
-    """Record a payment. A repetition gets the first answer."""
+    """Record a payment. A retry gets the original response."""
     store: AsyncStore = request.state.store
     event_id = uuid5(NAMESPACE_URL, f"orders/{order}/payments/{idempotency_key}")
     event = NewEvent("PaymentReceived", payment.model_dump_json().encode(), event_id, {"correlation_id": str(event_id)})

@@ -1,4 +1,4 @@
-"""Arguments as users give them, checked at the call: what is wrong is told before anything is sent."""
+"""Argument validation. An invalid argument raises at the call, before anything is sent."""
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
@@ -25,18 +25,18 @@ from rewind_cluster.wire import UINT_MAX
 
 Consistency = Literal["linearizable", "any"]
 
-TIMEOUT_MAX_S = 3600.0  # nodes take no deadline that is further ahead
-RETRY_AFTER_S = 1.0  # unless told otherwise
+TIMEOUT_MAX_S = 3600.0  # nodes accept no later deadline
+RETRY_AFTER_S = 1.0  # the default of `nack`
 RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
-ITEMS_MAX = 1 << 16  # taken from an iterable, which may have no end: far more than any argument may have
+ITEMS_MAX = 1 << 16  # items read from an iterable, which may be endless: far above any argument's limit
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def in_own_errors(check: Callable[P, T]) -> Callable[P, T]:
-    """Make a check of the shared rules raise this package's errors."""
+def with_client_errors(check: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a shared validation function so that it raises this package's errors."""
 
     def checked(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
@@ -49,19 +49,19 @@ def in_own_errors(check: Callable[P, T]) -> Callable[P, T]:
     return checked
 
 
-_check_stream = in_own_errors(check_stream_name)
-check_type = in_own_errors(check_type_name)
-check_context = in_own_errors(check_context_name)
-check_group = in_own_errors(check_group_name)
-check_mark = in_own_errors(names.check_mark_name)
-check_marks = in_own_errors(names.check_marks)
+_check_stream = with_client_errors(check_stream_name)
+check_type = with_client_errors(check_type_name)
+check_context = with_client_errors(check_context_name)
+check_group = with_client_errors(check_group_name)
+check_mark = with_client_errors(names.check_mark_name)
+check_marks = with_client_errors(names.check_marks)
 
 
 @shortcut(STREAM_BYTES_MAX)
 def check_stream(stream: object) -> str:
     """Return the name of a stream."""
     if type(stream) is str and stream.isascii() and stream.isprintable() and 0 < len(stream) <= STREAM_BYTES_MAX:
-        return stream  # nearly all are, and each append asks
+        return stream  # fast path: every append checks this, and nearly all names qualify
     return _check_stream(stream)
 
 
@@ -136,7 +136,7 @@ def check_types(types: object) -> tuple[str, ...] | None:
 
 
 def check_tracing(tracing: Tracing | None) -> Tracing | None:
-    """Return who traces a store's appends, None for nobody."""
+    """Return the `tracing` argument, which is None or has a `begin` method."""
     if tracing is not None and not callable(getattr(tracing, "begin", None)):
         raise InvalidArgument(f"tracing {shown(tracing)} traces no appends: give a rewind.otel.Tracing, or None")
     return tracing

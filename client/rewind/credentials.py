@@ -26,9 +26,9 @@ from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPO
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME, shown
 
-PATH_SHOWN_MAX = 255  # characters; an error repeats a longer one in part
+PATH_SHOWN_MAX = 255  # characters; errors abbreviate a longer path
 VARIABLE = "REWIND_CREDENTIALS"
-TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # what no path has
+TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # matches the text of a credentials file, never a path
 WARNED_FILES_MAX = 64  # a program has a few files, and may load each for several stores
 
 logger = logging.getLogger("rewind.client")
@@ -36,7 +36,7 @@ logger = logging.getLogger("rewind.client")
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What a client gets in with. `name`: what errors call it. `cluster`: the cluster's own keys, if it is those."""
+    """A client's credentials. `name`: their name in errors. `cluster`: the cluster keys, if they were given."""
 
     name: str
     file: ClientFile
@@ -52,7 +52,7 @@ class Credentials:
 
 
 def load_credentials(source: object) -> Credentials | None:
-    """Return the credentials at a path or in a text: for None those of the variable, for "" none."""
+    """Load credentials from a path or a text. None means `REWIND_CREDENTIALS`, and "" means no credentials."""
     if source is None:
         source = os.environ.get(VARIABLE, "").strip()
         if len(source) > 1 and source[0] == source[-1] and source[0] in "\"'":  # as files of variables leave them
@@ -109,7 +109,7 @@ _FIELDS: dict[str, Any] = {
 
 
 def file_text(user: str, pair: KeyPair, servers: Sequence[str], cluster_keys: Sequence[str], *, insecure: bool) -> str:
-    """Return what a user's file holds."""
+    """Return the text of a user's credentials file."""
     fields = {"servers": servers, "user": user, "secret-key": pair.secret, "cluster-keys": cluster_keys}
     lines = ["# Credentials for a Rewind cluster. Whoever has this file can do what its user may."]
     lines += [f"{name} = {json.dumps(value)}" for name, value in fields.items()]

@@ -1,24 +1,24 @@
 """Every error this package raises on purpose.
 
     RewindError
-    ├── InvalidArgument        outside the rules: nothing was sent, or a node refused it for good
+    ├── InvalidArgument        outside the rules: nothing was sent, or a node rejected it permanently
     │   └── DuplicateEventId   an idempotent append has an ID that the stream holds with other content
     ├── TooLarge               over a named limit
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
     ├── WrongExpectedVersion   the stream has another version; nothing was written, nor ever will be
-    ├── StaleMark              a mark is as far already; nothing was written, nor ever will be
+    ├── StaleMark              a mark is already at or past the value; nothing was written, nor ever will be
     ├── ContextNotFound        the cluster has no context of this name
     ├── AccessDenied           the credentials do not allow it
-    ├── Unavailable            not done in time, surely not written: try again     ┐
-    ├── Overloaded             refused for load to the last, surely not written    ├ retriable
-    ├── StorageFull            refused for want of disk space, surely not written  ┘
+    ├── Unavailable            not done in time, surely not written: try again      ┐
+    ├── Overloaded             rejected by backpressure, surely not written        ├ retriable
+    ├── StorageFull            rejected for a full disk, surely not written        ┘
     ├── OutcomeUnknown         an append that may or may not have been written
     ├── DeadlineExceeded       a read that got no answer in time: try again        (retriable)
-    ├── ProtocolError          a node said something outside the protocol
+    ├── ProtocolError          a node violated the protocol
     └── Closed                 the store has been closed, or belongs to another process
 
-`retriable` says whether the very same call may be made again without a second thought. `OutcomeUnknown` says itself who
-may make the same append again, and until when.
+`retriable` says whether it is always safe to repeat the same call. `OutcomeUnknown` documents which thread or task can
+safely retry the append, and for how long.
 """
 
 from collections.abc import Sequence
@@ -40,9 +40,9 @@ class InvalidArgument(RewindError):  # noqa: N818 - the contract's names, here a
 
 
 class DuplicateEventId(InvalidArgument):
-    """An idempotent append is no repetition, but `stream` holds its event ID `id` at `version`. Nothing was written.
+    """An idempotent append is not a retry, but `stream` has its event ID `id` at `version`. Nothing was written.
 
-    The stored event has another type or other data, or the append's other events do not stand beside it.
+    The stored event has a different type or data, or the append's other events are not stored next to it.
     """
 
     def __init__(self, stream: str, event_id: UUID, version: int, difference: str) -> None:
@@ -69,8 +69,8 @@ class CrossPartition(RewindError):  # noqa: N818
 class WrongExpectedVersion(RewindError):  # noqa: N818
     """The stream has version `actual`, not `expected`. Nothing was written, and it never will be.
 
-    `duplicate_id`: the ID of an event that stands where the append expects it, with another type or other data; else
-    None.
+    `duplicate_id`: the ID of an event that is stored at the expected version, but with a different type or data;
+    otherwise None.
     """
 
     def __init__(self, stream: str, expected: int, actual: int, duplicate_id: UUID | None = None) -> None:
@@ -88,7 +88,7 @@ class WrongExpectedVersion(RewindError):  # noqa: N818
 
 
 class StaleMark(RewindError):  # noqa: N818
-    """The mark `name` stands at `actual`, so `value` would not raise it. Nothing was written, and it never will be."""
+    """The mark `name` is at `actual`, so `value` would not advance it. Nothing was written, and it never will be."""
 
     def __init__(self, name: str, value: int, actual: int) -> None:
         super().__init__(name, value, actual)
@@ -98,8 +98,8 @@ class StaleMark(RewindError):  # noqa: N818
 
     def __str__(self) -> str:
         return (
-            f"mark {self.name!r} cannot rise to {self.value}, for it is at {self.actual}: "
-            f"nothing was written; go on after {self.actual}"
+            f"cannot advance mark {self.name!r} to {self.value}: it is already at {self.actual}; "
+            f"nothing was written; resume after {self.actual}"
         )
 
 
@@ -112,19 +112,19 @@ class AccessDenied(RewindError):  # noqa: N818
 
 
 class Unavailable(RewindError):  # noqa: N818
-    """Not done before the deadline, and surely not written. It is *not* `OutcomeUnknown`: try again."""
+    """The call missed its deadline and, unlike with `OutcomeUnknown`, nothing was written. Try again."""
 
     retriable = True
 
 
 class Overloaded(RewindError):  # noqa: N818
-    """Refused for load until the deadline, and surely not written. Try again, more slowly."""
+    """Rejected by backpressure until the deadline. Nothing was written. Try again at a lower rate."""
 
     retriable = True
 
 
 class StorageFull(RewindError):  # noqa: N818
-    """Refused until the deadline because a node's disk is nearly full, and surely not written."""
+    """Rejected until the deadline because a node's disk is nearly full. Nothing was written."""
 
     retriable = True
 
@@ -132,12 +132,12 @@ class StorageFull(RewindError):  # noqa: N818
 class OutcomeUnknown(RewindError):  # noqa: N818
     """The append was sent and no answer came in time: it may have been written, or may yet be.
 
-    The same event objects, appended again within a minute by the thread or task that appended them, to the same streams
-    with the same `expected`, are the same append: it takes effect once and gives its first answer. Whoever means
-    another event makes another `NewEvent`.
+    A retry is deduplicated if the same thread or task appends the same event objects within a minute, to the same
+    streams with the same `expected`. It then takes effect once and returns the original result. To append a different
+    event, create a new `NewEvent`.
 
-    From anywhere else, and later, `store.append_many(error.parts)` makes the same append again. Give it the same
-    `marks`, if it had any.
+    From another thread or task, or later, retry with `store.append_many(error.parts)`. Pass the same `marks`, if the
+    append had any.
     """
 
     def __init__(self, text: str, parts: Sequence[tuple[str, int, Events]] = ()) -> None:
@@ -148,8 +148,8 @@ class OutcomeUnknown(RewindError):  # noqa: N818
     def parts(self) -> list[tuple[str, list[NewEvent], int]]:
         """What was appended, as `append_many` takes it, with the IDs under which the events were sent.
 
-        Where a version was expected of each stream, this is the same append for ever, in any process. With `ANY` it is
-        so for a minute, in the same store. Empty where the error is not about an append.
+        If each stream had an expected version, a retry is deduplicated at any time and from any process. With `ANY` it
+        is deduplicated for a minute, in the same store. Empty if the error is not about an append.
         """
         return [(stream, named_events(events), expected) for stream, expected, events in self._parts]
 
@@ -161,7 +161,7 @@ class DeadlineExceeded(RewindError):  # noqa: N818
 
 
 class ProtocolError(RewindError):
-    """A node said something outside the protocol, or speaks no version of it known here."""
+    """A node violated the protocol, or supports no protocol version that this client knows."""
 
 
 class Closed(RewindError):  # noqa: N818

@@ -1,6 +1,6 @@
-"""What goes into a store and what comes out: new events, events, and the answers to appends.
+"""Events, append results and contexts, as a store returns them.
 
-An event that was read keeps its ID and metadata as they came, and decodes them when they are asked for.
+An event that was read keeps its ID and metadata in packed form, and decodes them on access.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ from rewind_cluster.names import NO_STREAM as _NO_STREAM
 __all__ = ["ANY", "NO_STREAM", "AppendResult", "Context", "Event", "NewEvent", "time_of"]
 
 ANY: Final = ANY_VERSION
-"""`expected` of an append that takes whatever version the stream has."""
+"""`expected` of an append that accepts any version of the stream."""
 NO_STREAM: Final = _NO_STREAM
 """`expected` of an append that must be the stream's first."""
 
@@ -34,9 +34,9 @@ def time_of(timestamp: int) -> datetime:
 class Event(NamedTuple):
     """An event that was read.
 
-    `version`: its place in its stream, from 1. `position`: its place in its context within `partition`, from 1.
-    `timestamp`: of the hybrid logical clock, microseconds since the epoch times 4,096, plus a counter.
-    `packed_id` and `packed_metadata` are what `id` and `metadata` decode.
+    `version`: its number in its stream, from 1. `position`: its offset in its context within `partition`, from 1.
+    `timestamp`: of the hybrid logical clock, microseconds since the epoch times 4,096, plus a counter. `packed_id` and
+    `packed_metadata` are the encoded forms of `id` and `metadata`.
 
     >>> result = store.append("order-1", NewEvent("OrderPlaced", b"{}", metadata={"user": "7"}))
     >>> [event] = store.read("order-1")
@@ -66,7 +66,7 @@ class Event(NamedTuple):
 
     @property
     def metadata(self) -> dict[str, Any]:
-        """The event's metadata, decoded anew each time; empty where there is none."""
+        """The event's metadata, decoded on each access; empty if there is none."""
         if self.packed_metadata is None:
             return {}
         metadata: dict[str, Any] = msgpack.unpackb(self.packed_metadata)
@@ -74,7 +74,7 @@ class Event(NamedTuple):
 
     @property
     def time(self) -> datetime:
-        """When the event was appended, in UTC, as the leader's clock said."""
+        """The time of the append by the leader's clock, in UTC."""
         return time_of(self.timestamp)
 
     def __repr__(self) -> str:
@@ -86,9 +86,9 @@ class Event(NamedTuple):
 
 
 class AppendResult(NamedTuple):
-    """Where an append's last event stands: `version` in its stream, `position` in its context within `partition`.
+    """The result of an append: its last event's `version` in the stream, and `position` within `partition`.
 
-    `timestamp`: as an `Event` has it. `origin`: the context that it stands in.
+    `timestamp`: as in `Event`. `origin`: the context that was appended to.
 
     >>> result = store.append("order-1", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
     >>> (result.version, result.partition == store.partition_of("order-1"))

@@ -44,8 +44,8 @@ class GroupStatus:
     """A consumer group's progress, from `Store.group_status` or `Store.groups`.
 
     The counts are events. `lag`: neither acknowledged nor parked. `waiting`: failed, and to be delivered again.
-    `parked`: given up. `replaying`: parked, and to be delivered once more. `partitions`: the same by partition, for
-    those that the group has started on.
+    `parked`: dead-lettered. `replaying`: parked, and to be delivered once more. `partitions`: the same by partition,
+    for those that the group has started on.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Events to be appended. They stand apart from those that come out of a store, for errors name them."""
+"""Events to be appended. They are separate from `rewind.events` because `rewind.errors` imports them."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -15,11 +15,11 @@ from rewind_cluster.fast import twinned
 class NewEvent:
     """An event to be appended.
 
-    `type`: 1 to 255 bytes of UTF-8. `data`: at most 1 MiB, opaque to the cluster. `metadata`: text to JSON values, at
-    most 64 KiB packed. `id`: drawn at random for each append where it is None, so one object may be appended often.
+    `type`: 1 to 255 bytes of UTF-8. `data`: at most 1 MiB, opaque to the cluster. `metadata`: maps strings to JSON
+    values, at most 64 KiB packed. `id`: if None, each append generates a random one, so the object can be reused.
 
-    With IDs of your own, a repeated append is recognised from any process: if it has the same `expected` version, or
-    `idempotent=True`. Type and data must be equal too, or it is refused. Other appends do not check IDs.
+    With IDs of your own, a retry from any process is deduplicated if it has the same `expected` version, or
+    `idempotent=True`. Type and data must be equal too, or it is rejected. Other appends do not check IDs.
 
     >>> from uuid import NAMESPACE_URL, uuid5
     >>> event = NewEvent("OrderPlaced", b"{}", id=uuid5(NAMESPACE_URL, "order-1/placed"), metadata={"user": "7"})
@@ -32,7 +32,7 @@ class NewEvent:
     id: UUID | None = None
     metadata: Mapping[str, Any] | None = None
 
-    # As the one that a frozen dataclass is given, which looks each field up by its name and takes twice as long.
+    # Replaces the generated `__init__`, which looks each field up by name and takes twice as long.
     def __init__(
         self,
         type: str,  # noqa: A002 - the field's name

@@ -1,8 +1,8 @@
-"""Traces with OpenTelemetry, from an append to what comes of it: install `rewind-eventstore[otel]`.
+"""OpenTelemetry tracing, from an append to the handling of its events: install `rewind-eventstore[otel]`.
 
 An append is a span of kind *producer*, from the call to the answer, retries included. Its context goes into the
-metadata of each event as `traceparent` and `tracestate`, unless the event has one already. Whoever handles an event
-does so within `Tracing.processing`: a span of kind *consumer* with a link to the append's, in whatever process and
+metadata of each event as `traceparent` and `tracestate`, unless the event has one already. A consumer handles an event
+within `Tracing.processing`: a span of kind *consumer* with a link to the append's, in whatever process and
 however much later. It is a link, not a parent: an event is handled by many, and again when a projection is rebuilt.
 
     from rewind.otel import Tracing
@@ -50,9 +50,9 @@ logger = logging.getLogger("rewind.client")
 
 
 class Tracing:
-    """Traces of appends, and of what is done with events. One may serve many stores, of both kinds.
+    """Traces appends and the handling of events. One instance can serve many stores, blocking or asyncio.
 
-    `tracer_provider`: whose spans they are; None for the process's own.
+    `tracer_provider`: the provider that creates the spans; None for the global one.
     """
 
     def __init__(self, tracer_provider: TracerProvider | None = None) -> None:
@@ -89,9 +89,9 @@ class Tracing:
 
     @contextmanager
     def processing(self, event: Event) -> Iterator[Span]:
-        """Run what is done with an event within a span that is linked to its append's.
+        """Run the handling of an event in a span that is linked to the span of its append.
 
-        The span is the current one meanwhile, in a coroutine too. An error marks it, and goes on.
+        The span is current inside the block, also in a coroutine. An exception is recorded on it and propagates.
         """
         with self._tracer.start_as_current_span(
             f"process {event.type}",
@@ -131,7 +131,7 @@ class _AppendTrace:
                 self._span.set_status(StatusCode.ERROR, str(error))
             self._span.end()
         except Exception:
-            # A span processor's fault must not become that of the store, whose thread this may be.
+            # A failing span processor must not break the store, whose I/O thread may be running this.
             logger.exception("the span of an append could not be ended")
 
 

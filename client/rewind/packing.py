@@ -1,7 +1,7 @@
-"""New events into columns: each is checked here, and copied into what is sent when its append is.
+"""Validation of new events, and their packing into the columns that an append sends.
 
-Events without an ID are given a random one. Those are drawn many at a time: asking the system for each would cost more
-than packing the event.
+Events without an ID get a random one. IDs are generated in batches, because a system call for each would cost more than
+packing the event.
 """
 
 import math
@@ -40,7 +40,7 @@ _SINGLE_IDS = struct.Struct(f"{ID_BYTES}s" * IDS_PER_DRAW)
 
 
 def random_ids(count: int) -> bytes:
-    """Return so many UUIDs of version 4 as one run of 16 bytes each."""
+    """Return `count` version 4 UUIDs, concatenated, 16 bytes each."""
     ids = bytearray(os.urandom(count * ID_BYTES))
     ids[_VERSION_AT::ID_BYTES] = ids[_VERSION_AT::ID_BYTES].translate(_VERSION_4)
     ids[_VARIANT_AT::ID_BYTES] = ids[_VARIANT_AT::ID_BYTES].translate(_VARIANT)
@@ -103,7 +103,7 @@ def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[E
         size, event_id, kind, data, metadata, _ = event
         return Events(event_id, (kind,), (data,), None if metadata is None else (metadata,)), size
     listed = _listed(events)
-    # A column that is all of the usual kind is looked at as a whole: that takes a fraction of a call for each event.
+    # A column whose values all have the usual type is checked as a whole, which is much faster than a call per event.
     metadatas = _metadata_column([event.metadata for event in listed])
     packed_ids = _id_column([event.id for event in listed], ids)
     types, datas, size = _types_and_datas(listed)
@@ -125,7 +125,7 @@ def check_own_ids(given: NewEvent | tuple[NewEvent, ...]) -> None:
 
 
 def with_metadata(events: Events, more: Mapping[str, str]) -> Events:
-    """Return events that carry more metadata, where they do not carry any of it or are full already."""
+    """Return the events with `more` added to their metadata, unless they have one of its keys or it does not fit."""
     metadatas = events.metadatas or (None,) * events.event_count
     return events._replace(metadatas=[_more(metadata, more) for metadata in metadatas])
 

@@ -1,9 +1,9 @@
-"""Tokens and checkpoints: how far a context has been seen, by partition, as plain text that may be kept anywhere.
+"""Tokens and checkpoints: positions in a context by partition, as plain text that can be stored anywhere.
 
     CLUSTER/CONTEXT/PARTITION:POSITION,PARTITION:POSITION,…
 
 with the cluster's ID and decimal numbers. Both hold for the context they were made in alone. A token names the
-partitions that somebody has seen something of. A checkpoint names all of them: what it left out would be read again
+partitions that a client has seen events of. A checkpoint names all of them: what it left out would be read again
 from the start, so a token is not taken for one. A checkpoint may be used as a token.
 """
 
@@ -19,14 +19,14 @@ _FIELDS = 3
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """What a token belongs to: a context, by number, of a cluster."""
+    """The origin of a token: a cluster, and the number of one of its contexts."""
 
     cluster_id: str
     context: int
 
 
 def make_token(origin: Origin, positions: Mapping[int, int]) -> str:
-    """Return the token that says: these positions have been seen."""
+    """Return the token for these positions."""
     places = ",".join(f"{partition}:{position}" for partition, position in sorted(positions.items()))
     return f"{origin.cluster_id}/{origin.context}/{places}"
 

@@ -1,8 +1,8 @@
-"""Where tracing joins in: what a store asks of whoever traces its appends. `rewind.otel` does it with OpenTelemetry.
+"""The tracing interface of a store. `rewind.otel` implements it with OpenTelemetry.
 
-A store knows no tracing library, and without `tracing` none of this runs. A trace is begun where the append is, so that
-it finds the caller's own, and ended exactly once, where the append's fate becomes known: on the engine's thread, or
-where the append could not even be begun.
+A store depends on no tracing library, and without `tracing` none of this runs. A trace begins in the caller's thread or
+task, so that it finds the caller's current trace. It ends exactly once, where the outcome becomes known: on the
+engine's thread, or in the caller if the append could not be started.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,31 +19,31 @@ class Trace(Protocol):
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """What the append's events are to carry in their metadata, beside their own."""
+        """The entries to add to the metadata of the append's events."""
 
     def end(self, error: BaseException | None) -> None:
-        """Take in how the append ended. Called from any thread, it must neither raise nor take long."""
+        """Record the append's outcome. Any thread can call this; it must neither raise nor block."""
 
 
 class Tracing(Protocol):
-    """Who traces a store's appends."""
+    """A tracer of a store's appends."""
 
     def begin(self, context: str, streams: Sequence[str], types: Sequence[str]) -> Trace:
         """Begin the trace of an append to streams of a context; `types` are those of its events, in order.
 
-        Who has a fourth parameter, `brought`, is also given the metadata of events that bring a trace's context.
+        If the method has a fourth parameter, `brought`, it gets the metadata of events that carry a trace context.
         """
 
 
 def takes_brought(tracing: Tracing) -> bool:
-    """Return whether `begin` wants to know what the events of an append bring."""
+    """Return whether `begin` has the parameter `brought`."""
     try:
         return "brought" in signature(tracing.begin).parameters
-    except (TypeError, ValueError):  # compiled code need not tell
+    except (TypeError, ValueError):  # compiled code may have no signature
         return False
 
 
 def brought_by(metadatas: Iterable[bytes | None]) -> list[dict[str, Any]]:
-    """Return, of events' packed metadata, that which brings a trace's context, each once."""
+    """Return the distinct metadata, unpacked, of the events that already carry a trace context."""
     bringing = dict.fromkeys(packed for packed in metadatas if packed is not None and BROUGHT in packed)
     return [msgpack.unpackb(packed) for packed in bringing]

@@ -1,9 +1,9 @@
-"""Where a cluster is: URLs, lists of addresses, and what can be wrong with them.
+"""Parsing and validation of cluster URLs and address lists.
 
     rewind://HOST:PORT,HOST:PORT,…/CONTEXT?timeout=SECONDS&credentials=PATH
 
-Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and the options may be left out. A secret
-never stands in a URL, for those get into logs; and no error repeats a URL, for somebody may have put one there.
+Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and the options are optional. A URL must not
+contain a secret, because URLs get logged. No error quotes a URL, in case it contains one anyway.
 """
 
 import os  # noqa: TID251 - it reads a variable
@@ -34,7 +34,7 @@ _ADDRESS = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What to connect to: addresses as `host:port`, the context's name, and the timeout of calls."""
+    """A connection target: addresses as `host:port`, the context's name, and the timeout of calls."""
 
     addresses: tuple[str, ...]
     context: str
@@ -102,7 +102,7 @@ def _parse_address(text: object) -> str:
 
 
 def _parse_url(url: str) -> tuple[str, str, float, str | None]:
-    # By hand: urllib takes several addresses, some of them in brackets, for one that is malformed.
+    # Parsed by hand, because urllib rejects a list of addresses in which some are in brackets.
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
         raise InvalidArgument(f"the URL does not begin with {SCHEME}://")

@@ -1,4 +1,4 @@
-"""The asyncio client. Each of its files has its twin in `rewind.blocking`: read one beside the other."""
+"""The asyncio client. Each module mirrors the one of the same name in `rewind.blocking`."""
 
 from rewind.aio.group import AsyncDelivery, AsyncGroup
 from rewind.aio.readers import AsyncContextReader, AsyncEventReader, AsyncNameReader

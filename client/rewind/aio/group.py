@@ -1,9 +1,9 @@
 """The asyncio consumer group: `rewind.blocking.group`, awaited, and shared by as many tasks as the application likes.
 
-`ack`, `nack` and `park` take effect at once. They may be awaited, as the store's other methods are, and need not be.
+`ack`, `nack` and `park` take effect at once. Awaiting them is optional.
 
-The member itself lives in a thread, as that of the blocking store does: else work that holds the event loop up would
-keep it from giving signs of life, and others would do the same work again.
+The member runs on a thread, as in the blocking store. Otherwise a blocked event loop would stop its heartbeats, and
+other members would repeat its work.
 """
 
 import asyncio
@@ -26,14 +26,13 @@ from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 
-WITHOUT_WAITING_US = 100_000  # that a consumer goes on while there are events: then other tasks have their turn
+WITHOUT_WAITING_US = 100_000  # the longest that a busy consumer runs before it yields to other tasks
 
 
 class Verdict(Awaitable[bool]):
-    """Whether a settlement was taken, as a truth value, or to be awaited.
+    """The result of `ack`, `nack` or `park`: whether it was accepted. Use it as a truth value, or await it.
 
-    Who awaits it learns the truth also where another member may have taken over the partition before; that may take
-    `wait_us`.
+    Awaiting it also finds out whether another member had already taken over the partition, which can take `wait_us`.
     """
 
     __slots__ = ("_changed", "_claim", "_deliveries", "_said_us", "_taken", "_wait_us")
@@ -70,12 +69,12 @@ class Verdict(Awaitable[bool]):
 
 
 class AsyncDelivery:
-    """An event in the application's hands: say how it went with `ack`, `nack` or `park`, from any thread.
+    """An event delivered to a group member. Settle it with `ack`, `nack` or `park`, from any thread.
 
-    `attempt`: 1 where it was not handed out before, as far as the cluster knows. Each of the three tells whether it was
-    taken: not if another came first, or the partition has gone to another member, which delivers the event again.
-    After some seconds in which nothing was heard of the cluster that is not known: who awaits them waits until it is,
-    for five seconds at most and no longer than the store's timeout, and gets True if it still is not.
+    `attempt`: 1 for the first delivery that the cluster knows of. Each method returns whether it was accepted: not if
+    the event is already settled, or the partition has moved to another member, which redelivers the event. After some
+    seconds without contact with the cluster this is unknown. Awaiting the result then waits until it is known, for at
+    most five seconds or the store's timeout if shorter, and gives True if it is still unknown.
     """
 
     __slots__ = ("_changed", "_deliveries", "_group", "_held", "_wait_us", "attempt", "event")
@@ -89,7 +88,7 @@ class AsyncDelivery:
         wait_us: int = VERDICT_WAIT_US,
     ) -> None:
         self._wait_us = wait_us
-        self._group = group  # whose membership lasts for as long as anybody holds it, or an event of it
+        self._group = group  # keeps the membership alive while the delivery is referenced
         self.event = held.event
         self.attempt = held.attempts + 1
         self._deliveries = deliveries
@@ -100,18 +99,18 @@ class AsyncDelivery:
         return f"<AsyncDelivery {self.event.stream!r} {self.event.version} {self.event.type!r}, attempt {self.attempt}>"
 
     def ack(self) -> Verdict:
-        """Say that the event was dealt with. The cluster is told within a tenth of a second."""
+        """Acknowledge the event. The acknowledgement is sent to the cluster within a tenth of a second."""
         return self._verdict(self._deliveries.ack(self._held, self.attempt))
 
     def nack(self, retry_after: float = RETRY_AFTER_S) -> Verdict:
-        """Give the event back, to be delivered again after `retry_after` seconds; its stream waits that long.
+        """Reject the event, to be redelivered after `retry_after` seconds. Its stream waits that long.
 
         After `max_attempts` it is parked.
         """
         return self._verdict(self._deliveries.nack(self._held, self.attempt, check_retry_after(retry_after)))
 
     def park(self, reason: str | BaseException) -> Verdict:
-        """Give the event up: it is set aside for an operator, with 200 characters of the text or the exception."""
+        """Dead-letter the event for an operator, with up to 200 characters of the text or the exception."""
         return self._verdict(self._deliveries.park(self._held, self.attempt, check_reason(reason)))
 
     def _verdict(self, taken: bool) -> Verdict:
@@ -121,13 +120,12 @@ class AsyncDelivery:
 class AsyncGroup(AsyncIterator[AsyncDelivery]):
     """A member of a consumer group, from `AsyncStore.group`: deliveries of the events of its partitions, without end.
 
-    Use it as an async context manager, or `close` it. It begins when it is entered, awaited, or first asked for a
-    delivery. Tasks may share it: events of one stream are in one task's hands at a time, the next only once the one
-    before is settled. To iterate on settles nothing: what is neither acknowledged, given back nor parked stays in hand,
-    1,024 events of a partition at most.
+    Use it as an async context manager, or `close` it. It starts when it is entered, awaited, or first asked for a
+    delivery. Tasks can share it: a stream's next event is delivered only once the previous one is settled. Iterating
+    settles nothing: an event stays in flight until `ack`, `nack` or `park`, up to 1,024 events per partition.
 
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`, and
-    the end of its store (`Closed`); what does not work for long it complains of in the log.
+    It retries after every error except `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`,
+    and `Closed` from its store. It logs failures that persist.
 
     >>> (await store.append("order-1", NewEvent("OrderPlaced", b"{}"))).version
     1
@@ -226,7 +224,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         raise StopAsyncIteration
 
     async def poll(self, max_events: int = 100, timeout: float | None = None) -> list[AsyncDelivery]:
-        """Return the deliveries at hand, `max_events` at most, waiting up to `timeout` seconds for the first.
+        """Return the available deliveries, `max_events` at most, waiting up to `timeout` seconds for the first.
 
         Arguments, result and errors are those of `Group.poll`. A cancelled call loses nothing. If the member has not
         begun, it begins first, within the `timeout` of `group`.
@@ -258,7 +256,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         return []
 
     def _deliver(self, held: HeldEvent) -> AsyncDelivery:
-        # What is written because of the event is stamped after it, though another core writes it.
+        # Events written in response to this one must get later timestamps, although another core writes them.
         self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
         return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
 
@@ -267,9 +265,9 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         self._waited_us = now_us()
 
     async def close(self, timeout: float | None = None) -> None:
-        """End the iteration in all tasks, tell the cluster what was settled, and leave.
+        """End the iteration in all tasks, send pending acknowledgements, and leave the group.
 
-        It does not wait for what is in hand: let the tasks finish first, or it is delivered again elsewhere. See
+        It does not wait for unsettled deliveries: let the tasks finish first, or other members get them again. See
         `Group.close` for `timeout`, and for which attempts count.
         """
         timeout_us = self._timeout_us if timeout is None else check_timeout(timeout)
@@ -291,7 +289,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            pass  # the cluster will miss this member by itself
+            pass  # the member will time out in the cluster
         finally:
             thread.tell(partial(groups.forget, self._deliveries))
 
@@ -304,7 +302,7 @@ def _this_task() -> int | None:
 
 
 class _LoopNotifier:
-    """Has the consumers on an event loop look again, whatever thread it rings in; `leave` is called if it has ended."""
+    """Wakes the consumers on an event loop, from any thread. Calls `leave` if the loop has closed."""
 
     def __init__(self, changed: asyncio.Event, leave: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""What reads of the asyncio store return: the readers of `rewind.blocking.readers`, awaited."""
+"""The readers of the asyncio store: the async versions of `rewind.blocking.readers`."""
 
 from collections import deque
 from collections.abc import AsyncIterator
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class AsyncEventReader(AsyncIterator[Event]):
-    """An async iterator over events. While one chunk is consumed the next is on its way."""
+    """An async iterator over events. It prefetches the next chunk while one is consumed."""
 
     def __init__(self, engine: LoopEngine, read: StreamRead) -> None:
         self._engine = engine
@@ -48,7 +48,7 @@ class AsyncEventReader(AsyncIterator[Event]):
 
 
 class AsyncContextReader(AsyncIterator[Event]):
-    """An async iterator over a context's events. While one chunk is consumed a few more are on their way."""
+    """An async iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
     def __init__(self, engine: LoopEngine, read: ContextRead) -> None:
         self._engine = engine
@@ -58,7 +58,7 @@ class AsyncContextReader(AsyncIterator[Event]):
 
     @property
     def checkpoint(self) -> str:
-        """What was read so far, the event just yielded included, as plain text; in reverse, the newest there was."""
+        """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         return self._read.checkpoint
 
     def _ask(self) -> None:

@@ -92,10 +92,10 @@ class Connecting:
 class AsyncStore:
     """A context of a cluster, from `connect_async`. Use it as an async context manager, or `close` it.
 
-    Every call takes `timeout`, seconds in total whatever is retried meanwhile. Cancelling a task that waits for an
-    append does not call the append back: it may still take effect. Another event loop and another thread are refused
-    with `InvalidArgument`, a forked child with `Closed`. A store that nobody holds, nor any of its readers,
-    subscriptions or groups, is closed with a `ResourceWarning`.
+    Every call takes `timeout`: its total time in seconds, retries included. Cancelling a task that waits for an append
+    does not cancel the append, which may still take effect. Use from another event loop or thread raises
+    `InvalidArgument`, and from a forked child `Closed`. Once neither the store nor any of its readers, subscriptions or
+    groups is referenced, it is closed with a `ResourceWarning`.
     """
 
     def __init__(
@@ -149,9 +149,9 @@ class AsyncStore:
         return f"<AsyncStore {self._target.context!r} at {','.join(self._target.addresses)}>"
 
     async def close(self, timeout: float | None = None) -> None:
-        """Wait for what is being written, at most `timeout` seconds, and close. More than once does no harm.
+        """Wait up to `timeout` seconds for writes in flight, and close. Closing again has no effect.
 
-        What is still being written then fails with what is known of it; reads and subscriptions end with `Closed`.
+        Remaining writes then fail with what is known of their outcome; reads and subscriptions end with `Closed`.
         """
         timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
         if self._ownership.owner is None:
@@ -183,14 +183,14 @@ class AsyncStore:
         timeout: float | None = None,
         idempotent: bool = False,
     ) -> AppendResult:
-        """Append an event, or several atomically, to a stream, and return where the last one stands.
+        """Append one event, or several atomically, to a stream, and return the last one's version and position.
 
         Arguments and errors are those of `Store.append`. After `OutcomeUnknown` append the same event objects again, in
         the same task and within a minute: the append then takes effect once, whatever was expected. From another task
         append the error's `parts`.
 
-        Bound an append with `timeout`. `asyncio.wait_for` makes a task of each call in Python 3.11, so the next is not
-        known again; and where it or `asyncio.timeout` ends the wait first, with `TimeoutError`, no repetition is.
+        Limit an append's time with `timeout`. On Python 3.11 `asyncio.wait_for` runs each call in a new task, so a
+        retry is not deduplicated. Nor is any retry after `wait_for` or `asyncio.timeout` has raised `TimeoutError`.
 
         >>> placed = await store.append("order-1", NewEvent("OrderPlaced", b"{}"), expected=NO_STREAM)
         >>> result = await store.append("order-1", [NewEvent("OrderPaid", b""), NewEvent("OrderSent", b"")], 1)
@@ -210,10 +210,10 @@ class AsyncStore:
     async def submit(
         self, stream: str, events: EventsArgument, expected: int = ANY, *, timeout: float | None = None
     ) -> "asyncio.Future[AppendResult]":
-        """Begin an append and return its future. Those to one stream take effect in the order they are submitted.
+        """Start an append and return its future. Appends to one stream take effect in the order of submission.
 
-        Waits only while the store has its fill of appends under way. The future raises what `append` raises, and the
-        task that submitted may then append the same events again likewise.
+        Waits only while the store is at its limit of appends in flight (backpressure). The future raises the errors of
+        `append`, and the submitting task can then retry in the same way.
 
         >>> futures = [await store.submit("meter-1", NewEvent("Measured", b"21")) for _ in range(100)]
         >>> (await futures[-1]).version
@@ -228,7 +228,7 @@ class AsyncStore:
             future = engine.append(append)
         except RewindError as error:
             self._calls.failed(append, error)
-            del append  # which the error's traceback would keep, and it the error
+            del append  # avoids a reference cycle through the error's traceback
             raise
         append.asker = self._calls.repeats, asyncio.current_task(future.get_loop())
         if self._ownership.owner is not None:
@@ -259,7 +259,7 @@ class AsyncStore:
             return await engine.append(append)
         except RewindError as error:
             self._calls.failed(append, error)
-            del append  # which the error's traceback would keep, and it the error
+            del append  # avoids a reference cycle through the error's traceback
             raise
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -377,8 +377,8 @@ class AsyncStore:
         """Return a member of a consumer group: an async iterator over its deliveries, without end.
 
         It begins when it is entered, awaited, or first asked for a delivery. Arguments are those of `Store.group`: the
-        members may be of either kind. `max_attempts`: how often an event may fail before it is parked. `after`: where a
-        group begins that is new. `timeout`: seconds to find out where that is; after that there is none.
+        members can be blocking or asyncio. `max_attempts`: how often an event can fail before it is parked. `after`:
+        where a new group starts. `timeout`: seconds to find that position; the iteration has no timeout.
 
         Raises `InvalidArgument`, when it begins for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
 
@@ -411,7 +411,7 @@ class AsyncStore:
         return await self._engine.start(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
 
     async def mark(self, name: str, *, timeout: float | None = None) -> int:
-        """Return where `append_many` has left a mark, 0 where it was never set. Raises `DeadlineExceeded`.
+        """Return a mark's value as set by `append_many`, 0 if it was never set. Raises `DeadlineExceeded`.
 
         >>> billed = ("{billing}invoice-1", NewEvent("Billed", b""), NO_STREAM)
         >>> results = await store.append_many([billed], marks={"{billing}orders": 17})
@@ -549,7 +549,7 @@ class AsyncStore:
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     async def create_context(self, name: str, ordered: bool = False, *, timeout: float | None = None) -> Context:
-        """Create a context, or find it where it is there already and of the same kind.
+        """Create a context, or return the existing one if it is of the same kind.
 
         Arguments and errors are those of `Store.create_context`.
 
@@ -559,7 +559,7 @@ class AsyncStore:
         return await self._engine.start(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
     async def delete_context(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a context for good. Its name is free again; its bytes stay on the nodes' disks.
+        """Delete a context permanently. Its name can be reused; its data stays on the nodes' disks.
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
@@ -582,7 +582,7 @@ class AsyncStore:
         return await self._engine.start(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
     async def status(self, *, timeout: float | None = None) -> Status:
-        """Return what a node knows of the cluster, as `/api/status` has it; no quorum is needed.
+        """Return a node's view of the cluster, as in `/api/status`. No quorum is needed.
 
         The result is a plain `dict`. A node of an older version leaves out the newer fields. Raises `DeadlineExceeded`.
 

@@ -15,16 +15,16 @@ from rewind.engine.loop import LoopEngine
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 
-EVENTS_IN_A_ROW = 256  # that a consumer gets without waiting: then other tasks have their turn
+EVENTS_IN_A_ROW = 256  # events that a consumer gets before it yields to other tasks
 
 
 class AsyncSubscription(AsyncIterator[Event]):
     """Every event of the context after a checkpoint, from `AsyncStore.subscribe`: first the past, then live.
 
-    Use it as an async context manager, or `close` it. It begins when it is entered, awaited, or first asked for an
-    event; that is what `NOW` means. Events of one partition come in order, those of several as they arrive. It goes on
-    through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, a limit of subscriptions (`Overloaded`),
-    and the end of its store (`Closed`); what it cannot get for long it complains of in the log.
+    Use it as an async context manager, or `close` it. It starts when it is entered, awaited, or first asked for an
+    event; `NOW` means that moment. Events of one partition come in order, those of several as they arrive. It retries
+    after every error except `ContextNotFound`, `InvalidArgument`, `AccessDenied`, the subscription limit
+    (`Overloaded`), and `Closed` from its store. It logs failures that persist.
     `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
@@ -40,14 +40,14 @@ class AsyncSubscription(AsyncIterator[Event]):
 
     @property
     def checkpoint(self) -> str:
-        """What was seen, the event just yielded included, as plain text: give it to `subscribe` as `after` to go on."""
+        """The checkpoint after the event just yielded, as plain text. To resume, pass it to `subscribe` as `after`."""
         if self._waiting is None:
             raise InvalidArgument("the subscription has not begun: enter it, await it, or ask it for an event")
         return self._waiting.inbox.checkpoint
 
     @property
     def caught_up(self) -> bool:
-        """Whether all was yielded that was there when a replica of each partition was (last) asked for its events.
+        """Whether all events were yielded that existed when each partition's replica was last asked for them.
 
         See `Subscription.caught_up` for when it turns true.
         """
@@ -86,7 +86,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         if tail.error is not None:  # the store has too many subscriptions
             raise tail.error
         self._tail, self._waiting = tail, waiting
-        # Once nobody holds the subscription any more: who leaves its loop by `break` may never close it.
+        # Unsubscribe on garbage collection, because a caller that leaves its loop with `break` may never close it.
         leave = partial(feeds.remove, self._tail)
         self._waiting.holder = weakref.ref(self, lambda _: engine.tell_soon(leave))
 
@@ -130,7 +130,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         return await self._waiting.poll(max_events, deadline_us)
 
     async def close(self) -> None:
-        """End the iteration, in whichever task it waits. More than once does no harm."""
+        """End the iteration, in whichever task it waits. Closing again has no effect."""
         if not self._engine.is_ours:
             return
         self._engine.check_here()

@@ -1,4 +1,4 @@
-"""The blocking client. Each of its files has its twin in `rewind.aio`: read one beside the other."""
+"""The blocking client. Each module mirrors the one of the same name in `rewind.aio`."""
 
 from rewind.blocking.group import Delivery, Group
 from rewind.blocking.readers import ContextReader, EventReader, NameReader

@@ -18,18 +18,18 @@ from rewind.engine.thread import Engine, now_us
 
 
 class Delivery:
-    """An event in the application's hands: say how it went with `ack`, `nack` or `park`, from any thread.
+    """An event delivered to a group member. Settle it with `ack`, `nack` or `park`, from any thread.
 
-    `attempt`: 1 where it was not handed out before, as far as the cluster knows. Each of the three returns whether it
-    was taken: not if another came first, or the partition has gone to another member, which delivers the event again.
-    After some seconds in which nothing was heard of the cluster that is not known. Then they wait until it is, for five
-    seconds at most and no longer than the store's timeout, and return True if it still is not.
+    `attempt`: 1 for the first delivery that the cluster knows of. Each method returns whether it was accepted: not if
+    the event is already settled, or the partition has moved to another member, which redelivers the event. After some
+    seconds without contact with the cluster this is unknown. The methods then wait until it is known, for at most five
+    seconds or the store's timeout if shorter, and return True if it is still unknown.
     """
 
     __slots__ = ("_deliveries", "_group", "_held", "attempt", "event")
 
     def __init__(self, group: object, deliveries: Deliveries, held: HeldEvent) -> None:
-        self._group = group  # whose membership lasts for as long as anybody holds it, or an event of it
+        self._group = group  # keeps the membership alive while the delivery is referenced
         self.event = held.event
         self.attempt = held.attempts + 1
         self._deliveries = deliveries
@@ -39,30 +39,30 @@ class Delivery:
         return f"<Delivery {self.event.stream!r} {self.event.version} {self.event.type!r}, attempt {self.attempt}>"
 
     def ack(self) -> bool:
-        """Say that the event was dealt with. The cluster is told within a tenth of a second."""
+        """Acknowledge the event. The acknowledgement is sent to the cluster within a tenth of a second."""
         return self._deliveries.ack(self._held, self.attempt)
 
     def nack(self, retry_after: float = RETRY_AFTER_S) -> bool:
-        """Give the event back, to be delivered again after `retry_after` seconds; its stream waits that long.
+        """Reject the event, to be redelivered after `retry_after` seconds. Its stream waits that long.
 
         After `max_attempts` it is parked.
         """
         return self._deliveries.nack(self._held, self.attempt, check_retry_after(retry_after))
 
     def park(self, reason: str | BaseException) -> bool:
-        """Give the event up: it is set aside for an operator, with 200 characters of the text or the exception."""
+        """Dead-letter the event for an operator, with up to 200 characters of the text or the exception."""
         return self._deliveries.park(self._held, self.attempt, check_reason(reason))
 
 
 class Group(Iterator[Delivery]):
     """A member of a consumer group, from `Store.group`: deliveries of the events of its partitions, without end.
 
-    Use it as a context manager, or `close` it. Threads may share it: events of one stream are in one thread's hands at
-    a time, the next only once the one before is settled. To iterate on settles nothing: what is neither acknowledged,
-    given back nor parked stays in hand, 1,024 events of a partition at most.
+    Use it as a context manager, or `close` it. Threads can share it: a stream's next event is delivered only once the
+    previous one is settled. Iterating settles nothing: an event stays in flight until `ack`, `nack` or `park`, up to
+    1,024 events per partition.
 
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`, and
-    the end of its store (`Closed`); what does not work for long it complains of in the log.
+    It retries after every error except `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`,
+    and `Closed` from its store. It logs failures that persist.
 
     >>> store.append("order-1", NewEvent("OrderPlaced", b"{}")).version
     1
@@ -124,7 +124,7 @@ class Group(Iterator[Delivery]):
         raise StopIteration
 
     def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Delivery]:
-        """Return the deliveries at hand, `max_events` at most, waiting up to `timeout` seconds for the first.
+        """Return the available deliveries, `max_events` at most, waiting up to `timeout` seconds for the first.
 
         The list is empty if none came. It has at most one event of each stream, because the next comes only when that
         one is settled. `timeout`: 0 does not wait, None is the store's own. A call that `close` interrupts returns an
@@ -161,14 +161,14 @@ class Group(Iterator[Delivery]):
         self._close(self._timeout_us, error, guess=True)
 
     def close(self, timeout: float | None = None) -> None:
-        """End the iteration in all threads, tell the cluster what was settled, and leave.
+        """End the iteration in all threads, send pending acknowledgements, and leave the group.
 
-        Waits for the cluster's answers, at most `timeout` seconds, the store's own where it is None. It does not wait
-        for what is in hand: let the threads finish first, or it is delivered again elsewhere. More than once does no
-        harm.
+        Waits up to `timeout` seconds for the cluster's replies, by default the store's timeout. It does not wait for
+        unsettled deliveries: let the threads finish first, or other members get them again. Closing again has no
+        effect.
 
-        An attempt is counted only of an event whose handling raised the exception that is being handled, if one is, or
-        that leaves the `with` block.
+        A failed attempt is counted only for an event whose handler raised the exception that is currently being
+        handled, or that leaves the `with` block.
         """
         timeout_us = self._timeout_us if timeout is None else check_timeout(timeout)
         self._close(timeout_us, sys.exception(), guess=False)

@@ -1,7 +1,7 @@
-"""What reads of the blocking store return: iterators that ask for what comes next while what came is consumed.
+"""The readers of the blocking store: iterators that prefetch the next chunk while one is consumed.
 
-An error ends none of them. Whoever asks again gets what comes next, for what failed is then asked for again: a read
-that went wrong never seems to have come to its end.
+An error does not end a reader. The next call repeats the failed request and continues, so a failed read never looks
+complete.
 """
 
 from collections import deque
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class EventReader(Iterator[Event]):
-    """An iterator over events. While one chunk is consumed the next is on its way."""
+    """An iterator over events. It prefetches the next chunk while one is consumed."""
 
     def __init__(self, engine: Engine, read: StreamRead) -> None:
         self._engine = engine
@@ -51,7 +51,7 @@ class EventReader(Iterator[Event]):
 
 
 class ContextReader(Iterator[Event]):
-    """An iterator over a context's events. While one chunk is consumed a few more are on their way."""
+    """An iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
     def __init__(self, engine: Engine, read: ContextRead) -> None:
         self._engine = engine
@@ -61,7 +61,7 @@ class ContextReader(Iterator[Event]):
 
     @property
     def checkpoint(self) -> str:
-        """What was read so far, the event just yielded included, as plain text; in reverse, the newest there was."""
+        """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         return self._read.checkpoint
 
     def _ask(self) -> None:
@@ -89,7 +89,7 @@ class ContextReader(Iterator[Event]):
         return event
 
     def _go_on(self) -> bool:
-        """Take in the next chunk; return False at the end."""
+        """Receive the next chunk; return False at the end."""
         self._ask()
         if not self._asked or self._read.full:
             return False

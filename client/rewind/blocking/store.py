@@ -26,7 +26,7 @@ from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
 from rewind_cluster.status import Status
 
-INTERRUPT_PATIENCE_S = 1.0  # for what is being written when Ctrl-C comes
+INTERRUPT_PATIENCE_S = 1.0  # the wait for writes in flight after Ctrl-C
 
 
 def connect(
@@ -39,9 +39,9 @@ def connect(
 ) -> "Store":
     """Connect to a cluster and return a store for one of its contexts.
 
-    `where`: a URL `rewind://HOST:PORT,…/CONTEXT?timeout=SECONDS`, or addresses `HOST:PORT`. One node that is up is
-    enough: it tells of the others. By default it is what the variable `REWIND_SERVERS` says. `timeout`: seconds in
-    total for connecting, and for each call that names none; 10 by default. `tracing`: who traces the appends, such as a
+    `where`: a URL `rewind://HOST:PORT,…/CONTEXT?timeout=SECONDS`, or addresses `HOST:PORT`; by default the variable
+    `REWIND_SERVERS`. One live node is enough, because the client discovers the others. `timeout`: total seconds for
+    connecting, and the default for each call; 10 by default. `tracing`: a tracer for appends, such as
     `rewind.otel.Tracing`.
 
     `credentials`: the path or the text of the file that `rewind user add` has written; by default what the URL's option
@@ -66,9 +66,9 @@ def connect(
 class Store:
     """A context of a cluster, from `connect`. Use it as a context manager, or `close` it.
 
-    Every call takes `timeout`, seconds in total whatever is retried meanwhile, and may be made from any thread. A store
-    does not survive a fork: the child gets `Closed`, and connects for itself. A store that nobody holds, nor any of
-    its readers, subscriptions or groups, is closed with a `ResourceWarning`.
+    Every call takes `timeout`: its total time in seconds, retries included. Any thread can make calls. A store does not
+    survive a fork: the child gets `Closed` and must connect again. Once neither the store nor any of its readers,
+    subscriptions or groups is referenced, it is closed with a `ResourceWarning`.
     """
 
     def __init__(self, target: Target, tracing: Tracing | None = None, lender: Ownership[Engine] | None = None) -> None:
@@ -123,9 +123,9 @@ class Store:
         return f"<Store {self._target.context!r} at {','.join(self._target.addresses)}>"
 
     def close(self, timeout: float | None = None) -> None:
-        """Wait for what is being written, at most `timeout` seconds, and close. More than once does no harm.
+        """Wait up to `timeout` seconds for writes in flight, and close. Closing again has no effect.
 
-        What is still being written then fails with what is known of it; reads and subscriptions end with `Closed`.
+        Remaining writes then fail with what is known of their outcome; reads and subscriptions end with `Closed`.
         Without a `timeout`: the store's own, and a second where Ctrl-C has ended a `with` block.
         """
         timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
@@ -153,19 +153,19 @@ class Store:
         timeout: float | None = None,
         idempotent: bool = False,
     ) -> AppendResult:
-        """Append an event, or several atomically, to a stream, and return where the last one stands.
+        """Append one event, or several atomically, to a stream, and return the last one's version and position.
 
         `expected`: the version that the stream must have: a number, `NO_STREAM`, or `ANY`. When this returns, a
         majority of the partition's replicas has the events on disk.
 
-        `idempotent`: write the events only if the stream does not hold their IDs, and else return the first result,
-        whoever wrote them and whenever. Each event needs an `id`. The same ID with another type or other data raises
-        `DuplicateEventId`. It reads the stream first: all of it once, later what was added.
+        `idempotent`: write the events only if the stream does not have their IDs; otherwise return the original result,
+        whichever client wrote them and when. Each event needs an `id`. The same ID with a different type or data raises
+        `DuplicateEventId`. The client reads the stream first: all of it once, later only the new events.
 
-        Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded`, `StorageFull` where surely nothing was written;
-        `OutcomeUnknown` where that could not be learnt in time; `InvalidArgument`, `TooLarge`, `Closed`. After
-        `OutcomeUnknown` append the same event objects again, in the same thread and within a minute: the append then
-        takes effect once, whatever was expected.
+        Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded` or `StorageFull` if certainly nothing was written;
+        `OutcomeUnknown` if the outcome was not known in time; `InvalidArgument`, `TooLarge`, `Closed`. After
+        `OutcomeUnknown`, append the same event objects again, in the same thread and within a minute: the retry is
+        deduplicated, whatever `expected` is.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"), expected=NO_STREAM)
         >>> store.append("order-1", [NewEvent("OrderPaid", b""), NewEvent("OrderSent", b"")], placed.version).version
@@ -184,16 +184,16 @@ class Store:
             return self._engine.ask(append)  # type: ignore[no-any-return]
         except RewindError as error:
             self._calls.failed(append, error)
-            del append  # which the error's traceback would keep, and it the error
+            del append  # avoids a reference cycle through the error's traceback
             raise
 
     def submit(
         self, stream: str, events: EventsArgument, expected: int = ANY, *, timeout: float | None = None
     ) -> Future[AppendResult]:
-        """Begin an append and return its future. Those to one stream take effect in the order they are submitted.
+        """Start an append and return its future. Appends to one stream take effect in the order of submission.
 
-        Waits only while the store has its fill of appends under way. The future cannot be cancelled; it raises what
-        `append` raises, and the thread that submitted may then append the same events again likewise.
+        Waits only while the store is at its limit of appends in flight (backpressure). The future cannot be cancelled.
+        It raises the errors of `append`, and the submitting thread can then retry in the same way.
 
         >>> futures = [store.submit("meter-1", NewEvent("Measured", str(number).encode())) for number in range(100)]
         >>> [future.result().version for future in futures][-1]
@@ -206,7 +206,7 @@ class Store:
             future = self._engine.start(append)
         except RewindError as error:
             self._calls.failed(append, error)
-            del append  # which the error's traceback would keep, and it the error
+            del append  # avoids a reference cycle through the error's traceback
             raise
         if self._ownership.owner is not None:
             self._ownership.track(future)
@@ -220,8 +220,8 @@ class Store:
         Returns a result for each, in order. Raises `CrossPartition` if the streams live in several partitions; for
         the rest see `append`.
 
-        `marks`: names and the numbers that they rise to, atomically with the events, of which there need be none.
-        Raises `StaleMark` where one is as far already. A mark lives in the partition of a stream of its name.
+        `marks`: names and the values to advance them to, atomically with the events, if any. Raises `StaleMark` if a
+        mark is already at or past its value. A mark lives in the same partition as a stream of that name.
 
         >>> added = NewEvent("Added", b"{}")
         >>> results = store.append_many([("{cart-7}items", [added, added], NO_STREAM), ("{cart-7}totals", added, ANY)])
@@ -234,7 +234,7 @@ class Store:
             return self._engine.ask(append)  # type: ignore[no-any-return]
         except RewindError as error:
             self._calls.failed(append, error)
-            del append  # which the error's traceback would keep, and it the error
+            del append  # avoids a reference cycle through the error's traceback
             raise
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -255,8 +255,8 @@ class Store:
         `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
         `at_least`, a token, it has caught up that far. `timeout` holds for each chunk of a thousand events or so.
 
-        The iterator raises `DeadlineExceeded` and `ProtocolError`, and goes on if it is asked again; its `token` tells
-        what it has seen.
+        The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
+        covers what it has read.
 
         >>> result = store.append("order-2", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> [(event.version, event.type) for event in store.read("order-2")]
@@ -285,9 +285,9 @@ class Store:
         """Return an iterator over the context's events after a checkpoint, None for all.
 
         `after` may also be a `datetime` with a time zone or, in an ordered context, an event's `position`.
-        Events of one partition come in order, those of several in turn. It ends where the context ended when it began.
-        `types`: only events of these; `prefix`: only of streams whose names begin so; what is left out does not travel.
-        `limit`: that many at most. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
+        Events of one partition come in order, those of several interleaved. The read ends at the positions that were
+        the newest when it began. `types` and `prefix` filter by event type and stream name, on the nodes. `limit`: the
+        maximum number of events. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
         `at_least` and `timeout` are those of `read`. Memory does not grow with the number of events.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and goes on if it is asked again; its `checkpoint`
@@ -315,11 +315,11 @@ class Store:
     ) -> Subscription:
         """Return an iterator over the context's events after a checkpoint, past ones first, then live, without end.
 
-        `after`: None for the start; `NOW` for what is appended once this has returned; or a checkpoint, from a
-        subscription or `read_all`. `types` and `prefix` are those of `read_all`; checkpoints move on past what they
-        leave out. `from_leaders`: have each partition's leader send its events, the moment it acknowledges them; any
-        replica does otherwise, some milliseconds later, and many subscribers then cost the leaders nothing. `timeout`:
-        seconds to find out where to begin, if need be; after that there is none.
+        `after`: None for the start; `NOW` for events appended after this returns; or a checkpoint from a subscription
+        or `read_all`. `types` and `prefix` are those of `read_all`; checkpoints advance past filtered events.
+        `from_leaders`: each partition's leader sends events as it acknowledges them. Otherwise any replica sends them,
+        some milliseconds later, and subscribers put no load on the leaders. `timeout`: seconds to find the start
+        position; the iteration has no timeout.
 
         `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
 
@@ -380,11 +380,11 @@ class Store:
     ) -> Group:
         """Become a member of a consumer group and return an iterator over its deliveries, without end.
 
-        Members of a group share the context's partitions, each partition at one of them at a time, and each event is
-        delivered at least once: again where it was not acknowledged when its member failed. Those of one stream come in
-        order; one that fails `max_attempts` times is parked, and its stream goes on. The cluster keeps the group's
-        state. `after` says where a group begins that is new, as in `subscribe`. `types` and `prefix`, as in `read_all`,
-        should be the same at all members. `timeout`: seconds to find out where to begin; after that there is none.
+        Members of a group share the context's partitions, each owned by one member at a time. Delivery is at least
+        once: events that a failed member had not acknowledged are redelivered. Events of one stream come in order; one
+        that fails `max_attempts` times is parked (dead-lettered), and its stream continues. The cluster stores the
+        group's state. `after`: where a new group starts, as in `subscribe`. `types` and `prefix`, as in `read_all`,
+        should be the same for all members. `timeout`: seconds to find the start position; the iteration has no timeout.
 
         Raises `InvalidArgument`, for a checkpoint beyond the newest event too, and `DeadlineExceeded`.
 
@@ -420,7 +420,7 @@ class Store:
         return self._engine.ask(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
 
     def mark(self, name: str, *, timeout: float | None = None) -> int:
-        """Return where `append_many` has left a mark, 0 where it was never set. Raises `DeadlineExceeded`.
+        """Return a mark's value as set by `append_many`, 0 if it was never set. Raises `DeadlineExceeded`.
 
         >>> billed = ("{billing}invoice-1", NewEvent("Billed", b""), NO_STREAM)
         >>> results = store.append_many([billed], marks={"{billing}orders": 17})
@@ -563,7 +563,7 @@ class Store:
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 
     def create_context(self, name: str, ordered: bool = False, *, timeout: float | None = None) -> Context:
-        """Create a context, or find it where it is there already and of the same kind.
+        """Create a context, or return the existing one if it is of the same kind.
 
         `ordered`: all of it lives in one partition, with one order and atomic appends to any of its streams. Raises
         `InvalidArgument` if it is of the other kind, `Unavailable`, `OutcomeUnknown`.
@@ -574,7 +574,7 @@ class Store:
         return self._engine.ask(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
     def delete_context(self, name: str, *, timeout: float | None = None) -> None:
-        """Delete a context for good. Its name is free again; its bytes stay on the nodes' disks.
+        """Delete a context permanently. Its name can be reused; its data stays on the nodes' disks.
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
@@ -597,7 +597,7 @@ class Store:
         return self._engine.ask(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
     def status(self, *, timeout: float | None = None) -> Status:
-        """Return what a node knows of the cluster, as `/api/status` has it; no quorum is needed.
+        """Return a node's view of the cluster, as in `/api/status`. No quorum is needed.
 
         The result is a plain `dict`. A node of an older version leaves out the newer fields. Raises `DeadlineExceeded`.
 

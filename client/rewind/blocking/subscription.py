@@ -31,23 +31,24 @@ class Subscription(Iterator[Event]):
         self._waiting = _BlockingBuffer(inbox)
         tail.consumer = self._waiting
         engine.watch_over(self._waiting, partial(feeds.add, tail))
-        # Also once nobody holds the subscription any more: who leaves its loop by `break` may never close it.
+        # Also on garbage collection, because a caller that leaves its loop with `break` may never close it.
         self._leave = weakref.finalize(self, engine.tell, partial(feeds.remove, tail))
         self._leave.atexit = False
 
     @property
     def checkpoint(self) -> str:
-        """What was seen, the event just yielded included, as plain text: give it to `subscribe` as `after` to go on."""
+        """The checkpoint after the event just yielded, as plain text. To resume, pass it to `subscribe` as `after`."""
         self._engine.check_process()
         return self._waiting.checkpoint
 
     @property
     def caught_up(self) -> bool:
-        """Whether all was yielded that was there when a replica of each partition was (last) asked for its events.
+        """Whether all events were yielded that existed when each partition's replica was last asked for them.
 
-        It turns true with the last event of the past, or, if the past has none, while the first is waited for: so a
-        loop may stop at an event that finds it true. To know which is the last, that event may be held back until all
-        partitions were heard, but no longer than a second after the last news of the past: then it comes unknowing.
+        It becomes true with the last past event or, if there is none, while waiting for the first live one. So a loop
+        can stop at the event after which it is true. To identify the last past event, the subscription may hold it back
+        until all partitions have answered, but at most a second after the last catch-up message. After that second the
+        event is yielded with `caught_up` still false.
         """
         self._engine.check_process()
         return self._waiting.caught_up
@@ -93,14 +94,14 @@ class Subscription(Iterator[Event]):
         self.close()
 
     def close(self) -> None:
-        """End the iteration, in whichever thread it waits. More than once does no harm."""
+        """End the iteration, in whichever thread it waits. Closing again has no effect."""
         if self._engine.is_ours:
             self._waiting.end(None)
             self._leave()
 
 
 class _BlockingBuffer:
-    """An inbox that is filled by one thread and emptied by others, and looked at only while neither is at it."""
+    """A receive buffer behind a lock: the I/O thread fills it, and other threads empty it."""
 
     def __init__(self, inbox: ReceiveBuffer) -> None:
         self._inbox = inbox

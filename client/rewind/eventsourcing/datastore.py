@@ -1,4 +1,4 @@
-"""A recorder's context: the connection to it in each process, and its errors as the library's programs expect them."""
+"""A recorder's connection to its context, one per process, and the translation of errors to the library's."""
 
 import weakref
 from os import getpid  # noqa: TID251 - no part of the core
@@ -27,7 +27,7 @@ ERRORS: dict[type[errors.RewindError], type[PersistenceError]] = {
 
 def translated(error: errors.RewindError) -> PersistenceError:
     """Return the library's error for one of the store's."""
-    if isinstance(error, errors.OutcomeUnknown):  # whose advice is for those who call the store themselves
+    if isinstance(error, errors.OutcomeUnknown):  # its advice applies only to direct users of the store
         return OperationalError("the cluster did not answer in time, and may have recorded it: read before you go on")
     return ERRORS.get(type(error), OperationalError if error.retriable else ProgrammingError)(str(error))
 
@@ -55,7 +55,7 @@ class RewindDatastore:
             raise translated(error) from error
 
     def close(self) -> None:
-        """Close the connection for good."""
+        """Close the connection permanently."""
         self._close()
 
     def _open(self, *, create: bool) -> Store:
@@ -73,7 +73,7 @@ class RewindDatastore:
                 store.close()
 
     def _find_context(self, store: Store, *, create: bool) -> None:
-        """Look first: to create a context takes a right that an application need not have."""
+        """Open the context before trying to create it, because the application may lack that permission."""
         name = self._target.context
         try:
             store.open_context()

@@ -1,4 +1,4 @@
-"""From an application's environment to its recorders. A wrong setting is an `OSError`, as in the library's modules."""
+"""The factory that builds recorders from the environment. A bad setting raises `OSError`, as in the library."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The library's recorders on an ordered context. Whatever one call records is one append: all of it or nothing."""
+"""The library's recorders, on an ordered context. Each call records its data in one atomic append."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -26,14 +26,14 @@ from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
 
-AHEAD_MAX = 10_000  # streams remembered to be ahead, a megabyte; one that is forgotten costs a save two more trips
-UUIDS_MAX = 1024  # parsed ones that are kept: an aggregate's events tend to stand near each other
+AHEAD_MAX = 10_000  # streams cached as ahead, a megabyte; a miss costs a save two more round trips
+UUIDS_MAX = 1024  # cached parsed UUIDs: an aggregate's events tend to be adjacent
 SHORT_RANGE_MAX = 100  # notifications that cost less to fetch than it does to ask where the context ends
 FILTER_SPEEDUP = 2  # a node skips events at least this many times as fast as the client fetches and skips them
 
 
 class RewindRecorder:
-    """What all recorders have: a context. `text_ids`: whether aggregates' IDs are texts, not UUIDs."""
+    """The base of all recorders. `text_ids`: whether aggregate IDs are strings, not UUIDs."""
 
     def __init__(self, datastore: RewindDatastore, *, text_ids: bool = False) -> None:
         self.datastore = datastore
@@ -100,7 +100,7 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
 
 
 class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
-    """Also numbers all events from 1, without holes, in the order in which they were committed."""
+    """Also numbers all events from 1, without gaps, in commit order."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
         """Record events and return their notifications' IDs."""
@@ -147,7 +147,7 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
 
 
 class RewindSubscription(Subscription[RewindApplicationRecorder]):
-    """Notifications as the leader sends them. It goes on when nodes fail."""
+    """A subscription to notifications, served by the leader. It survives node failures."""
 
     def __init__(self, recorder: RewindApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
         super().__init__(recorder, gt, topics)
@@ -166,7 +166,7 @@ class RewindSubscription(Subscription[RewindApplicationRecorder]):
 
 
 class RewindTrackingRecorder(RewindRecorder, TrackingRecorder):
-    """Keeps how far each upstream application was processed, as a mark of its name. Views derive from it."""
+    """Stores the tracking position of each upstream application in a mark of its name. Views derive from it."""
 
     def insert_tracking(self, tracking: Tracking, appends: Iterable[PartArgument] = ()) -> None:
         """Record a position, or raise `IntegrityError` if it is not beyond the last.
@@ -183,7 +183,7 @@ class RewindTrackingRecorder(RewindRecorder, TrackingRecorder):
 
 
 class RewindProcessRecorder(RewindTrackingRecorder, RewindApplicationRecorder, ProcessRecorder):
-    """Records events together with the position of the notification that they came of."""
+    """Records events atomically with the position of the notification that caused them."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         """Record events and `tracking`, and return the notifications' IDs."""
@@ -203,7 +203,7 @@ def _append(store: Store, parts: list[Part], tracking: Tracking | None) -> list[
 
 
 def _is_only_ahead(store: Store, error: WrongExpectedVersion) -> bool:
-    """Return whether a stream has refused an append for no other reason than that its aggregate begins with 0."""
+    """Return whether an append was rejected only because the stream's aggregate starts at version 0."""
     if error.actual != error.expected + 1:
         return False
     return any(originator_version(first) == 0 for first in store.read(error.stream, limit=1))
@@ -227,12 +227,12 @@ def _read_down(store: Store, stream: str, after: int, last: int | None, limit: i
 
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:
-    """Return what nodes are to filter by. More topics than they take are left to `_notifications`."""
+    """Return the types for nodes to filter by. If there are too many topics, `_notifications` filters them."""
     return topics if 0 < len(topics) <= TYPES_MAX else None
 
 
 def _notifications(events: Iterable[Event], topics: Sequence[str], *, text_ids: bool) -> Iterator[Notification]:
-    """Return the notifications of these topics. No generator: after an error that would seem to be at its end."""
+    """Return the notifications of these topics. Not a generator, because one looks exhausted after an error."""
     wanted = frozenset(topics)
 
     def notification(event: Event) -> Notification:

@@ -1,7 +1,7 @@
-"""Snapshots: a stream for each aggregate, in a context of their own, so that they take no notification's ID.
+"""Snapshots: one stream per aggregate, in a separate context so that they use no notification IDs.
 
-Their versions have holes and may come in any order, so each names its own in its metadata. One that comes after a
-higher one is marked as late. Any other is higher than all before it: a search from the newest one may end there.
+Snapshot versions have gaps and can arrive in any order, so each is stored in the metadata. A snapshot that follows a
+higher one is marked as late. Any other is higher than all before it, so a backward search can stop there.
 """
 
 from collections.abc import Iterator, Sequence
@@ -90,7 +90,7 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
 
 
 def _newest_first(store: Store, stream: str) -> Iterator[Event]:
-    """Yield a stream's events in reverse. The newest is fetched alone, for it is nearly always enough."""
+    """Yield a stream's events in reverse. The newest is fetched alone, because it is nearly always enough."""
     for newest in store.read(stream, reverse=True, limit=1):
         yield newest
         yield from (event for event in store.read(stream, reverse=True) if event.version < newest.version)

@@ -1,8 +1,8 @@
-"""Aggregates' versions as streams' versions, which begin with 1 and have no holes.
+"""The mapping of aggregate versions to stream versions, which start at 1 and have no gaps.
 
-The stream of an aggregate that begins with 0 is one ahead, and each of its events names the aggregate's version in its
-metadata. That a stream is ahead is learnt from its events and never guessed: with a wrong guess, a writer who has
-missed one event would expect just the version that the stream has.
+If an aggregate starts at 0, its stream is one ahead, and each event has the aggregate's version in its metadata. A
+recorder learns this from the events and never guesses, because after a wrong guess a writer that has missed one event
+would pass the version check.
 """
 
 from collections.abc import Iterable
@@ -22,12 +22,12 @@ def originator_version(event: Event) -> int:
 
 
 def parts_of(stored_events: Iterable[StoredEvent], known: set[str], ahead: set[str]) -> list[Part]:
-    """Return the parts of an append that is taken only if each event follows the last one of its aggregate.
+    """Return the parts of an append that succeeds only if each event follows the last one of its aggregate.
 
     `known`: streams that were seen to be ahead. `ahead`: those that count as such in this append; it is added to.
 
-    The store draws the events' IDs. Derived from aggregate and version, those of two rivals would be the same, and the
-    second one's append would pass for a repetition of the first.
+    The store generates the event IDs. IDs derived from aggregate and version would be equal for two concurrent writers,
+    and the second append would be deduplicated as a retry of the first.
     """
     parts: list[Part] = []
     events: list[NewEvent] = []

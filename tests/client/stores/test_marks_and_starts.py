@@ -42,7 +42,7 @@ def test_marks_only_rise_and_take_no_position(connect):
 
     alone = shell.call("append_many", [], marks={"ü": 3})
     results = shell.call("append_many", [("a", EVENT, 0), ("b", EVENT, 0)], marks={"ü": 4, "m": 1})
-    with pytest.raises(rewind.StaleMark, match="go on after 4") as raised:
+    with pytest.raises(rewind.StaleMark, match="resume after 4") as raised:
         shell.call("append_many", [("a", EVENT, ANY)], marks={"ü": 2})
 
     assert (alone, positions(results)) == ([], [1, 2])

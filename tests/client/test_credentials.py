@@ -1,4 +1,4 @@
-"""Credentials as people give them, and whom a client believes."""
+"""Credentials as users give them, and the nodes that a client trusts."""
 
 import pytest
 

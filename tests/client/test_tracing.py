@@ -129,7 +129,7 @@ def test_an_append_that_fails_says_so_in_its_span(store: rewind.Store, exporter:
     assert span.attributes["error.type"] == "WrongExpectedVersion"
 
 
-def test_an_append_for_which_there_is_no_room_ends_its_span(
+def test_an_append_rejected_by_backpressure_ends_its_span(
     store: rewind.Store, exporter: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 0)
@@ -185,7 +185,7 @@ def test_an_event_without_a_context_that_can_be_read_is_processed_without_a_link
     assert list(span.links) == []
 
 
-def test_an_error_while_an_event_is_processed_is_told_and_goes_on(
+def test_an_error_while_an_event_is_processed_is_recorded_and_propagates(
     store: rewind.Store, tracing: Tracing, exporter: InMemorySpanExporter
 ) -> None:
     store.append("order-1", NewEvent("Placed", b"{}"))
@@ -223,7 +223,7 @@ def test_the_asyncio_store_is_traced_alike(
     assert errors == [None, "Overloaded", "CancelledError"]
 
 
-def test_a_store_that_closes_ends_the_spans_under_way(
+def test_a_store_that_closes_ends_its_open_spans(
     server: Any, store: rewind.Store, exporter: InMemorySpanExporter
 ) -> None:
     store.append("s", NewEvent("T", b""))
@@ -252,7 +252,7 @@ def test_a_span_that_cannot_be_ended_does_not_hurt_the_store(
 
 
 class OwnTracing:
-    """The least that traces appends: `begin` has no more parameters than it must have."""
+    """A minimal tracer: `begin` has only the required parameters."""
 
     def __init__(self) -> None:
         self.metadata = {"request": "7"}

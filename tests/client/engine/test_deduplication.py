@@ -1,4 +1,4 @@
-"""Who appends the same again after `OutcomeUnknown`: with both stores, over real sockets."""
+"""Deduplication of retries after `OutcomeUnknown`: with both stores, over real sockets."""
 
 import asyncio
 import gc
@@ -33,7 +33,7 @@ class Cluster:
             node.paused = True
 
     def go_on(self) -> None:
-        """Have the nodes take all that was sent to them meanwhile."""
+        """Let the nodes handle everything that was sent to them meanwhile."""
         for node in self.cluster.nodes:
             self.server.do(lambda node=node: [(node, *answer) for answer in node.resume(0)])
 
@@ -69,7 +69,7 @@ async def make_async(store: Any, way: str, events: Any, expected: int, timeout: 
 
 
 def give_up(cluster: Cluster, store: Any, events: Any = PAID, expected: int = 1, way: str = "append") -> OutcomeUnknown:
-    """Make an append that nodes take after its caller was told that nobody knows."""
+    """Make an append that the nodes commit after its caller got `OutcomeUnknown`."""
     cluster.stop()
     with pytest.raises(OutcomeUnknown) as caught:
         make(store, way, events, expected, SOON)
@@ -131,7 +131,7 @@ def test_an_attempt_after_attempts_in_vain_takes_effect_once(cluster: Cluster, s
     assert (result.version, store.version("s")) == (2, 2)
 
 
-def test_a_constant_is_another_append_once_the_repetition_has_ended(cluster: Cluster, store: rewind.Store) -> None:
+def test_a_reused_event_is_a_new_append_once_the_retry_has_completed(cluster: Cluster, store: rewind.Store) -> None:
     give_up(cluster, store, expected=ANY)
     store.append("s", PAID)
 
@@ -239,7 +239,7 @@ def test_after_unavailable_nothing_is_remembered(lab: Any) -> None:
     assert not lab.calls.repeats.any
 
 
-def test_a_repetition_that_finds_no_room_may_be_repeated(
+def test_a_retry_rejected_by_backpressure_can_be_retried(
     cluster: Cluster, store: rewind.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     give_up(cluster, store)
@@ -292,7 +292,7 @@ def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, mon
     assert not lab.calls.repeats.any
 
 
-def test_an_event_whose_buffer_was_refilled_is_no_repetition(cluster: Cluster, store: rewind.Store) -> None:
+def test_an_event_whose_buffer_was_refilled_is_not_a_retry(cluster: Cluster, store: rewind.Store) -> None:
     buffer = bytearray(b"first")
     event = NewEvent("Measured", buffer)
     cluster.stop()

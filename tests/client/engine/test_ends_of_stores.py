@@ -1,4 +1,4 @@
-"""Whoever waits for a store is told when it ends: closed at any moment, or broken down."""
+"""Pending calls: every waiter gets a result or an error when its store closes or breaks down."""
 
 import asyncio
 import threading
@@ -22,7 +22,7 @@ PATIENCE_S = 20
 
 
 def kinds(threads: list[CallInThread]) -> list[str]:
-    """Wait for threads, and return what kind of end each came to."""
+    """Join the threads, and return the outcome of each."""
     for thread, _ in threads:
         thread.join(PATIENCE_S)
     return [type(ends[0]).__name__ if ends else "it hangs" for _, ends in threads]
@@ -33,7 +33,7 @@ def pause(server: Any) -> None:
         node.paused = True
 
 
-def test_threads_that_wait_for_room_are_told_when_their_store_closes(
+def test_threads_blocked_by_backpressure_fail_when_their_store_closes(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
@@ -52,7 +52,7 @@ def test_threads_that_wait_for_room_are_told_when_their_store_closes(
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_threads_are_told_though_one_before_them_has_given_up_waiting(server: Any, closes: bool) -> None:
+def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any, closes: bool) -> None:
     store = rewind.connect(server.addresses)
     store.append("s", EVENT)
     engine, given_up, held = store._engine, store._calls.append("s", EVENT, rewind.ANY, None), threading.Event()
@@ -85,7 +85,7 @@ def test_ctrl_c_does_not_wait_for_an_append_that_hangs(server: Any) -> None:
     assert isinstance(under_way[0].exception(), rewind.RewindError)
 
 
-def test_closing_waits_for_the_appends_that_its_own_turn_of_the_loop_began(server: Any) -> None:
+def test_closing_waits_for_appends_started_in_the_same_loop_iteration(server: Any) -> None:
     async def run() -> list[int]:
         store = await rewind.connect_async(server.addresses)
         futures = [await store.submit("s", EVENT) for _ in range(500)]
@@ -95,7 +95,7 @@ def test_closing_waits_for_the_appends_that_its_own_turn_of_the_loop_began(serve
     assert asyncio.run(run()) == list(range(1, 501))
 
 
-def test_a_call_that_comes_while_the_thread_ends_is_told(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_call_made_while_the_thread_exits_fails(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     store = rewind.connect(server.addresses)
     ending, may_end = threading.Event(), threading.Event()
     check, close = Engine.check_open, Sockets.close
@@ -125,7 +125,7 @@ def test_a_call_that_comes_while_the_thread_ends_is_told(server: Any, monkeypatc
 
 @pytest.fixture(params=[(Groups, "look"), (Core, "take"), (Core, "abandon")], ids=["groups", "every turn", "the end"])
 def break_core(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Return what makes the core break each time it comes to a certain place."""
+    """Return a function that makes the core fail at a given point."""
 
     def surprise(*_: Any) -> None:
         raise KeyError("surprise")
@@ -133,9 +133,7 @@ def break_core(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     return lambda: monkeypatch.setattr(*request.param, surprise)
 
 
-def test_whoever_waits_for_a_blocking_store_that_breaks_down_is_told(
-    server: Any, break_core: Callable[[], None]
-) -> None:
+def test_all_waiters_fail_when_a_blocking_store_breaks_down(server: Any, break_core: Callable[[], None]) -> None:
     store = rewind.connect(server.addresses)
     subscription, group = store.subscribe(), store.group("g")
     pause(server)
@@ -157,9 +155,7 @@ def test_whoever_waits_for_a_blocking_store_that_breaks_down_is_told(
     assert store._engine._sockets.closed
 
 
-def test_whoever_waits_for_an_asyncio_store_that_breaks_down_is_told(
-    server: Any, break_core: Callable[[], None]
-) -> None:
+def test_all_waiters_fail_when_an_asyncio_store_breaks_down(server: Any, break_core: Callable[[], None]) -> None:
     async def run() -> list[str]:
         store = await rewind.connect_async(server.addresses)
         subscription, group = await store.subscribe(), await store.group("g")

@@ -1,4 +1,4 @@
-"""Consumer groups among tasks: they take turns, are cancelled, and may hold up their event loop."""
+"""Consumer groups among tasks: they take turns, are cancelled, and can block their event loop."""
 
 import asyncio
 import time
@@ -167,7 +167,7 @@ def test_what_is_written_because_of_an_event_is_stamped_after_it(server: Any) ->
 # ── work that does not await ─────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_a_member_gives_signs_of_life_and_settles_while_its_loop_is_held_up(
+def test_a_member_sends_heartbeats_and_settles_while_its_loop_is_blocked(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rewind.core.groups.report.GROUP_HEARTBEAT_US", 5_000)
@@ -189,7 +189,7 @@ def test_a_member_gives_signs_of_life_and_settles_while_its_loop_is_held_up(
     asyncio.run(run())
 
 
-def test_a_loop_that_is_held_up_is_named_in_the_log(
+def test_a_blocked_loop_is_logged(
     server: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     ahead_us = 0

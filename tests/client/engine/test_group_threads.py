@@ -1,4 +1,4 @@
-"""The threads behind consumer groups: they start late or not at all, and hold up nobody for good."""
+"""The threads behind consumer groups: they start late or not at all, and never block a caller forever."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""A thread that waits for a blocking store: for room and for answers, until either comes or a signal does."""
+"""A thread that waits for a blocking store: backpressure, replies, and interruption by signals."""
 
 import gc
 import signal
@@ -37,7 +37,9 @@ def resume(server: Any, leader: Any) -> None:
     server.do(lambda: [(leader, *answer) for answer in leader.resume(0)])
 
 
-def test_who_waits_for_room_goes_on_when_there_is_some(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thread_blocked_by_backpressure_continues_when_appends_complete(
+    server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
@@ -93,7 +95,9 @@ def test_a_signal_handler_appends_while_its_thread_begins_an_append(
 
 
 @pytest.mark.timeout(PATIENCE_S)  # else it waits for ever
-def test_a_signal_handler_reads_while_its_thread_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_handler_reads_while_backpressure_blocks_its_thread(
+    server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 1)
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
@@ -118,7 +122,7 @@ def test_a_signal_handler_reads_while_its_thread_waits_for_room(server: Any, mon
         assert versions == [2, 3]
 
 
-def test_a_future_that_somebody_else_completes_harms_nobody(server: Any) -> None:
+def test_a_future_completed_from_outside_is_harmless(server: Any) -> None:
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
         leader = pause_leader(server, store)
@@ -145,7 +149,7 @@ def test_an_append_that_a_callback_must_not_wait_for_is_not_written(server: Any)
         assert store.version("s") == 0
 
 
-def test_the_error_of_an_append_is_gone_when_nobody_holds_it(server: Any) -> None:
+def test_the_error_of_an_append_is_freed_once_unreferenced(server: Any) -> None:
     gc.disable()  # which would clean up after us
     try:
         with rewind.connect(server.addresses) as store:

@@ -60,7 +60,7 @@ def test_no_thread_waits_for_the_callback_of_a_later_call():
     assert seen == [True]
 
 
-def test_a_relay_that_has_ended_begins_anew_at_once(relay):
+def test_a_relay_that_has_ended_restarts_at_once(relay):
     waiting(relay, 1)
     relay.look(0)
     relay.pass_on()

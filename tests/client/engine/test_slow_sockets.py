@@ -1,4 +1,4 @@
-"""Real sockets over a line that lets little through, or nothing any more."""
+"""Real sockets over a slow or dead network link."""
 
 import socket
 import threading
@@ -72,7 +72,7 @@ class SlowDoor:
 
 @pytest.fixture
 def doors(server: Any) -> Iterator[list[SlowDoor]]:
-    """Let clients reach the nodes by slow lines alone, after one has appended a large event."""
+    """Let clients reach the nodes only over slow links, after one has appended a large event."""
     with rewind.connect(server.addresses) as store:
         store.append("there", NewEvent("T", bytes(EVENT_BYTES)))
     made = [SlowDoor(address) for address in server.addresses]

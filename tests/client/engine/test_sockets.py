@@ -21,7 +21,7 @@ PATIENCE_S = 20.0
 
 
 class Notes:
-    """A core that only notes what it is told, and the links that are there."""
+    """A core that only records its calls and the open links."""
 
     def __init__(self) -> None:
         self.told: list[str] = []
@@ -60,7 +60,7 @@ class Notes:
 
 
 class Client:
-    """Sockets under way, looked after until something holds."""
+    """Open sockets, polled until a condition holds."""
 
     def __init__(self, address: str) -> None:
         self.notes = Notes()
@@ -113,7 +113,7 @@ def test_a_connection_that_dropped_is_replaced_and_nothing_stale_is_sent(
     assert len(client.notes.links) == 1
 
 
-def test_an_address_where_nobody_is_keeps_its_socket_until_somebody_comes(server: ComingAndGoing) -> None:
+def test_an_address_without_a_listener_keeps_its_socket_until_one_starts(server: ComingAndGoing) -> None:
     server.stop()
     client = Client(server.address)
     (first,) = client.notes.links
@@ -129,14 +129,14 @@ def test_an_address_where_nobody_is_keeps_its_socket_until_somebody_comes(server
     assert client.notes.links in ([], [first])
 
 
-def test_what_is_sent_to_whom_is_not_there_harms_nobody(client: Client) -> None:
+def test_sending_to_an_unconnected_address_is_harmless(client: Client) -> None:
     client.sockets.carry_out(Work(send=[("127.0.0.1:1", [(b"x",)])]))
 
     assert len(client.notes.links) == 1
 
 
 def resolve(monkeypatch: pytest.MonkeyPatch, hosts: Callable[[str], list[str]]) -> None:
-    """Let names lead where a test says. What is no name leads to itself."""
+    """Resolve names as the test specifies. A numeric address resolves to itself."""
 
     def look(host: str, port: int, **_: Any) -> list[Any]:
         return [(socket.AF_INET6 if ":" in each else socket.AF_INET, 1, 6, "", (each, port)) for each in hosts(host)]
@@ -188,7 +188,7 @@ def test_of_a_name_with_many_addresses_each_has_its_turn(
     client.sockets.close()
 
 
-def test_a_slow_resolver_holds_up_nobody(server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_resolver_blocks_nothing(server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
     answered = threading.Event()
 
     def wait(_: str) -> list[str]:
@@ -229,7 +229,7 @@ def test_a_name_for_which_there_is_no_thread_is_looked_up_later(
     assert obstacles == {client.address: "its name cannot be looked up: can't start new thread"}
 
 
-def test_why_nobody_is_reached_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_reason_for_a_failed_connection_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -267,7 +267,7 @@ def test_an_attempt_that_nobody_answers_is_soon_followed_by_another(monkeypatch:
     assert client.notes.obstacles == {client.address: "no answer within 0.2 s"}
 
 
-def test_the_kernel_tells_of_a_message_that_is_on_its_way(server: ComingAndGoing, client: Client) -> None:
+def test_tcp_statistics_show_a_message_in_transit(server: ComingAndGoing, client: Client) -> None:
     client.send(b"hello")
     route, _ = server.next()
     before = client.notes.traffic(client.address)
@@ -284,7 +284,7 @@ def test_the_kernel_tells_of_a_message_that_is_on_its_way(server: ComingAndGoing
     assert not after.is_jammed
 
 
-def test_of_a_connection_that_was_closed_the_kernel_tells_nothing() -> None:
+def test_a_closed_connection_has_no_tcp_statistics() -> None:
     with socket.socket() as unconnected:
         descriptor = unconnected.fileno()
 
@@ -313,7 +313,7 @@ def test_looking_at_a_connection_neither_closes_nor_duplicates_it(monkeypatch: p
     assert sent == 1
 
 
-def test_a_kernel_that_refuses_to_tell_of_connections_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kernel_that_refuses_tcp_statistics_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 

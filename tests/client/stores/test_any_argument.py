@@ -1,4 +1,4 @@
-"""Whatever a program passes, a call works or is refused in the caller with a short text, and the store goes on.
+"""Hostile arguments: a call works or raises a short error in the caller, and the store stays usable.
 
 Each public call is made with valid arguments, but for one. That is each of `AWKWARD` in turn, and then seeded random
 values. The calls and their arguments are found by inspection, so a new one is tested or fails here.

@@ -152,7 +152,7 @@ def test_it_ends_with_a_filter_and_many_partitions_as_well(store: Any, prefix: s
     assert taken == len(found) == count
 
 
-def test_a_partition_that_is_not_heard_does_not_keep_the_last_event_for_ever(
+def test_an_unresponsive_partition_does_not_hold_back_the_last_event_forever(
     store: Any, server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rewind.core.receive_buffer.HOLD_US", 50_000)

@@ -304,7 +304,7 @@ def test_an_event_that_ends_the_program_is_parked_in_the_end(store: Any, server:
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["still ours", "another's by then"])
-def test_a_verdict_after_a_long_silence_is_told_as_the_group_took_it(
+def test_a_verdict_after_lost_contact_reports_whether_the_group_accepted_it(
     store: Any, server: Any, monkeypatch: pytest.MonkeyPatch, is_lost: bool
 ) -> None:
     store.append("a")
@@ -375,7 +375,7 @@ def test_members_share_partitions(store: Any, server: Any, make_store: Any) -> N
     store.end(group)
 
 
-def test_a_member_leaves_once_nobody_holds_it_nor_an_event_of_it(store: Any, server: Any) -> None:
+def test_a_member_leaves_once_it_and_its_deliveries_are_unreferenced(store: Any, server: Any) -> None:
     store.append("a")
     group = store.group()
     (delivery,) = store.take(group, 1)
@@ -402,7 +402,7 @@ def test_an_event_that_its_program_has_dropped_without_a_verdict_has_failed(stor
     assert {position: count for position, (count, _) in dropped.attempts.items()} == {1: 1}
 
 
-def test_a_new_group_begins_where_it_is_told(store: Any) -> None:
+def test_a_new_group_starts_at_the_given_position(store: Any) -> None:
     store.append("a", "a")
     group = store.group(after=NOW, types=["U"], prefix="a")
     store.append("a", "b")
@@ -431,12 +431,12 @@ def test_a_new_group_begins_where_it_is_told(store: Any) -> None:
     ],
     ids=str,
 )
-def test_wrong_arguments_are_told(store: Any, options: dict[str, Any]) -> None:
+def test_wrong_arguments_are_rejected(store: Any, options: dict[str, Any]) -> None:
     with pytest.raises(rewind.InvalidArgument):
         store.group(**options)
 
 
-def test_wrong_verdicts_are_told(store: Any) -> None:
+def test_wrong_verdicts_are_rejected(store: Any) -> None:
     group = store.group()
     store.append("a")
     (delivery,) = store.take(group, 1)
@@ -504,7 +504,7 @@ def test_threads_share_a_group_and_streams_stay_in_order(server: Any) -> None:
 
 
 @pytest.mark.parametrize("breaks", [False, True], ids=["closed", "broken down"])
-def test_a_verdict_that_waits_for_the_cluster_is_told_when_the_store_ends(
+def test_a_verdict_that_waits_for_the_cluster_returns_when_the_store_closes(
     server: Any, monkeypatch: pytest.MonkeyPatch, breaks: bool
 ) -> None:
     store = rewind.connect(server.addresses)
@@ -545,7 +545,7 @@ def test_a_callback_must_not_wait_for_a_delivery(server: Any) -> None:
         assert "callback" in str(told[0])
 
 
-def test_a_forked_child_is_told_and_harms_nothing(server: Any) -> None:
+def test_a_forked_child_gets_an_error_and_harms_nothing(server: Any) -> None:
     with rewind.connect(server.addresses) as store, store.group("mailer") as group:
         store.append("a", [NewEvent("T", b"")] * 2)
         delivery = next(group)

@@ -1,4 +1,4 @@
-"""What becomes of a store that is used where it must not be, is closed in the middle, or whose time is up."""
+"""Misuse of a store, closing during a call, and timeouts."""
 
 import asyncio
 import logging
@@ -63,7 +63,7 @@ async def outcome(call: Callable[[], Any]) -> str:
 
 
 def in_a_child(run: Callable[[], str]) -> str:
-    """Return what a forked child says, which ends without any cleaning up."""
+    """Return the output of a forked child, which exits without cleanup."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -77,7 +77,7 @@ def in_a_child(run: Callable[[], str]) -> str:
         return pipe.read()
 
 
-def test_no_call_of_a_blocking_store_goes_on_in_a_forked_child(server: Any) -> None:
+def test_every_call_of_a_blocking_store_fails_in_a_forked_child(server: Any) -> None:
     def run() -> str:
         told = []
         for name, call in CALLS.items():
@@ -145,7 +145,7 @@ def test_a_program_that_ends_without_closing_ends_at_once_and_in_silence(server:
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
 
 
-def test_an_asyncio_store_that_was_never_closed_holds_nobody_up_when_it_is_collected(server: Any) -> None:
+def test_collecting_an_unclosed_asyncio_store_does_not_block(server: Any) -> None:
     code = (
         "import asyncio, gc, rewind\n"
         f"async def use(): await (await rewind.connect_async({server.addresses!r})).version('s')\n"
@@ -158,7 +158,7 @@ def test_an_asyncio_store_that_was_never_closed_holds_nobody_up_when_it_is_colle
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "", "")
 
 
-def test_no_call_of_an_asyncio_store_goes_on_in_a_forked_child(server: Any) -> None:
+def test_every_call_of_an_asyncio_store_fails_in_a_forked_child(server: Any) -> None:
     def run(store: rewind.AsyncStore) -> str:
         told = []
         for name, call in ASYNC_CALLS.items():
@@ -214,7 +214,7 @@ def test_an_asyncio_store_can_still_be_closed_when_its_loop_has_ended(server: An
 
 @pytest.fixture
 def deadlines(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list that gathers the deadlines of the appends that sessions take; there is room for one at a time."""
+    """Return a list that collects the deadlines of the appends that sessions get, with an in-flight limit of one."""
     taken: list[int] = []
     take = Core.append
 
@@ -227,7 +227,7 @@ def deadlines(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return taken
 
 
-def test_the_time_that_an_append_waits_for_room_counts(server: Any, deadlines: list[int]) -> None:
+def test_backpressure_counts_against_the_timeout_of_an_append(server: Any, deadlines: list[int]) -> None:
     with rewind.connect(server.addresses) as store:
         store.append("s", EVENT)
         server.cluster.leading(store.partition_of("s")).paused = True
@@ -240,7 +240,7 @@ def test_the_time_that_an_append_waits_for_room_counts(server: Any, deadlines: l
     assert 0 <= deadlines[-1] - began_us - 60_000_000 < 900_000
 
 
-def test_the_time_that_an_awaited_append_waits_for_room_counts(server: Any, deadlines: list[int]) -> None:
+def test_backpressure_counts_against_the_timeout_of_an_awaited_append(server: Any, deadlines: list[int]) -> None:
     async def run() -> int:
         async with rewind.connect_async(server.addresses) as store:
             await store.append("s", EVENT)
@@ -274,7 +274,7 @@ def test_an_append_whose_time_runs_out_while_the_program_holds_the_loop_is_not_w
 
 
 def on_creations(server: Any, answer: Callable[[CreateContext], list[Any]]) -> threading.Event:
-    """Have nodes answer requests to create a context so; return an event that tells of the first."""
+    """Have nodes answer requests to create a context so; return an event that is set at the first."""
     heard = threading.Event()
 
     def hear(message: Any, _: Any) -> list[Any] | None:
@@ -315,7 +315,7 @@ def test_a_creation_that_closing_cuts_short_has_an_unknown_outcome(server: Any) 
     assert [type(error) for error in created] == [rewind.OutcomeUnknown]
 
 
-def test_the_log_tells_of_connections_and_leaders_and_has_no_handlers(
+def test_the_log_reports_connections_and_leaders_and_has_no_handlers(
     server: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     logger = logging.getLogger("rewind.client")
@@ -333,7 +333,7 @@ def test_the_log_tells_of_connections_and_leaders_and_has_no_handlers(
     assert (logger.handlers, logging.getLogger("rewind").handlers, logger.propagate) == ([], [], True)
 
 
-def test_the_log_tells_of_lost_connections(lab: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_connections_are_logged(lab: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "rewind.client")
     node = lab.cluster.nodes[0]
 

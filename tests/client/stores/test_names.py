@@ -1,4 +1,4 @@
-"""Both clients, given names: the thread or the loop behind a store goes on while they are looked up."""
+"""Host names in both clients: a DNS lookup does not block a store's thread or loop."""
 
 import socket
 import threading

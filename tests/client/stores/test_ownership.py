@@ -1,4 +1,4 @@
-"""Stores that share connections, stores that nobody holds, and the systems that the client is imported on."""
+"""Stores that share connections, unreferenced stores, and the systems that the client is imported on."""
 
 import asyncio
 import copy
@@ -113,7 +113,7 @@ def test_closing_the_store_that_connected_closes_those_that_borrow(shell: Any) -
         tenant.call("version", "s")
 
 
-def test_a_store_that_nobody_holds_finishes_its_appends_and_closes_with_a_warning(server: Any) -> None:
+def test_an_unreferenced_store_finishes_its_appends_and_closes_with_a_warning(server: Any) -> None:
     store = rewind.connect(server.addresses)
     engine, future = store._engine, store.submit("s", EVENT)
 

@@ -1,4 +1,4 @@
-"""Readers of whole contexts as programs use them: left and gone on with, interrupted, failing."""
+"""Readers of whole contexts as programs use them: paused and resumed, interrupted, failing."""
 
 import asyncio
 import time
@@ -173,7 +173,7 @@ def check_whole(kind: str, items: list[Any], wanted: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("kind", READERS)
-def test_a_reader_whose_time_was_up_goes_on_without_a_gap(shell: Any, server: Any, kind: str) -> None:
+def test_a_reader_resumes_without_a_gap_after_a_timeout(shell: Any, server: Any, kind: str) -> None:
     wanted = [seen(item) for item in shell.rest(begin(shell, kind))]
     reader = begin(shell, kind, timeout=0.2)
     first = take_some(rewind.DeadlineExceeded, shell, reader, 2)
@@ -189,7 +189,7 @@ def test_a_reader_whose_time_was_up_goes_on_without_a_gap(shell: Any, server: An
 
 
 @pytest.mark.parametrize("kind", [kind for kind in READERS if kind != "streams"])
-def test_a_reader_that_was_told_nonsense_goes_on_without_a_gap(shell: Any, server: Any, kind: str) -> None:
+def test_a_reader_resumes_without_a_gap_after_a_protocol_error(shell: Any, server: Any, kind: str) -> None:
     wanted = [seen(item) for item in shell.rest(begin(shell, kind))]
 
     def talk_nonsense(message: Any, _: Any) -> list[Any] | None:
@@ -229,7 +229,7 @@ def test_a_reader_of_a_closed_store_never_seems_to_end(shell: Any, kind: str) ->
 
 @pytest.mark.parametrize("shell", [AsyncioShell], ids=["asyncio"], indirect=True)
 @pytest.mark.parametrize("kind", READERS)
-def test_an_awaited_reader_that_was_given_up_on_goes_on_without_a_gap(shell: Any, server: Any, kind: str) -> None:
+def test_an_awaited_reader_resumes_without_a_gap_after_cancellation(shell: Any, server: Any, kind: str) -> None:
     wanted = [seen(item) for item in shell.rest(begin(shell, kind))]
 
     async def run() -> list[Any]:

@@ -1,4 +1,4 @@
-"""What holds once `subscribe` or `group` has returned, for both stores and against a real node."""
+"""Guarantees once `subscribe` or `group` has returned, for both stores and against a real node."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -102,7 +102,7 @@ def test_what_is_appended_is_read_back(store: Any) -> None:
     assert [event.version for event in store.call("read", "order-1", reverse=True, limit=2)] == [3, 2]
 
 
-def test_a_wrong_version_is_told(store: Any) -> None:
+def test_a_wrong_version_is_rejected(store: Any) -> None:
     store.call("append", "s", NewEvent("T", b""))
 
     with pytest.raises(rewind.WrongExpectedVersion) as caught:
@@ -218,7 +218,7 @@ def test_no_answer_means_an_unknown_outcome(store: Any, server: Any) -> None:
         store.call("append", "s", NewEvent("T", b""), timeout=0.3)
 
 
-def test_wrong_arguments_are_told_at_the_call(store: Any, server: Any) -> None:
+def test_wrong_arguments_are_rejected_at_the_call(store: Any, server: Any) -> None:
     for name, args, options in (
         ("append", ("", NewEvent("T", b"")), {}),
         ("append", ("s", NewEvent("T", b"")), {"expected": -2}),
@@ -240,7 +240,7 @@ def test_wrong_arguments_are_told_at_the_call(store: Any, server: Any) -> None:
     assert server.cluster.appended == 0
 
 
-def test_a_context_that_is_not_there_is_told(server: Any, make_store: Any) -> None:
+def test_a_missing_context_is_reported(server: Any, make_store: Any) -> None:
     with pytest.raises(rewind.ContextNotFound, match="nowhere"):
         make_store(server.addresses, context="nowhere")
 
@@ -269,7 +269,7 @@ def test_a_closed_store_says_so(server: Any, make_store: Any) -> None:
         asyncio.run(use())
 
 
-def test_closing_waits_for_the_appends_under_way(server: Any) -> None:
+def test_closing_waits_for_the_appends_in_flight(server: Any) -> None:
     store = rewind.connect(server.addresses)
     futures = [store.submit("s", NewEvent("T", b"")) for _ in range(500)]
 
@@ -278,7 +278,7 @@ def test_closing_waits_for_the_appends_under_way(server: Any) -> None:
     assert [future.result(0).version for future in futures] == list(range(1, 501))
 
 
-def test_closing_in_a_hurry_tells_what_is_known(server: Any) -> None:
+def test_closing_with_a_short_timeout_reports_the_known_outcomes(server: Any) -> None:
     store = rewind.connect(server.addresses)
     store.append("s", NewEvent("T", b""))
     server.cluster.leading(store.partition_of("s")).paused = True
@@ -321,7 +321,7 @@ def test_a_callback_may_submit_and_must_not_wait(server: Any) -> None:
         assert follow_up.result(10).version in (2, 3)  # the append that was not waited for went on
 
 
-def test_a_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_submit_waits_at_the_in_flight_limit(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 3)
     with rewind.connect(server.addresses) as store:
         store.append("s", NewEvent("T", b""))
@@ -337,7 +337,7 @@ def test_a_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -
         assert store.append("s", NewEvent("T", b"")).version == 5
 
 
-def test_an_awaited_submit_waits_for_room(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_awaited_submit_waits_at_the_in_flight_limit(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 3)
 
     async def run() -> None:
@@ -357,7 +357,7 @@ def test_an_awaited_submit_waits_for_room(server: Any, monkeypatch: pytest.Monke
 NO_EVENTS = Events(b"", (), (), None)
 
 
-def test_room_is_counted_in_bytes_too() -> None:
+def test_the_in_flight_limit_counts_bytes_too() -> None:
     room = InFlightLimit()
     append = Append((("s", 0, NO_EVENTS),), 40 << 20, 1, Origin("c", 1), 1, many=False)
 

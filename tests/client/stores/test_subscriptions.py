@@ -190,7 +190,7 @@ def test_a_subscription_to_a_stream_refuses_wrong_arguments(store: Any, argument
         store.call("subscribe_stream", *arguments)
 
 
-def test_a_subscription_that_nobody_holds_any_more_ends(store: Any, server: Any) -> None:
+def test_an_unreferenced_subscription_ends(store: Any, server: Any) -> None:
     store.append("a", event())
     subscription = store.subscribe()
     store.take(subscription, 1)
@@ -301,7 +301,7 @@ def test_an_ordered_context_is_read_newest_first(store: Any, make_store: Any, se
     ledger.close()
 
 
-def test_wrong_arguments_are_told(store: Any) -> None:
+def test_wrong_arguments_are_rejected(store: Any) -> None:
     token = store.append("a", event()).token
     subscription = store.subscribe()
     checkpoint = subscription.checkpoint
@@ -380,7 +380,7 @@ def test_another_thread_ends_a_waiting_subscription(server: Any) -> None:
         assert len(seen) == 1
 
 
-def test_closing_a_store_wakes_whoever_waits(server: Any) -> None:
+def test_closing_a_store_wakes_all_waiters(server: Any) -> None:
     store = rewind.connect(server.addresses)
     subscription = store.subscribe()
     errors: list[rewind.RewindError] = []
@@ -453,7 +453,7 @@ def test_a_callback_must_not_wait_for_an_event(server: Any) -> None:
         assert "callback" in str(told[0])
 
 
-def test_a_forked_child_is_told_and_harms_nothing(server: Any) -> None:
+def test_a_forked_child_gets_an_error_and_harms_nothing(server: Any) -> None:
     with rewind.connect(server.addresses) as store, store.subscribe() as subscription:
         store.append("a", event())
         next(subscription)

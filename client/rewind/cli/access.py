@@ -33,16 +33,19 @@ RIGHTS = {
     Permission.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
     Permission.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
     Permission.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
-    Permission.ADMINISTER: ("CONTEXT", "All in the context; with '*' also users and nodes."),
+    Permission.ADMINISTER: ("CONTEXT", "Everything in the context; with '*' also users and nodes."),
 }
 
 _file_option = click.option(
-    "--file", "path", type=click.Path(dir_okay=False, path_type=Path), help="What to write.  [default: NAME.rewind]"
+    "--file",
+    "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The credentials file to write.  [default: NAME.rewind]",
 )
 
 
 def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command an option for each right, and call it with `grants` as `Operate` takes them."""
+    """Add an option for each permission to a command, and pass it `grants` in the form that `Operate` takes."""
 
     @wraps(command)
     def with_grants(*given: Any, **named: Any) -> None:
@@ -62,9 +65,9 @@ def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group()
 def user() -> None:
-    """Say who may come in, and do what.
+    """Manage users, their keys and their permissions.
 
-    A right may be given several times, and a name in it may end in *.
+    A permission option can be repeated, and a name in it can end in *.
     """
 
 
@@ -74,7 +77,7 @@ def user() -> None:
 @_file_option
 @pass_options
 def add(options: Options, name: str, grants: str, path: Path | None) -> None:
-    """Add a user, and write the file for its application."""
+    """Add a user, and write its credentials file."""
     _give_key(options, "user add", path, name=name, grants=grants)
 
 
@@ -83,7 +86,7 @@ def add(options: Options, name: str, grants: str, path: Path | None) -> None:
 @_grant_options
 @pass_options
 def grant(options: Options, name: str, grants: str) -> None:
-    """Give a user more rights."""
+    """Grant permissions to a user."""
     change(options, "user grant", f"granted {name}: {_some(grants)}", name=name, grants=grants)
 
 
@@ -92,30 +95,30 @@ def grant(options: Options, name: str, grants: str) -> None:
 @_grant_options
 @pass_options
 def revoke(options: Options, name: str, grants: str) -> None:
-    """Take rights away, each as it was granted."""
+    """Revoke permissions, named exactly as they were granted."""
     change(options, "user revoke", f"revoked from {name}: {_some(grants)}", name=name, grants=grants)
 
 
 def _some(grants: str) -> str:
     if not grants:
-        raise click.UsageError("name a right, as in: --read CONTEXT")
+        raise click.UsageError("name a permission, as in: --read CONTEXT")
     return grants.replace(",", ", ")
 
 
 @user.command()
 @click.argument("name", required=False)
 @click.option("--all", "everybody", is_flag=True, help="All users. With --drop-old: all but those still on an old key.")
-@click.option("--now", is_flag=True, help="End the old key at once: its file was stolen.")
-@click.option("--drop-old", is_flag=True, help="Write nothing; end all keys but the newest.")
-@click.option("--drop-new", is_flag=True, help="Write nothing; end the newest key.")
+@click.option("--now", is_flag=True, help="Revoke the old key at once, as when its file was stolen.")
+@click.option("--drop-old", is_flag=True, help="Write nothing; revoke all keys but the newest.")
+@click.option("--drop-new", is_flag=True, help="Write nothing; revoke the newest key.")
 @_file_option
 @pass_options
 def renew(
     options: Options, name: str | None, path: Path | None, *, everybody: bool, now: bool, drop_old: bool, drop_new: bool
 ) -> None:
-    """Write a file with a new key. The old one holds until --drop-old."""
+    """Rotate a user's key. The old one is valid until --drop-old."""
     if (now or path is not None) + drop_old + drop_new > 1:
-        raise click.UsageError("--drop-old and --drop-new each stand alone")
+        raise click.UsageError("--drop-old and --drop-new cannot be combined with each other, --now or --file")
     if everybody == (name is not None):
         raise click.UsageError("give either the NAME of a user, or --all")
     if name is None:
@@ -167,7 +170,7 @@ def _drop_all_old(options: Options) -> None:
 
 
 def _drop_keys(options: Options, name: str, keys: Sequence[Any], *, old: bool) -> None:
-    done = f"only the newest key of {name} holds" if old else f"the newest key of {name} has ended"
+    done = f"only the newest key of {name} is valid" if old else f"the newest key of {name} is revoked"
     change(
         options, "user drop", done, name=name, keys=",".join(key["key"] for key in (keys[:-1] if old else keys[-1:]))
     )
@@ -177,14 +180,14 @@ def _drop_keys(options: Options, name: str, keys: Sequence[Any], *, old: bool) -
 @click.argument("name")
 @pass_options
 def remove(options: Options, name: str) -> None:
-    """Remove a user, and end what it has open."""
+    """Remove a user, and end its open requests."""
     change(options, "user remove", f"{name} is removed", name=name)
 
 
 @user.command("list")
 @pass_options
 def list_users(options: Options) -> None:
-    """Show users, their rights, and when each key was last seen."""
+    """Show users, their permissions, and when each key was last used."""
 
     def cells(row: Any) -> Iterable[Sequence[str]]:
         first = row["user"], ", ".join(row["grants"]) or "nothing"
@@ -206,7 +209,7 @@ def _seen(key: Any) -> str:
 @user.command()
 @pass_options
 def log(options: Options) -> None:
-    """Show who has changed users and tokens, when, and from where."""
+    """Show the audit log of changes to users and tokens."""
     rows = [
         {"time": f"{datetime.fromtimestamp(row.pop('time_us') / 1e6, UTC):%Y-%m-%dT%H:%M:%SZ}", **row}
         for row in rows_of(options, "user log")
@@ -219,21 +222,23 @@ def log(options: Options) -> None:
 @click.command()
 @pass_options
 def unsecure(options: Options) -> None:
-    """Let nodes dial each other without encryption again.
+    """Let nodes connect to each other without encryption again.
 
-    A step on the way back to a cluster without a key. All nodes must run with `insecure` beside their key.
+    One step in removing the key from a cluster. All nodes must run with `insecure` as well as their key.
     """
     change(options, "unsecure", "restart each node once; after that their keys can be taken away")
 
 
 def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) -> None:
-    """Have a user get a new key. Its file is written first: a key whose file is lost could replace one that is not."""
+    """Give a user a new key. The file is written first, so that a key without a file never replaces a usable one."""
     name, pair = arguments["name"], KeyPair.of(new_secret())
     asked = Operation(verb, {**arguments, "key": pair.public})
     with ClusterOperator(options.target) as operator:
-        told = operator.operate(asked, dry_run=True).result
+        reply = operator.operate(asked, dry_run=True).result
         path = path or _free_path(name)
-        text = file_text(name, pair, told["servers"][:ADDRESSES_MAX], told["cluster_keys"], insecure=told["insecure"])
+        text = file_text(
+            name, pair, reply["servers"][:ADDRESSES_MAX], reply["cluster_keys"], insecure=reply["insecure"]
+        )
         try:
             write_secret_file(path, text)
         except FileExistsError:
@@ -246,7 +251,7 @@ def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) 
             path.unlink()
             raise
     done = f"{path} is written, for its owner only; give it to the application: {VARIABLE}={path}"
-    tell(options, plan, done, operation=verb, name=name, file=str(path))
+    print_done(options, plan, done, operation=verb, name=name, file=str(path))
 
 
 def _free_path(name: str) -> Path:
@@ -259,32 +264,32 @@ def _free_path(name: str) -> Path:
 
 @click.group()
 def token() -> None:
-    """Say who may see the dashboard and the metrics."""
+    """Manage HTTP tokens for the dashboard and the metrics."""
 
 
 @token.command("add")
 @click.argument("name")
-@click.option("--read", "contexts", multiple=True, metavar="CONTEXT", help="Show its events, too; may end in *.")
+@click.option("--read", "contexts", multiple=True, metavar="CONTEXT", help="Allow reading its events; can end in *.")
 @pass_options
 def add_token(options: Options, name: str, contexts: tuple[str, ...]) -> None:
     """Print a new token. It cannot be shown again."""
     text = PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
     plan = ask(options, "token add", name=name, digest=token_digest(text).hex(), contexts=",".join(contexts))
-    tell(options, plan, text, operation="token add", name=name, token=text)
+    print_done(options, plan, text, operation="token add", name=name, token=text)
 
 
 @token.command("remove")
 @click.argument("name")
 @pass_options
 def remove_token(options: Options, name: str) -> None:
-    """End a token."""
+    """Revoke a token."""
     change(options, "token remove", f"the token {name} is removed", name=name)
 
 
 @token.command("list")
 @pass_options
 def list_tokens(options: Options) -> None:
-    """Show the tokens' names, and whose events each may read."""
+    """List the tokens, and the contexts that each can read."""
     rows = rows_of(options, "token list")
     show(options, rows, ("TOKEN", "READS"), lambda row: [(row["token"], ", ".join(row["read"]) or "no events")])
 
@@ -304,12 +309,12 @@ def rows_of(options: Options, verb: str) -> list[Any]:
 
 
 def change(options: Options, verb: str, done: str, **arguments: str) -> None:
-    """Have something changed, and say that it is `done`."""
-    tell(options, ask(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
+    """Run an operation that changes the cluster, and print the text `done`."""
+    print_done(options, ask(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
 
 
-def tell(options: Options, plan: OperationPlan, done: str, **fields: str) -> None:
-    """Say that something is done, and which nodes do not know of it yet; as JSON its `fields`."""
+def print_done(options: Options, plan: OperationPlan, done: str, **fields: str) -> None:
+    """Print `done` and the nodes that have not applied the change yet. With `--json`, print `fields` instead."""
     if options.as_json:
         print_json({**fields, "away": plan.result["away"]})
         return
@@ -321,7 +326,7 @@ def tell(options: Options, plan: OperationPlan, done: str, **fields: str) -> Non
 def show(
     options: Options, rows: Iterable[Any], columns: Sequence[str], cells: Callable[[Any], Iterable[Sequence[str]]]
 ) -> None:
-    """Print rows as JSON, or as a table in which each has the lines that `cells` makes of it."""
+    """Print rows as JSON, or as a table. `cells` returns the table lines of one row."""
     if options.as_json:
         for row in rows:
             print_json(row)

@@ -1,6 +1,6 @@
-"""`rewind bench`: the door to `rewind.bench`, which is looked through only when somebody knocks.
+"""`rewind bench`: a command group that imports `rewind.bench` on first use.
 
-What measures needs libraries that the bare client leaves out, so nothing of it is imported before.
+The import is deferred because the benchmarks need libraries that are installed only with the extra `bench`.
 """
 
 from importlib import import_module
@@ -42,12 +42,12 @@ def _commands() -> dict[str, click.Command]:
 
 @click.group(cls=BenchGroup)
 def bench() -> None:
-    """Measure a cluster.
+    """Benchmark a cluster.
 
-    Throughput, latency, time to delivery, and how long writes stop when a leader is lost.
+    Measures throughput, latency, delivery latency, and how long writes pause when a leader fails.
 
-    Only what was acknowledged counts. Events go to the context "bench" unless --context names another. What nodes use
-    is told of those that run on this machine as this user, of all that run here for root. Run nothing else beside it:
-    how busy the machine is with other things is printed first. Events stay where they went, for none can be deleted:
-    measure a cluster that you can throw away.
+    Only acknowledged operations count. Events go to the context "bench" unless --context names another. Resource usage
+    is reported for nodes that run on this machine as this user (as root, for all local nodes). Run nothing else at the
+    same time; the machine's other load is printed first. Events cannot be deleted afterwards, so use a cluster that you
+    can throw away.
     """

@@ -1,6 +1,6 @@
-"""What an operator may ask and do about the cluster itself: where replicas are, and where they should be.
+"""The administrative client: it reads the cluster's status and requests operations, such as moving replicas.
 
-Partition 0's leader decides, and its nodes do the work: nothing that is asked for here needs this program any longer.
+The controller (partition 0's leader) plans an operation and the nodes run it, so it continues after this program exits.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,14 +16,14 @@ from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_cluster.wire import Frame
 
-OTHER_NODE_US = 1_000_000  # for a node that may know more to answer: the status at hand will do, too
+OTHER_NODE_US = 1_000_000  # timeout for asking a newer node; after it the first status is used
 
 Status = dict[str, Any]  # a `rewind.Status` from a node of any version, so fields may be missing
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """What an operator asks for: see `rewind_cluster.planning.operations`."""
+    """An operator's request: see `rewind_cluster.planning.operations`."""
 
     verb: str
     arguments: Mapping[str, str]
@@ -31,7 +31,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class OperationPlan:
-    """What follows from an operation: lines for people, and the same for programs."""
+    """The planned effect of an operation: `lines` for people, `result` for programs."""
 
     lines: list[str]
     result: dict[str, Any]
@@ -44,17 +44,17 @@ class ClusterOperator(Store):
     """
 
     def nodes(self) -> list[dict[str, Any]]:
-        """Return the nodes of a status: amid an upgrade from 0.1 as a newer node tells them, which knows more."""
+        """Return the status's nodes. During an upgrade from 0.1, ask a newer node, because it reports more."""
         status: Status = dict(self.status())
         rows: list[dict[str, Any]] = status["nodes"]
         if "map_index" in status:
             return rows
         for row in rows:
             row.update(_counts(status, row["name"]))
-            told = self._status_of(row["id"]) if row["state"] == "up" else None
-            if told is not None and "map_index" in told:
-                return list(told["nodes"])
-            if told is not None:
+            reply = self._status_of(row["id"]) if row["state"] == "up" else None
+            if reply is not None and "map_index" in reply:
+                return list(reply["nodes"])
+            if reply is not None:
                 row.update(level=feature_levels.FIRST, version="0.1")
         return rows
 
@@ -77,14 +77,14 @@ class ClusterOperator(Store):
             return None
 
     def operate(self, operation: Operation, *, dry_run: bool) -> OperationPlan:
-        """Have an operation begin, or with `dry_run` only be told what would follow."""
+        """Start an operation and return its plan. With `dry_run`, only return the plan."""
         _check_leader(dict(self.status()))
         request = _operate(operation, self._calls.timeout_us, dry_run=dry_run)
         try:
             plan: OperationPlan = self._engine.ask(request)
         except InvalidArgument:
             assert request.last_refusal is not None
-            raise InvalidArgument(request.last_refusal.text) from None  # it says all that there is to say
+            raise InvalidArgument(request.last_refusal.text) from None  # the node's text needs no prefix
         return plan
 
 
@@ -113,9 +113,9 @@ def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request
 
 
 def _check_leader(status: Status) -> None:
-    """Raise `InvalidArgument` where partition 0's leader does not know the request: it would end the connection."""
+    """Raise `InvalidArgument` if the controller is too old for the request, because it would close the connection."""
     nodes = {node["name"]: node for node in status["nodes"]}
     leader = next((row["leader"] for row in status["partitions"] if row["partition"] == CONTROL), None)
-    for name in (status.get("node"), leader):  # who was asked tells no levels if it has the first one
+    for name in (status.get("node"), leader):  # a node at the first feature level reports no levels
         if name in nodes and nodes[name].get("level", feature_levels.FIRST) < feature_levels.PLACES:
             raise InvalidArgument(f"{name} runs an older version, which cannot do this: upgrade it first")

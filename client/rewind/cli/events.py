@@ -1,4 +1,4 @@
-"""`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: one event, one stream, one name at a time."""
+"""`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: the commands for events and contexts."""
 
 import sys
 from contextlib import suppress
@@ -21,7 +21,7 @@ from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
 from rewind_cluster import names
 from rewind_cluster.wire import UINT_MAX
 
-POLL_S = 0.5  # on Windows Ctrl-C does not end a wait for a lock, so none is long
+POLL_S = 0.5  # short, because on Windows Ctrl-C does not interrupt a wait for a lock
 AFTER_FORMS = "now, start, a checkpoint, a time like 2025-03-01T12:00 (UTC), or a position in an ordered context"
 
 
@@ -61,9 +61,9 @@ class MetadataType(click.ParamType):  # type: ignore[type-arg] # older releases 
 @click.option("--type", "event_type", required=True, metavar="T", help="The event's type.")
 @click.option("--data", metavar="TEXT", help="The event's data, stored as UTF-8.")
 @click.option(
-    "--data-file", type=click.File("rb"), metavar="FILE", help='The event\'s data: what FILE holds ("-" for stdin).'
+    "--data-file", type=click.File("rb"), metavar="FILE", help='The event\'s data: the content of FILE ("-" for stdin).'
 )
-@click.option("--expected", type=ExpectedType(), default="any", metavar="N|any|none", help="The stream's version now.")
+@click.option("--expected", type=ExpectedType(), default="any", metavar="N|any|none", help="The expected version.")
 @click.option("--id", "event_id", type=click.UUID, metavar="UUID", help="The event's ID; random if left out.")
 @click.option("--metadata", type=MetadataType(), metavar="JSON", help="The event's metadata, a JSON object.")
 @pass_options
@@ -102,7 +102,7 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
     if text is not None and file is None:
         return text.encode("utf-8", "surrogateescape")
     if file is not None and text is None:
-        return file.read(names.DATA_BYTES_MAX + 1)  # one byte more is refused already
+        return file.read(names.DATA_BYTES_MAX + 1)  # one extra byte is enough to exceed the limit
     raise click.UsageError("give the event's data with --data, or with --data-file")
 
 
@@ -176,7 +176,7 @@ def context() -> None:
 @click.option("--ordered", is_flag=True, help="Keep all of it in one partition: one order, atomic appends anywhere.")
 @pass_options
 def create_context(options: Options, name: str, ordered: bool) -> None:
-    """Create the context NAME, or find it where it is there already."""
+    """Create the context NAME unless it exists already."""
     with options.cluster() as store:
         _print_context(options, store.create_context(name, ordered))
 
@@ -195,7 +195,7 @@ def list_contexts(options: Options) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @pass_options
 def delete_context(options: Options, name: str, yes: bool) -> None:
-    """Delete the context NAME for good.
+    """Delete the context NAME permanently.
 
     Its events, marks and groups can no longer be reached, and its name is free. Its bytes stay on the nodes' disks.
     """

@@ -1,4 +1,4 @@
-"""`rewind group`: the consumer groups of the context, where they stand, and what is parked."""
+"""`rewind group`: the context's consumer groups, their progress, and their parked (dead-lettered) events."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -17,10 +17,16 @@ from rewind_cluster.wire import UINT_MAX
 
 COLUMNS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
 UNLIKE = (
-    "The members want different events. What a member does not want it passes over for all, so partitions go to those "
-    "that want all that any wants, if there are such. Give all members the same types and prefix."
+    "The members want different events. An event that one member skips is skipped for the whole group, so partitions "
+    "go to members whose filter covers all others, if any. Give all members the same types and prefix."
 )
-SHOWN = ("checkpoint", "lag", "waiting", "parked", "replaying")  # to people: what they may have to act on
+SHOWN = (
+    "checkpoint",
+    "lag",
+    "waiting",
+    "parked",
+    "replaying",
+)  # the table's columns: those that an operator may have to act on
 
 
 class PositionType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
@@ -40,7 +46,7 @@ class PositionType(click.ParamType):  # type: ignore[type-arg] # older releases 
 
 @click.group()
 def group() -> None:
-    """Look after consumer groups."""
+    """Manage consumer groups."""
 
 
 @group.command("list")
@@ -66,7 +72,7 @@ def _totals(state: GroupStatus) -> dict[str, int]:
 @click.argument("name")
 @pass_options
 def show(options: Options, name: str) -> None:
-    """Show where the group NAME stands, and its members."""
+    """Show the progress and members of the group NAME."""
     with options.store() as store:
         state = store.group_status(name)
     labels = {member.id: member.label for member in state.members}
@@ -117,9 +123,9 @@ def _member_fields(row: GroupMember) -> dict[str, Any]:
 @click.option("--to", "where", required=True, metavar="WHERE", help=f"Where the group continues: {AFTER_FORMS}.")
 @pass_options
 def reset(options: Options, name: str, where: str) -> None:
-    """Put the checkpoint of the group NAME elsewhere.
+    """Move the checkpoint of the group NAME.
 
-    What is beyond it is delivered, again if need be. A group that is not there yet is made.
+    Events after the new checkpoint are delivered, even if they were before. A group that does not exist is created.
     """
     with options.store() as store:
         is_new = store.reset_group(name, parse_after(where))
@@ -135,7 +141,7 @@ def reset(options: Options, name: str, where: str) -> None:
 @click.argument("name")
 @pass_options
 def parked(options: Options, name: str) -> None:
-    """Print the parked events of the group NAME."""
+    """Print the parked (dead-lettered) events of the group NAME."""
     with options.store() as store:
         for each in _all_parked(store, name):
             if options.as_json:

@@ -27,21 +27,21 @@ INTERRUPTED = 130
 
 
 class IncompleteError(RewindError):
-    """An import that did not take in everything."""
+    """An import that did not import all events."""
 
 
 @click.command("import")
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
-@click.option("--in-order", is_flag=True, help="Keep the order of the lines over all streams, too; that takes longer.")
+@click.option("--in-order", is_flag=True, help="Also keep the order of the lines across streams. This is slower.")
 @click.option("--rate", type=click.FloatRange(min=0, min_open=True), metavar="N", help="N events a second at most.")
 @pass_options
 def import_events(options: Options, files: Sequence[str], in_order: bool, rate: float | None) -> int:
     """Append the events in each FILE ("-" for stdin).
 
-    Each stream keeps its order, and an ordered context the order of all lines. A file has JSON objects, one on a line
+    Each stream keeps its order, and an ordered context the order of all lines. A file holds JSON objects, one per line
     or in an array: {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata"?}, as `export` and `rewind
-    --json read` print them; it may be packed with gzip. Importing the same again changes nothing, so an import that was
-    interrupted is simply started again. Files that go on where others end are named together, in order.
+    --json read` print them. It can be compressed with gzip. Imports are idempotent, so to resume an interrupted one,
+    run it again. If one file continues another, name both, in order.
     """
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default cannot watch sockets
         return runner.run(_import(options, files, rate, in_order=in_order))
@@ -133,7 +133,7 @@ def _print_summary(options: Options, counts: Counts, seconds: float) -> None:
 
 
 def _count_events(files: Sequence[str]) -> int | None:
-    """Return how many events the files hold, None where that is not known before they are read: it is for progress."""
+    """Return the number of events in the files for the progress display, or None if it is not known in advance."""
     total = 0
     for file in files:
         if Path(file).is_fifo():  # opened twice, a named pipe loses what its writer had written
@@ -147,7 +147,7 @@ def _count_events(files: Sequence[str]) -> int | None:
 
 
 def _count_lines(descriptor: int) -> int | None:
-    """Return how many lines of a regular file begin an object, None for another; the file is left where it was."""
+    """Count the lines of a regular file that begin an object, and restore its offset. Return None for other files."""
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return None
     start = os.lseek(descriptor, 0, os.SEEK_CUR)
@@ -155,7 +155,7 @@ def _count_lines(descriptor: int) -> int | None:
     while chunk := os.read(descriptor, READ_BYTES):
         count += (last + chunk).count(b"\n{") - chunk.count(b'\n{"mark":')
         last = chunk[-1:]
-        if not count:  # an array, or something packed
+        if not count:  # an array, or a compressed file
             break
     os.lseek(descriptor, start, os.SEEK_SET)
     return count or None
@@ -192,8 +192,8 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
 def export(options: Options, stream: str | None, prefix: str) -> None:
     """Print the events of the context, or of STREAM, as JSON lines.
 
-    `import` takes them: the copy has the same events, with their order and times. The tracking marks of a whole
-    context follow its events.
+    `import` reads this format: the copy has the same events, order and times. The export of a whole context ends with
+    its tracking marks.
     """
     if stream is not None and prefix:
         raise click.UsageError("name a stream or give --prefix, not both")
@@ -202,7 +202,7 @@ def export(options: Options, stream: str | None, prefix: str) -> None:
     write = json_writer()
     with options.store() as store:
         is_whole = stream is None and not prefix
-        marks = _marks(store) if is_whole else {}  # first: a mark ahead of the events would have work skipped
+        marks = _marks(store) if is_whole else {}  # read first: a mark ahead of the events would skip work
         for event in _events(store, stream, prefix):
             write(export_line(event))
         sys.stdout.flush()

@@ -1,11 +1,11 @@
 """`rewind import`: events from files, each stream in its order, several partitions at a time.
 
-Every event is appended with `expected` and an ID that is always the same, and what a stream holds already is read and
-compared. So whatever was lost on the way may be appended again, in this run or in another, and changes nothing where it
-is there already.
+The import is idempotent: every event is appended with `expected` and a deterministic ID, and events that a stream
+already holds are read and compared. So any append can be retried, in this run or a later one.
 
-Each partition has one append under way at a time. So the events of a partition keep the files' order, also over several
-streams, and what follows a refused event is never written. An ordered context has one partition, and keeps all of it.
+Each partition has one append in flight at a time. So the events of a partition keep the files' order, also across
+streams, and nothing after a refused event is written. An ordered context has one partition, so it keeps the total
+order.
 """
 
 import asyncio
@@ -27,30 +27,30 @@ from rewind_cluster.names import APPEND_EVENTS_MAX
 
 APPEND_TIMEOUT_S = 60.0  # an election takes a second at the worst; a restart of all nodes some more
 GIVE_UP_S = 300.0  # without any acknowledgement: then the cluster is gone and not just slow
-EVENTS_UNDER_WAY_MAX = 8192  # read and not acknowledged: enough to keep sixteen partitions busy
-BYTES_UNDER_WAY_MAX = (
+EVENTS_IN_FLIGHT_MAX = 8192  # read and not acknowledged: enough to keep sixteen partitions busy
+BYTES_IN_FLIGHT_MAX = (
     32 * 1024 * 1024
 )  # of their JSON: the largest events are ten thousand times as large as small ones
-BATCH_BYTES_TARGET = 64 * 1024  # of one append: who reads one event of it later has a node open all of it
-RATE_SLACK_S = 0.005  # behind its rate by less than this, the import does not sleep
+BATCH_BYTES_TARGET = 64 * 1024  # of one append, because a node must decode all of it to read one event
+RATE_SLACK_S = 0.005  # the import sleeps only when it is further ahead of its rate than this
 
 
 @dataclass(slots=True)
 class Counts:
-    """How far an import has come. `conflicts`: streams that hold other events, with their version."""
+    """The progress of an import. `conflicts`: streams that hold other events, with their version."""
 
     events: int = 0
     appended: int = 0
     already_present: int = 0
     streams: int = 0
-    marks: dict[str, int] = field(default_factory=dict)  # that the files have
+    marks: dict[str, int] = field(default_factory=dict)  # found in the files
     conflicts: list[tuple[str, int]] = field(default_factory=list)
     write_gap_s: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """One stream. `present`: how many events it held when it was asked: as many of the file's are compared."""
+    """One stream. `present`: its last known version. That many of the file's events are compared, not appended."""
 
     name: str
     partition: int
@@ -63,7 +63,7 @@ class Stream:
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """One event on its way. `ordinal`: its place among its stream's, from 1. `size`: of its JSON, in bytes."""
+    """One event in flight. `ordinal`: its number within its stream, from 1. `size`: of its JSON, in bytes."""
 
     stream: Stream
     ordinal: int
@@ -73,7 +73,7 @@ class Item:
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """Events that are appended in the order in which they came."""
+    """A queue of events that are appended in order."""
 
     queue: deque[Item] = field(default_factory=deque)
     running: bool = False
@@ -113,29 +113,29 @@ class Importer:
         self._lanes: dict[int, Lane] = {}
         self._began_s = time.monotonic()
         self._taken = 0
-        self._under_way = 0
-        self._bytes_under_way = 0
+        self._in_flight = 0
+        self._bytes_in_flight = 0
         self._has_room = asyncio.Event()
         self._gap = WriteGap()
-        self._stored = StoredEvents(store, APPEND_TIMEOUT_S, self._check_patience)
+        self._stored = StoredEvents(store, APPEND_TIMEOUT_S, self._check_give_up)
         self._last_s = time.monotonic()  # of the last acknowledgement
 
     async def run(self, descriptor: int) -> None:
-        """Import an open file, behind those before it. Raises `BadLineError`, or what ends the import for good."""
+        """Import an open file after the earlier ones. Raises `BadLineError`, or an error that retries cannot fix."""
         bad: BadLineError | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
                 try:
                     await self._read(descriptor, tasks)
                 except BadLineError as error:
-                    bad = error  # told once what came before is finished
+                    bad = error  # raised after the earlier events are imported
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
         if bad is not None:
             raise bad
 
     async def set_marks(self) -> None:
-        """Raise the marks that the files have. They say that work is done, so all events must be in."""
+        """Advance the marks found in the files. They record progress, so all events must be stored first."""
         for name, value in self.counts.marks.items():
             with suppress(StaleMark):
                 await self._store.append_many([], marks={name: value}, timeout=APPEND_TIMEOUT_S)
@@ -159,7 +159,7 @@ class Importer:
         objects.finish()
 
     def _stream(self, line: Line, tasks: asyncio.TaskGroup) -> Stream:
-        """Return a line's stream, which has one line more."""
+        """Return a line's stream, and count the line."""
         stream = self._streams.get(line.stream)
         if stream is None:
             stream = self._streams[line.stream] = Stream(line.stream, self._store.partition_of(line.stream))
@@ -171,12 +171,12 @@ class Importer:
         return stream
 
     async def _enter(self, item: Item, tasks: asyncio.TaskGroup) -> None:
-        """Put an event into its lane, once there is room."""
-        while self._under_way and not self._fits(item):
+        """Queue an event in its lane, waiting while the in-flight limit is reached."""
+        while self._in_flight and not self._fits(item):
             self._has_room.clear()
             await self._has_room.wait()
-        self._under_way += 1
-        self._bytes_under_way += item.size
+        self._in_flight += 1
+        self._bytes_in_flight += item.size
         lane = self._lanes.setdefault(0 if self._in_order else item.stream.partition, Lane())
         lane.queue.append(item)
         if not lane.running:
@@ -184,7 +184,7 @@ class Importer:
             tasks.create_task(self._run_lane(lane))
 
     def _fits(self, item: Item) -> bool:
-        return self._under_way < EVENTS_UNDER_WAY_MAX and self._bytes_under_way + item.size <= BYTES_UNDER_WAY_MAX
+        return self._in_flight < EVENTS_IN_FLIGHT_MAX and self._bytes_in_flight + item.size <= BYTES_IN_FLIGHT_MAX
 
     async def _keep_rate(self) -> None:
         self._taken += 1
@@ -198,7 +198,7 @@ class Importer:
             try:
                 stream.present = await self._store.version(stream.name, timeout=APPEND_TIMEOUT_S)
             except DeadlineExceeded as error:
-                self._check_patience(error)
+                self._check_give_up(error)
             else:
                 stream.asking = None
                 return
@@ -215,13 +215,13 @@ class Importer:
                     left = [item for item in left if item.ordinal > item.stream.present]
                 elif await self._append(left):
                     break
-            self._under_way -= len(batch)
-            self._bytes_under_way -= sum(item.size for item in batch)
+            self._in_flight -= len(batch)
+            self._bytes_in_flight -= sum(item.size for item in batch)
             self._has_room.set()
         lane.running = False
 
     async def _append(self, batch: list[Item]) -> bool:
-        """Append a batch as a whole, as often as it takes. Return False where a stream turns out to hold more."""
+        """Append a batch atomically, with retries. Return False if a stream is not at the expected version."""
         partition = batch[0].stream.partition
         self._gap.sent(partition, time.monotonic())
         parts = _parts(batch)
@@ -229,7 +229,7 @@ class Importer:
             try:
                 await self._store.append_many(parts, timeout=APPEND_TIMEOUT_S)
             except WrongExpectedVersion as error:
-                # Another import of this file is under way, or an earlier copy of this append took effect after all.
+                # Another import of this file is running, or an earlier attempt of this append took effect after all.
                 stream = self._streams[error.stream]
                 if error.actual > stream.present:
                     stream.present = error.actual
@@ -239,7 +239,7 @@ class Importer:
             except RewindError as error:
                 if not (error.retriable or isinstance(error, OutcomeUnknown)):
                     raise
-                self._check_patience(error)
+                self._check_give_up(error)
             else:
                 self._acknowledge(len(batch))
                 self._gap.acknowledged(partition, self._last_s)
@@ -251,14 +251,14 @@ class Importer:
         self._last_s = time.monotonic()
         self.counts.events += count
 
-    def _check_patience(self, error: RewindError) -> None:
+    def _check_give_up(self, error: RewindError) -> None:
         if time.monotonic() - self._last_s > GIVE_UP_S:
             raise error
 
     # ── what is there already ───────────────────────────────────────────────────────────────────────────────────────
 
     async def _compare(self, items: list[Item]) -> None:
-        """Compare events with those that stand in their places."""
+        """Compare events with the stored events of the same stream and version."""
         found = await self._stored.find([(item.stream.name, item.ordinal) for item in items])
         for item in items:
             stream, event = item.stream, found[item.stream.name, item.ordinal]
@@ -289,7 +289,7 @@ def _check_version(version: int, stream: Stream) -> None:
 
 
 async def _next_batch(queue: deque[Item]) -> list[Item]:
-    """Take events of one partition: no more than an append should have, beside those that are only to be compared."""
+    """Dequeue events of one partition, up to the limits of an append. Events only to be compared add no bytes."""
     batch: list[Item] = []
     size = 0
     while queue and len(batch) < APPEND_EVENTS_MAX and size < BATCH_BYTES_TARGET:
@@ -305,7 +305,7 @@ async def _next_batch(queue: deque[Item]) -> list[Item]:
 
 
 def _parts(batch: list[Item]) -> list[tuple[str, list[NewEvent], int]]:
-    """Return a batch as an atomic append has it, in order: where a stream comes again, its first part has the say."""
+    """Return a batch as the ordered parts of an atomic append. Only a stream's first part expects a version."""
     parts: list[tuple[str, list[NewEvent], int]] = []
     begun: set[Stream] = set()
     for stream, items in groupby(batch, lambda item: item.stream):

@@ -1,8 +1,8 @@
-"""Text cut into the JSON objects that it holds, whatever stands around them: for `rewind import`.
+"""An incremental splitter that finds the JSON objects in the input of `rewind import`.
 
-Objects may follow one another on lines of their own or not, fill several lines each, or be the items of one array. The
-text comes in chunks of any size, and only the object that is not complete yet is held. Cutting looks at brackets,
-strings and comments alone; whether an object is JSON is for those who read it.
+Objects can share a line, have one line each, span several lines, or be the items of one array. The text arrives in
+chunks of any size, and only the incomplete object is buffered. The splitter looks only at brackets, strings and
+comments; the caller checks that an object is valid JSON.
 """
 
 import re
@@ -14,37 +14,37 @@ from rewind_cluster.names import DATA_BYTES_MAX
 
 OBJECT_BYTES_MAX = 16 * 1024 * 1024  # the largest data, escaped, and the largest metadata fit
 TOKENS_MAX = 2 * ITEMS_MAX  # brackets and comments of one object: each costs a step in Python
-SHOWN_BYTES = 30  # of what is no event, for people to find it
+SHOWN_BYTES = 30  # of invalid input, quoted in the error
 MANY = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
 
 # Only characters are repeated possessively: with groups Python before 3.11.5 finds wrong ends.
 _BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # the end of a DOS file or a padded one counts as space
-_MARK_PARTS = (b"\xef", b"\xef\xbb")  # of a byte-order mark: whoever puts files together has them anywhere
+_MARK_PARTS = (b"\xef", b"\xef\xbb")  # of a byte-order mark, which concatenated files can have anywhere
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
 _IN_OBJECT = re.compile(rb'(?:[^"{}\[\]/#]++|"(?:[^"\\\n]++|\\[^\n])*")*')
 _COMMENT_ENDS = {b"#": b"\n", b"//": b"\n", b"/*": b"*/"}
 
 
 class BadLineError(RewindError):
-    """A line that is no event. What came before it is finished, what comes after is not looked at."""
+    """A line that is not an event. The lines before it are imported, and those after it are not read."""
 
 
 class JsonObjects:
-    """Cuts text. `line` is the number of the line that the object that came last begins on."""
+    """The splitter. `line` is the number of the line on which the latest object begins."""
 
     def __init__(self) -> None:
         self.line = 1
         self._text = b""
-        self._start = 0  # of the object that is being looked at, or of what comes before the next
-        self._at = 0  # up to here the text was looked at
+        self._start = 0  # of the current object, or of the text before the next
+        self._at = 0  # the text is scanned up to here
         self._depth = 0
         self._tokens = 0
         self._array_line = 0  # where the array begins that holds the objects, 0 for none
-        self._in_string = False  # a string that is looked at began in an earlier chunk
+        self._in_string = False  # the scan has stopped inside a string
         self._has_comments = False
 
     def accept(self, chunk: bytes) -> Iterator[bytes]:
-        """Yield the objects that are complete with this chunk. Raises `BadLineError` for what can be none."""
+        """Yield the objects that this chunk completes. Raises `BadLineError` for text that cannot be an object."""
         self._text = self._text[self._start :] + chunk
         self._at -= self._start
         self._start = 0
@@ -60,14 +60,14 @@ class JsonObjects:
             )
 
     def finish(self) -> None:
-        """Take in that the text has ended. Raises `BadLineError` where it seems to be cut off."""
+        """Handle the end of the text. Raises `BadLineError` if it seems to be truncated."""
         if self._depth or (self._start < len(self._text) and not self._text.startswith((b"//", b"#"), self._start)):
             raise BadLineError(f"line {self.line}: what begins here has no end: is the file cut off?")
         if self._array_line:
             raise BadLineError(f"line {self._array_line}: the array that begins here has no end: is the file cut off?")
 
     def _pass(self, end: int) -> None:
-        """Go on behind what was dealt with, and count its lines."""
+        """Advance to `end`, counting the lines passed."""
         self.line += self._text.count(b"\n", self._start, end)
         self._start = self._at = end
 
@@ -97,7 +97,7 @@ class JsonObjects:
                 raise BadLineError(f"line {self.line}: {self._shown()} is no event, which is a JSON object: {{…}}")
 
     def _comment_end(self) -> int | None:
-        """Return where the comment ends that begins here: here if none does, None where more text is needed."""
+        """Return the end of the comment at the current offset: that offset if there is none, None if incomplete."""
         for beginning, ending in _COMMENT_ENDS.items():
             if self._text.startswith(beginning, self._at):
                 found = self._text.find(ending, self._at + len(beginning))
@@ -139,7 +139,7 @@ class JsonObjects:
                 return True
 
     def _end_string(self) -> bool:
-        """Go on behind the string; return False where more text is needed for that."""
+        """Advance past the string; return False if more text is needed."""
         inside = _IN_STRING.match(self._text, self._at)
         assert inside is not None
         self._at = inside.end()
@@ -156,7 +156,7 @@ class JsonObjects:
         return True
 
     def _check_opening(self) -> None:
-        """Raise `BadLineError` for a bracket that is too deep, or misplaced: else a missing one takes all the rest."""
+        """Raise `BadLineError` for a bracket that is too deep or misplaced, so an unclosed object is found early."""
         if self._depth > IMPORTED_NESTING_MAX:
             raise BadLineError(
                 f"line {self.line}: its nesting is over the limit of {IMPORTED_NESTING_MAX} levels; give deeper data "

@@ -1,7 +1,7 @@
-"""JSON values that keep their meaning: what is read loses nothing, and has one compact encoding.
+"""Lossless parsing of JSON values, and their canonical compact encoding.
 
-A number that a double cannot hold, or a key that comes twice, is refused. So is nesting beyond a fixed depth: Python's
-parsers fail at a depth that differs by caller and by version, so one of them cannot tell what another will read.
+A number that a double cannot hold, or a duplicate key, is refused. So is nesting beyond a fixed depth, because the
+depth at which Python's parsers fail varies with the caller and the version.
 """
 
 import json
@@ -22,7 +22,7 @@ DOUBLE_DIGITS_MAX = 767  # significant decimal digits of a double, written out i
 IMPORTED_NESTING_MAX = 1024
 # In one event: with its comma or bracket, an item has two bytes of compact data, or one of packed metadata.
 ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
-QUOTES_MAX = 4 * ITEMS_MAX  # more than data, `data_text` and metadata have bytes: tidying would be slow, and in vain
+QUOTES_MAX = 4 * ITEMS_MAX  # more than the bytes of data, `data_text` and metadata: not worth tidying
 
 _DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes
 _NO_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
@@ -33,7 +33,7 @@ _LAST_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
 
 
 def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
-    """Return a JSON value, or raise an `InvalidArgument` that says why it is none, or would lose something."""
+    """Parse a JSON value. Raises `InvalidArgument` if it is invalid or cannot be parsed without loss."""
     if _is_deeper(text, nesting_max):
         raise InvalidArgument(f"it is nested more than {nesting_max} levels deep")
     if len(text) > DATA_BYTES_MAX and _outside_strings(text).count(b",") > ITEMS_MAX:  # slow to parse, and in vain
@@ -62,7 +62,7 @@ def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
 
 
 def load_typed(text: bytes) -> Any:
-    """Return a JSON value as people write it, with comments and with commas before closing brackets; else as `load`."""
+    """Parse like `load`, but accept comments and trailing commas."""
     nesting_max = IMPORTED_NESTING_MAX + 1  # the line's own object is a level, too
     try:
         return load(text, nesting_max)
@@ -114,7 +114,7 @@ def _outside_strings(text: bytes) -> bytes:
 
 
 def _blank(found: re.Match[bytes]) -> bytes:
-    """Return a string as it is, and spaces for anything else: so errors name the right place."""
+    """Keep a string and replace any other match with spaces, so that errors report the right line and column."""
     return found[1] or _VISIBLE.sub(b" ", found[0])
 
 
@@ -141,14 +141,14 @@ def _exact_float(text: str) -> float:
 
 
 def _shortest_float(text: str) -> msgspec.Raw:
-    """Return a float as it stands, if Python would write it so: msgspec has other exponents."""
+    """Return a float's text if Python would write it the same way. msgspec itself formats exponents differently."""
     if repr(float(text)) != text:
         raise ValueError(text)
     return msgspec.Raw(text.encode())
 
 
 def _is_written_so(number: float, text: str) -> bool:
-    """Return whether a text is how a double is written, shortly or with as many digits: then none of them is lost."""
+    """Return whether the text equals the double, printed in its shortest form or with as many digits as the text."""
     try:
         given = Decimal(text)
         digits = min(len(given.as_tuple().digits), DOUBLE_DIGITS_MAX)

@@ -1,18 +1,18 @@
-"""Events as JSON objects, for import, export and `rewind read`: the format, and what keeps its meaning through it.
+"""The JSON format of events for import, export and `rewind read`, and its lossless conversion.
 
     {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata" or "metadata_base64"?}
 
-`data` is a JSON value, stored as its compact encoding in UTF-8. What is stored otherwise travels as `data_base64`, with
-`data` beside it where it is JSON, for people and their tools: the bytes count, and the two must agree. So what was
-exported is imported again to the same bytes. Nothing is stored that would mean something else than the line.
-Metadata that JSON would change travels as `metadata_base64` alone, which holds its msgpack.
+`data` is a JSON value, stored as its compact encoding in UTF-8. Any other stored bytes are written as `data_base64`,
+together with `data` if they are JSON, for people and their tools. The bytes are authoritative, and the two must agree.
+So an export imports to the same bytes, and a line is never stored with a changed meaning. Metadata that JSON would
+change is written only as `metadata_base64`, which holds its msgpack.
 
 `time` is kept in the metadata, under `time`: as it was given where it has an offset, else in ISO with `Z`, since no
 offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is derived
 from stream, ordinal in the stream and content, so that the same line of the same file always has the same ID. `null` is
 as good as absent, but for `data`.
 
-A line `{"mark", "value"}` is no event, but a tracking mark.
+A line `{"mark", "value"}` is a tracking mark, not an event.
 """
 
 import base64
@@ -46,7 +46,7 @@ PRINTED_FIELDS = PLACE_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
 TIME = "time"
 TIME_BYTES = 48  # of a time in packed metadata, its name included
 SMALL_MAP = 0x80  # msgpack's first byte of a map with up to 15 pairs, without their count
-UUID_VERSION_CUSTOM = 8  # RFC 9562: made by a rule of one's own
+UUID_VERSION_CUSTOM = 8  # RFC 9562: a custom format
 SECOND_US = 1_000_000
 NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, and within few seconds
 
@@ -67,7 +67,7 @@ class Line:
     has_local_time: bool = False
 
     def event(self, ordinal: int) -> NewEvent:
-        """Return the event to append; `ordinal` is its place among its stream's lines, from 1."""
+        """Return the event to append. `ordinal` is its number among its stream's lines, from 1."""
         given = self.id if self.id is not None else self._derived_id(ordinal)
         return NewEvent(self.type, self.data, given, cast("dict[str, Any] | None", self.metadata))
 
@@ -156,10 +156,10 @@ def _data(fields: dict[str, Any]) -> bytes:
 
 
 def _decoded(fields: dict[str, Any]) -> bytes:
-    """Return the bytes that `data_base64` has, which what stands beside it must agree with."""
+    """Decode `data_base64`, and check that `data` and `data_text` agree with it."""
     data = _from_base64(fields, "data_base64")
     for name in ("data", "data_text"):
-        # A null is what tools make of a field that is not there, but also JSON's null, whose bytes would then say so.
+        # Tools write null for a missing field, so ignore it. If the data is JSON's null, the bytes say so.
         if fields.get(name) is not None and not _agrees(name, fields[name], data):
             raise InvalidArgument(
                 f"its {name} and its data_base64 differ: if you have changed {name}, take data_base64 out"
@@ -226,7 +226,7 @@ def _has_room_for_time(metadata: dict[str, Any]) -> bool:
 def is_stored(new: NewEvent, event: Event) -> bool:
     """Return whether an event that was read is the one to import, apart from its ID.
 
-    Times count where both have one: exports of version 0.1.0 have none, nor has what was copied from them.
+    Times are compared only if both have one, because exports of version 0.1.0, and copies made from them, have none.
     """
     if (new.type, new.data) != (event.type, event.data):
         return False
@@ -257,9 +257,9 @@ def data_fields(data: bytes) -> dict[str, Any]:
 
 
 def export_line(event: Event) -> bytes:
-    """Return an event as a line that imports to the same event, with its end."""
+    """Return an event as a line, with its newline, that imports to the same event."""
     data = b'"data":' + event.data if is_compact(event.data) else dump(data_fields(event.data))[1:-1]
-    if event.packed_metadata is None:  # nearly all, and exports wait for this function
+    if event.packed_metadata is None:  # the usual case, on the hot path of exports
         time, metadata = _time_text(event.timestamp), b""
     else:
         time, metadata = _time_and_metadata(event, event.packed_metadata)
@@ -295,7 +295,7 @@ def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
         return {}
     try:
         metadata: dict[str, Any] = msgpack.unpackb(packed)
-        # Most have a few texts, and as many keys as the map's header counts. Exports wait for this function.
+        # Fast path for exports: a small map of strings with as many keys as its header says needs no more checks.
         if packed[0] != SMALL_MAP + len(metadata) or set(map(type, metadata.values())) != {str}:
             pack_metadata(msgpack.unpackb(packed, object_pairs_hook=unique_keys))
     except (ValueError, RewindError):
@@ -319,7 +319,7 @@ def _second_text(seconds: int) -> bytes:
 
 
 def dump(fields: object) -> bytes:
-    """Return a line of JSON in UTF-8, without its end. What UTF-8 has no bytes for is escaped, as JSON has it."""
+    """Return a line of JSON in UTF-8, without a newline. Lone surrogates are written as JSON escapes."""
     return _dump(fields).encode("utf-8", "backslashreplace")
 
 

@@ -1,4 +1,4 @@
-"""`rewind node`: the nodes of the cluster, and which of them should go, or rest.
+"""`rewind node`: list, drain, replace and decommission nodes.
 
 There is no command to add one: a node that is started with any member's address as a seed joins, and gets its share.
 """
@@ -21,7 +21,7 @@ NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
 
 @click.group()
 def node() -> None:
-    """Look after the cluster's nodes.
+    """Manage the cluster's nodes.
 
     To add one, start it with any member's address as a seed: it joins, and gets its share of the partitions.
     """
@@ -30,10 +30,10 @@ def node() -> None:
 @node.command("list")
 @pass_options
 def list_nodes(options: Options) -> None:
-    """List the nodes, what they hold and what they do.
+    """List the nodes, with their state and their data.
 
-    ROOM is what a node can take beside that. LEADS and REPLICAS count the partitions that hold events, not partition 0.
-    Nodes of version 0.1 tell neither DATA nor ROOM.
+    ROOM is the free disk space: how much more a node can store. LEADS and REPLICAS count the partitions that hold
+    events, not partition 0. Nodes of version 0.1 report neither DATA nor ROOM.
     """
     with ClusterOperator(options.target) as operator:
         nodes = operator.nodes()
@@ -66,7 +66,7 @@ def node_name(row: Mapping[str, Any]) -> str:
 
 
 def state_text(row: dict[str, Any]) -> str:
-    """Return what a node does: whether it is up, what is intended for it, and what is under way."""
+    """Return a node's STATE cell: whether it is up, its administrative state, and its work in progress."""
     duty, work = row.get("duty"), row.get("work")
     leaves = duty == "leaving"
     parts = [str(row["state"])] if row["state"] != "up" or not leaves else []
@@ -82,10 +82,10 @@ def state_text(row: dict[str, Any]) -> str:
 @click.option("--replicas", metavar="N", help="How many replicas each partition has from now on, an odd number.")
 @operation
 def remove(options: Options, name: str, replicas: str | None, *, dry_run: bool, wait: bool) -> int:
-    """Give the replicas of NODE to other nodes.
+    """Decommission NODE: move its replicas to other nodes.
 
-    NODE may be up or down. When it has none left, the cluster lets go of it for ever. Several that go together have
-    commas between them.
+    NODE can be up or down. When it has no replicas left, it is removed from the cluster permanently. To remove several
+    nodes together, separate their names with commas.
     """
     more = {} if replicas is None else {"replicas": replicas}
     asked = Operation("node remove", {"node": name, **more})
@@ -97,9 +97,10 @@ def remove(options: Options, name: str, replicas: str | None, *, dry_run: bool, 
 @click.argument("successor", metavar="SUCCESSOR")
 @operation
 def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait: bool) -> int:
-    """Give the replicas of NODE to SUCCESSOR.
+    """Move the replicas of NODE to SUCCESSOR.
 
-    NODE may be up or down. What SUCCESSOR has already goes to other nodes. Then the cluster lets go of NODE for ever.
+    NODE can be up or down. Replicas of partitions that SUCCESSOR already has go to other nodes. Then NODE is removed
+    from the cluster permanently.
     """
     asked = Operation("node replace", {"node": name, "successor": successor})
     return operate(options, asked, _has_left(name), dry_run=dry_run, wait=wait)
@@ -109,9 +110,9 @@ def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait:
 @click.argument("name", metavar="NODE")
 @operation
 def drain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
-    """Let NODE rest, for maintenance.
+    """Put NODE into maintenance mode.
 
-    It leads nothing and gets nothing new, and keeps its data, until `rewind node undrain NODE`.
+    It keeps its data, but leads no partitions and gets no new replicas until `rewind node undrain NODE`.
     """
 
     def is_done(status: Status) -> bool:
@@ -126,20 +127,20 @@ def drain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
 @click.argument("name", metavar="NODE")
 @operation
 def undrain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
-    """Take back a drain, remove or replace.
+    """Cancel a drain, remove or replace.
 
-    NODE leads again, and gets its share. That is possible as long as `rewind node list` shows it.
+    NODE can lead again, and gets its share of replicas. This works as long as `rewind node list` shows it.
     """
     return operate(options, Operation("node undrain", {"node": name}), is_quiet, dry_run=dry_run, wait=wait)
 
 
 def is_quiet(status: Status) -> bool:
-    """Return whether nothing is under way."""
+    """Return whether no work is in progress."""
     return not status["work"]
 
 
 def _has_left(names: str) -> Any:
-    """Return what tells whether a node has left; of several, with commas between, whether all have."""
+    """Return a predicate on a status: whether all the nodes in the comma-separated `names` have left."""
     return lambda status: not any(row["duty"] == "leaving" for name in names.split(",") for row in _named(status, name))
 
 

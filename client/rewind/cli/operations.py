@@ -1,6 +1,6 @@
-"""What the commands that change the cluster share: they print what follows, and with `--wait` how far it is.
+"""Shared code of the commands that change the cluster: printing the plan and, with `--wait`, the progress.
 
-The plan is the result, on stdout. Progress goes to stderr: to a terminal as it is, elsewhere now and then.
+The plan goes to stdout. Progress goes to stderr: live on a terminal, otherwise at intervals.
 """
 
 import time
@@ -19,18 +19,18 @@ from rewind.cli.output import shown_text
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
 
-LOOK_S = 1.0
-TOLD_S = 10.0  # between lines of progress where they add up, as in a file
-EXIT_INTERRUPTED = 130  # as the program ends for Ctrl-C anywhere else
+POLL_S = 1.0
+PROGRESS_S = 10.0  # between progress lines when stderr is not a terminal
+EXIT_INTERRUPTED = 130  # the program's usual exit code for Ctrl-C
 
 Until = Callable[[Status], bool]
 
 
 def operation(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the options of all that change the cluster, and the `Options` first."""
+    """Add `--dry-run` and `--wait` to a command, and pass it the `Options` first."""
 
-    @click.option("--dry-run", is_flag=True, help="Only say what would follow.")
-    @click.option("--wait", is_flag=True, help="Show how far it is until it is done. Ctrl-C ends that, not the work.")
+    @click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
+    @click.option("--wait", is_flag=True, help="Show progress until it is done. Ctrl-C stops only the waiting.")
     @pass_options
     @wraps(command)
     def with_options(*given: Any, **named: Any) -> Any:
@@ -40,9 +40,9 @@ def operation(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def operate(options: Options, asked: Operation, until: Until, *, dry_run: bool, wait: bool) -> int:
-    """Have an operation begin, say what follows, and wait for it if asked to; return the exit code.
+    """Start an operation, print its plan, and wait for it if asked to. Return the exit code.
 
-    `until`: whether it is done, by a status that knows of it.
+    `until` returns whether the operation is done, given a status that includes it.
     """
     with ClusterOperator(options.target) as operator:
         plan = operator.operate(asked, dry_run=dry_run)
@@ -67,11 +67,11 @@ def _sentence(line: str, names: Any) -> str:
 
 
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
-    """Show what is under way until a status that knows the map at `map_index` says that it is done."""
+    """Show progress until a status whose map has reached `map_index` satisfies `until`."""
     console = EscapingConsole(stderr=True)
     try:
         with Live(console=console, auto_refresh=False, transient=True) as live:
-            told_s = time.monotonic()
+            printed_s = time.monotonic()
             while True:
                 found = _status(operator)
                 if found is not None and found["map_index"] >= map_index:
@@ -80,10 +80,10 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
                     lines = [Text(shown_text(f"work: {line}")) for line in found["work"]]
                     if console.is_terminal:
                         live.update(Group(*lines), refresh=True)
-                    elif lines and time.monotonic() - told_s >= TOLD_S:
-                        told_s = time.monotonic()
+                    elif lines and time.monotonic() - printed_s >= PROGRESS_S:
+                        printed_s = time.monotonic()
                         console.print(*lines, sep="\n", soft_wrap=True)
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
     except KeyboardInterrupt:
         click.echo("The work goes on: `rewind status` shows how far it is.", err=True)
         return EXIT_INTERRUPTED
@@ -92,7 +92,7 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
 
 
 def _status(operator: ClusterOperator) -> Status | None:
-    """Return a status, None where no node answers at the moment: the work goes on without this program."""
+    """Return a status, or None if no node answers at the moment. The work continues without this program."""
     try:
         return dict(operator.status())
     except RewindError as error:

@@ -1,4 +1,4 @@
-"""What all commands share: the options before the command, and connecting as they say."""
+"""The global options, and the connections that commands open with them."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -25,18 +25,18 @@ class Options:
     as_json: bool
     timeout_s: float | None
     credentials: str | None = field(repr=False)
-    target: Target  # what they say to connect to
+    target: Target  # the connection target that they specify
 
     @contextmanager
     def store(self) -> Iterator[Store]:
-        """Give a store of the context."""
+        """Yield a store for the context."""
         with Store(self.target) as store:
             store.open_context()
             yield store
 
     @contextmanager
     def cluster(self) -> Iterator[Store]:
-        """Give a store without a context, for what is asked of the cluster: it needs no quorum."""
+        """Yield a store without a context, for cluster-wide requests. Opening it needs no quorum."""
         with Store(self.target) as store:
             yield store
 
@@ -46,13 +46,13 @@ class Options:
 
 
 def print_json(fields: object) -> None:
-    """Print one line of JSON to stdout, at once: in UTF-8, whatever the terminal speaks, for JSON has no other."""
+    """Print one line of JSON to stdout and flush. It is UTF-8 whatever the terminal's encoding, as JSON requires."""
     json_writer()(dump(fields) + b"\n")
     sys.stdout.flush()
 
 
 def pass_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Call a command with the options first. `--json` may stand behind the command, too."""
+    """Pass the options to a command as its first argument. `--json` is also accepted after the command."""
 
     @click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
     @click.pass_obj

@@ -1,4 +1,4 @@
-"""How the command shows results, to people and as JSON. `rewind.cli.terminal` escapes them."""
+"""Formatting of results, as text and as JSON. `rewind.cli.terminal` escapes them."""
 
 import json
 from collections.abc import Collection, Iterable, Sequence
@@ -22,7 +22,7 @@ UNFOLDED_CHARS = 10_000  # wider than any line
 
 
 def result_console() -> Console:
-    """Return where tables and lines of results go: into a file or a pipe each line whole, for somebody searches it."""
+    """Return the console for results. It does not wrap lines in a file or a pipe, so that they can be searched."""
     console = EscapingConsole()
     if not console.is_terminal:
         console.width = UNFOLDED_CHARS
@@ -47,7 +47,7 @@ def text_table(
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """Return an event as JSON has it: `data_text` spares people the decoding of text that is no compact JSON."""
+    """Return an event's JSON fields. `data_text` repeats `data_base64` readably if the data is UTF-8."""
     return {
         "stream": event.stream,
         "version": event.version,
@@ -77,7 +77,7 @@ def iso(what: Any) -> str:
 
 
 def shown(data: bytes) -> str:
-    """Return data for people."""
+    """Format event data for display."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -90,7 +90,7 @@ def shown(data: bytes) -> str:
 
 
 def notes(event: Event) -> str:
-    """Return metadata for people, where there is any."""
+    """Format an event's metadata for display, if it has any."""
     metadata = json_metadata(event.packed_metadata)
     if metadata is None:
         return f"  <{len(event.packed_metadata or ())} bytes of metadata>"

@@ -18,13 +18,13 @@ NUMBERS = ("PARTITION", "DATA")
 
 @click.group()
 def partition() -> None:
-    """Look after the cluster's partitions."""
+    """Manage the cluster's partitions."""
 
 
 @partition.command("list")
 @pass_options
 def list_partitions(options: Options) -> None:
-    """List the partitions, where they are and what moves."""
+    """List the partitions, their replicas and moves in progress."""
     with options.cluster() as store:
         status = store.status()
     partitions = status["partitions"]
@@ -62,7 +62,7 @@ def move(options: Options, number: str, source: str, target: str, *, dry_run: bo
 @click.argument("node", metavar="NODE")
 @operation
 def transfer(options: Options, number: str, node: str, *, dry_run: bool, wait: bool) -> int:
-    """Let NODE lead PARTITION.
+    """Transfer the leadership of PARTITION to NODE.
 
     NODE must have a replica of it, and takes over once it has been up for a minute.
     """
@@ -82,8 +82,8 @@ def _row(status: Status, number: str) -> dict[str, Any]:
 @click.command()
 @operation
 def balance(options: Options, *, dry_run: bool, wait: bool) -> int:
-    """Spread replicas and leaders evenly over the nodes.
+    """Rebalance replicas and leaders evenly over the nodes.
 
-    That begins by itself when a node joins or leaves. What was moved by hand stays where it is until then.
+    Rebalancing also starts automatically when a node joins or leaves. Manual moves stay in effect until then.
     """
     return operate(options, Operation("balance", {}), is_quiet, dry_run=dry_run, wait=wait)

@@ -1,4 +1,4 @@
-"""The `rewind` command: its options, its exit codes, and what goes where.
+"""The `rewind` command: its global options, exit codes and error reporting.
 
 Results go to stdout, everything else to stderr. Exit codes: 0; 1 with one line that says what to do; 2 wrong usage;
 130 interrupted.
@@ -45,10 +45,12 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells have it
     envvar="REWIND_SERVERS",
     show_envvar=True,
     metavar="HOST:PORT,…",
-    help="Nodes to begin with, or a rewind:// URL; one that is up is enough.  "
+    help="Nodes to contact first, or a rewind:// URL; one that is up is enough.  "
     f"[default: those in the credentials, else {SERVERS_DEFAULT}]",
 )
-@click.option("--credentials", metavar="FILE", help=f"A user's file, or the cluster's key.  [env var: {VARIABLE}]")
+@click.option(
+    "--credentials", metavar="FILE", help=f"A user's credentials file, or the cluster's key.  [env var: {VARIABLE}]"
+)
 @click.option(
     "--context",
     "context_name",
@@ -131,7 +133,7 @@ def _run(arguments: Sequence[str]) -> int:
         return EXIT_INTERRUPTED
     except (RewindError, OSError) as error:
         if _is_broken_pipe(error):
-            # Whoever read our output has gone. Python would complain about it once more at the end.
+            # The reader of our output has exited. Without this, Python would report the error again at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         else:
             click.echo("rewind: " + shown_error(_explained(error)), err=True)
@@ -151,7 +153,7 @@ def _explained(error: RewindError | OSError) -> str:
 
 
 def _hint_at_dashes(option: str, arguments: Sequence[str]) -> None:
-    """Tell who has named a stream that begins with a dash how that is done."""
+    """Print a hint on how to name a stream that begins with a dash."""
     name = next((each for each in arguments if each.startswith(option)), option)
     hint = f"If {shown(name)} is a stream's name, put -- before it, behind all options: … -- {name}"
     click.echo(shown_error(hint), err=True)

@@ -1,4 +1,4 @@
-"""`rewind settings`: what holds for the whole cluster, and changing it while it runs."""
+"""`rewind settings`: show the cluster-wide settings, and change them at run time."""
 
 import click
 
@@ -11,25 +11,25 @@ HELP = """Show the cluster's settings, or change one.
 
 \b
 replicas       of each partition: 1, 3, 5 or 7
-replace-after  how long a node may be silent before others take its
-               replicas over: 30m, 2h, never
-spread         labels that a partition's replicas should differ in,
+replace-after  how long a node can be unresponsive before others take
+               over its replicas: 30m, 2h, never
+spread         failure domains: labels in which replicas should differ,
                outermost first: zone,rack,host
-copy-share     of a node's time for copying and deleting replicas,
+copy-share     share of a node's time for copying and deleting replicas
                while it has work for clients: 1% to 100%
-hold-level     yes: the cluster does not begin with what a new version
-               brings, so that nodes can go back to the older one
+hold-level     yes: keep the feature level after an upgrade,
+               so that a rollback stays possible
 key-age        users' keys that are older need attention: 90d, never
 clock-lead     event timestamps that are further ahead of a node's
                clock need attention: 65s, 100d, never
-balance        no: end the balancing that is under way
+balance        no: cancel the rebalancing in progress
 """
 
 
 @click.command(help=HELP)
 @click.argument("name", required=False)
 @click.argument("value", required=False)
-@click.option("--dry-run", is_flag=True, help="Only say what would follow.")
+@click.option("--dry-run", is_flag=True, help="Print the plan and change nothing.")
 @pass_options
 def settings(options: Options, name: str | None, value: str | None, *, dry_run: bool) -> int:
     """Show the settings, or change one."""
@@ -37,7 +37,7 @@ def settings(options: Options, name: str | None, value: str | None, *, dry_run: 
         _show(options)
         return 0
     if value is None:
-        raise click.UsageError(f"say what {name} is to be, as in: rewind settings {name} VALUE")
+        raise click.UsageError(f"give a value for {name}, as in: rewind settings {name} VALUE")
     asked = Operation("set", {"name": name, "value": value})
     return operate(options, asked, lambda _: True, dry_run=dry_run, wait=False)
 

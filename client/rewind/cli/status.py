@@ -1,7 +1,7 @@
-"""`rewind status`: what a node knows of the cluster, for people and for programs, and what needs attention.
+"""`rewind status`: one node's view of the cluster and its health problems, as text or JSON.
 
-Names, addresses and notes are nodes' texts: each goes through `_text` or `text_table`, so that neither rich nor a
-terminal takes a part of it for a command.
+Names, addresses and notes come from nodes. Each goes through `_text` or `text_table`, so that neither rich nor a
+terminal interprets it as markup or a control sequence.
 """
 
 import time
@@ -35,7 +35,7 @@ NUMBERS = ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
 
 
 @click.command()
-@click.option("--watch", is_flag=True, help="Look again every second until interrupted.")
+@click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--check", is_flag=True, help="Exit with 1 unless all is well.")
 @click.option("--wait", is_flag=True, help="Wait until all is well; exit with 1 if it is not within the timeout.")
 @click.option(
@@ -46,7 +46,7 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
     """Show nodes, partitions and what needs attention. Needs one node only.
 
     "all is well" means that any one node may be stopped: every partition has all its voters, these have caught up, and
-    every node is ready and hears all others.
+    every node is ready and reaches all others.
 
     COMMIT counts the entries of a partition's log, and so does "behind": an entry holds many events, or none. LEADS
     leaves out partition 0, which holds the cluster's metadata and no events.
@@ -198,5 +198,5 @@ def _known(value: Any) -> str:
 
 
 def _text(value: object, style: str = "") -> Text:
-    """Return what a node says as it is: brackets are no markup, and control characters are shown."""
+    """Return a node's text literally: brackets are not markup, and control characters are escaped."""
     return Text(shown_text(str(value)), style=style)

@@ -1,8 +1,8 @@
-"""What a context holds already, for an import that meets it again.
+"""Lookup of already stored events, so that a repeated or resumed import can compare them.
 
-Whoever imports a file twice, or goes on with an import, asks for the events in about the order in which they stand. So
-they are read once, in their own order, which is a hundred times as fast as stream by stream, and those that were not
-asked for yet are kept. Where the two orders differ too much for that, streams are read one by one.
+Such an import asks for events in roughly their stored order. So the context is read once in that order, which is a
+hundred times as fast as stream by stream, and events not yet asked for are buffered. If the two orders differ too much
+for the buffer, streams are read one by one.
 """
 
 import asyncio
@@ -22,20 +22,20 @@ T = TypeVar("T")
 
 
 class StoredEvents:
-    """The events of one store's context. `check_patience` is called with each timeout, and may raise it."""
+    """The events of one store's context. `check_give_up` is called with each timeout, and may raise it."""
 
-    def __init__(self, store: AsyncStore, timeout_s: float, check_patience: Callable[[DeadlineExceeded], None]) -> None:
+    def __init__(self, store: AsyncStore, timeout_s: float, check_give_up: Callable[[DeadlineExceeded], None]) -> None:
         self._store = store
         self._timeout_s = timeout_s
-        self._check_patience = check_patience
-        self._context: AsyncIterator[Event] | None = None  # most imports meet nothing
+        self._check_give_up = check_give_up
+        self._context: AsyncIterator[Event] | None = None  # opened on first use: most imports compare nothing
         self._reading = asyncio.Lock()
         self._kept: dict[StreamVersion, Event] = {}
         self._kept_bytes = 0
-        self._goes_on = True
+        self._reads_ahead = True
 
     async def find(self, places: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
-        """Return the events at these places. The versions of a stream stand together, ascending."""
+        """Return the events with these streams and versions. The versions of each stream must ascend."""
         async with self._reading:
             found = {place: event for place in places if (event := await self._next(place)) is not None}
         missing: dict[str, list[int]] = {}
@@ -47,16 +47,16 @@ class StoredEvents:
         return found
 
     async def _next(self, place: StreamVersion) -> Event | None:
-        """Read on to an event. Return None if it is not found before too many others are kept."""
+        """Read ahead to an event. Return None if the context ends or the buffer fills before it is found."""
         if self._context is None:
             self._context = self._store.read_all(timeout=self._timeout_s)
         context = self._context
-        while place not in self._kept and self._goes_on:
-            event = await self._patiently(lambda: anext(context, None))
+        while place not in self._kept and self._reads_ahead:
+            event = await self._with_retries(lambda: anext(context, None))
             if event is not None:
                 self._kept[event.stream, event.version] = event
                 self._kept_bytes += len(event.data)
-            self._goes_on = (
+            self._reads_ahead = (
                 event is not None and len(self._kept) < KEPT_EVENTS_MAX and self._kept_bytes < KEPT_BYTES_MAX
             )
         found = self._kept.pop(place, None)
@@ -71,11 +71,11 @@ class StoredEvents:
             reader = self._store.read(stream, after=after, limit=limit, timeout=self._timeout_s)
             return [event async for event in reader]
 
-        return await self._patiently(read)
+        return await self._with_retries(read)
 
-    async def _patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await ask()
             except DeadlineExceeded as error:
-                self._check_patience(error)
+                self._check_give_up(error)

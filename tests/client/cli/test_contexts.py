@@ -1,4 +1,4 @@
-"""Copying and deleting contexts, and naming a place in one: the `rewind` command against the real node."""
+"""Copying and deleting contexts, and naming a position in one: the `rewind` command against the real node."""
 
 import pytest
 
@@ -50,7 +50,7 @@ def test_a_copy_has_the_same_positions_and_marks_however_often_it_is_imported(ru
         }
 
 
-def test_marks_go_only_with_all_events(run, shop, tmp_path):
+def test_marks_are_copied_only_with_all_events(run, shop, tmp_path):
     file = tmp_path / "other.jsonl"
     file.write_text('{"mark": "m", "value": 1}\n{"stream": "a", "type": "Other", "data": 1}\n')
 
@@ -84,7 +84,7 @@ def test_a_group_is_reset_to_a_position_or_a_time(run, shop):
     assert "a time like" in run("tail", "--after", "yesterday")[2]
 
 
-def test_a_context_is_deleted_only_by_who_says_yes(run):
+def test_deleting_a_context_needs_confirmation(run):
     unasked = run("context", "delete", "shop")
     deleted = run("context", "delete", "shop", "--yes")
 

@@ -35,7 +35,7 @@ def store(server: Any) -> Iterator[rewind.Store]:
 
 @pytest.fixture
 def parked(store: rewind.Store) -> list[rewind.Event]:
-    """Park the first two of three events, and return them by place."""
+    """Park the first two of three events, and return them by partition and position."""
     store.append("a", [NewEvent("Placed", b""), NewEvent("Paid", b"")])
     store.append("b", NewEvent("Placed", b""))
     with store.group("mailer") as group:
@@ -195,7 +195,7 @@ def test_a_group_without_members_is_deleted(run: Run, store: rewind.Store) -> No
 
 
 @pytest.mark.parametrize("command", [("show",), ("parked",), ("replay",), ("discard", "--all"), ("delete",)])
-def test_a_group_that_is_not_there_is_told(run: Run, command: tuple[str, ...]) -> None:
+def test_a_missing_group_is_reported(run: Run, command: tuple[str, ...]) -> None:
     result = run("group", command[0], "mailr", *command[1:])
 
     assert result.returncode == 1
@@ -212,7 +212,7 @@ def test_wrong_usage_is_exit_code_2(run: Run, arguments: tuple[str, ...]) -> Non
     assert run("group", *arguments).returncode == 2
 
 
-def test_wrong_names_and_checkpoints_are_told(run: Run) -> None:
+def test_wrong_names_and_checkpoints_are_reported(run: Run) -> None:
     for arguments in (("show", "a b"), ("reset", "mailer", "--to", "junk")):
         result = run("group", *arguments)
         assert result.returncode == 1

@@ -1,4 +1,4 @@
-"""What people's files look like, and what an import makes of them: the same events, or a line that names the cause."""
+"""Input files of any shape and encoding: an import yields the same events, or an error that names the cause."""
 
 import asyncio
 import bz2
@@ -64,7 +64,7 @@ def test_objects_are_found_in_any_shape_and_in_chunks_of_any_size(shape: str, si
 
 
 @given(st.lists(st.dictionaries(st.text(max_size=5), st.text(max_size=9) | st.lists(st.text()))), st.integers(1, 50))
-def test_what_is_in_texts_never_cuts_an_object(objects: list[object], size: int) -> None:
+def test_the_content_of_strings_never_splits_an_object(objects: list[object], size: int) -> None:
     assert [json.loads(each) for each in cut(json.dumps(objects, ensure_ascii=False).encode(), size)] == objects
 
 
@@ -84,7 +84,7 @@ def test_what_is_in_texts_never_cuts_an_object(objects: list[object], size: int)
         ("/* [", "line 1: what begins here has no end"),
     ],
 )
-def test_what_is_no_event_is_told_by_its_line(text: str, cause: str) -> None:
+def test_input_that_is_not_an_event_is_reported_with_its_line(text: str, cause: str) -> None:
     with pytest.raises(BadLineError, match=cause):
         list(cut(text.encode()))
     with pytest.raises(BadLineError, match=cause[: len("line 1:")]):
@@ -124,7 +124,7 @@ def test_an_object_with_more_brackets_than_fit_into_an_event_is_refused_before_i
         gzip.compress(LINES[:20].encode()) + gzip.compress(LINES[20:].encode()) + bytes(100),
     ],
 )
-def test_a_file_is_read_however_it_was_saved_or_packed(tmp_path: Path, encoded: bytes) -> None:
+def test_a_file_is_read_in_any_encoding_or_compression(tmp_path: Path, encoded: bytes) -> None:
     path = tmp_path / "events"
     path.write_bytes(encoded)
 
@@ -138,7 +138,7 @@ def test_bytes_that_are_no_utf_8_are_left_for_the_error_that_names_their_line(tm
     assert b"".join(read(path)) == b'{"a":"\xf6\x85"}\n'
 
 
-def test_a_packed_file_is_unpacked_in_pieces(tmp_path: Path) -> None:
+def test_a_compressed_file_is_decompressed_in_pieces(tmp_path: Path) -> None:
     path = tmp_path / "events.gz"
     path.write_bytes(gzip.compress(b" " * (20 * READ_BYTES + 5)))
 
@@ -167,5 +167,5 @@ def test_a_file_that_cannot_be_read_is_refused_with_the_cause(tmp_path: Path, en
         read(path)
 
 
-def test_what_is_no_file_and_always_ready_is_read_to_its_end() -> None:
+def test_an_always_ready_device_is_read_to_its_end() -> None:
     assert b"".join(read(Path(os.devnull))) == b""

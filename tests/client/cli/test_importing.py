@@ -86,7 +86,7 @@ def test_a_file_may_be_kept_in_order_over_all_partitions(take: Any, server: Any)
     assert [json.loads(event.data) for event in stored] == list(range(60))
 
 
-def test_the_same_id_with_other_content_is_no_event_that_is_there_already(take: Any) -> None:
+def test_the_same_id_with_other_content_is_a_conflict(take: Any) -> None:
     given_id = "0f9a2f5e-7a55-4a0c-8d07-6f2b8a5d3c11"
     take([line("invoice-7", {"cents": 1250}, id=given_id), line("invoice-8", 1)])
 
@@ -121,19 +121,19 @@ def test_an_export_without_times_is_there_already_where_its_events_have_some(tak
     assert [counts.conflicts for counts in changed] == [[("s", 1)]] * 2
 
 
-def test_what_is_read_in_reverse_is_refused_and_not_turned_round(take: Any) -> None:
+def test_events_in_reverse_order_are_refused(take: Any) -> None:
     place = {"timestamp": "1", "position": 1, "partition": 1}
 
     with pytest.raises(rewind.RewindError, match="line 2: it is version 1 of stream 's', and version 2 came before it"):
         take([line("s", 2, version=2, **place), line("s", 1, version=1, **place)])
 
 
-def test_an_append_that_took_effect_unheard_is_recognised_by_what_is_there(take: Any, server: Any) -> None:
+def test_an_unacknowledged_append_that_took_effect_is_deduplicated(take: Any, server: Any) -> None:
     cluster = server.cluster
     written: list[int] = []
 
     def lose(message: Any, batch: Any) -> None:
-        """Write the first batch a moment before it is judged, as if an earlier copy had come through."""
+        """Write the first batch just before it is validated, as if an earlier attempt had succeeded."""
         if batch and not written:
             written.append(message.partition)
             cluster._write(message, 0, batch[0][2])
@@ -167,7 +167,7 @@ def test_an_import_goes_on_while_partitions_are_overloaded(take: Any, server: An
     assert counts.appended == 100
 
 
-def test_stored_events_are_found_in_another_order_than_they_stand_in_too(
+def test_stored_events_are_found_in_any_order(
     store: rewind.Store, server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rewind.cli.stored_events.KEPT_EVENTS_MAX", 10)

@@ -197,7 +197,7 @@ def test_a_derived_id_depends_on_stream_ordinal_and_content_only() -> None:
     assert len({each.id for each in (first, *others)}) == 6
 
 
-def test_a_derived_id_never_changes_for_a_file_may_be_imported_by_versions_years_apart() -> None:
+def test_a_derived_id_is_the_same_in_all_releases() -> None:
     plain = line(stream="order-7", type="Placed", data={"book": "Momo", "price": 12.5})
     rich = line(
         stream="order-7",
@@ -239,7 +239,7 @@ def test_a_number_with_more_digits_than_a_double_keeps_is_refused(text: str) -> 
         parse_line(line().replace(b"1}", text.encode() + b"}"))
 
 
-def test_null_is_as_good_as_absent_but_for_data() -> None:
+def test_null_means_absent_except_for_data() -> None:
     nothing = dict.fromkeys(("id", "time", "metadata", "data_base64"))
 
     assert parse_line(line(**nothing)) == parse_line(line())
@@ -247,7 +247,7 @@ def test_null_is_as_good_as_absent_but_for_data() -> None:
     assert parse_line(line(data=None, data_base64="aGk=")).data == b"hi"
 
 
-def test_the_bytes_count_where_data_stands_beside_them_however_a_tool_has_written_it() -> None:
+def test_data_base64_is_authoritative_however_data_is_formatted() -> None:
     data = b'{"b": 1e2, "a": true}'
 
     for shown in ('{"b":100,"a":true}', '{"a": true, "b": 100.0}'):
@@ -256,7 +256,7 @@ def test_the_bytes_count_where_data_stands_beside_them_however_a_tool_has_writte
 
 
 @pytest.mark.parametrize("changed", [{"data": {"a": 2}}, {"data": {"a": True}}, {"data": {}}, {"data": "x"}])
-def test_who_has_changed_data_is_told_to_take_the_old_bytes_out(changed: dict[str, Any]) -> None:
+def test_changed_data_is_refused_with_advice_to_remove_data_base64(changed: dict[str, Any]) -> None:
     with pytest.raises(RewindError, match="if you have changed data, take data_base64 out"):
         parse_line(line(**changed, data_base64="eyJhIjogMX0="))  # {"a": 1}
 
@@ -278,7 +278,7 @@ def test_what_read_prints_is_the_same_event() -> None:
         b'{"stream": "s", // its name\n "type": "T", /* {"a": */ "data": {"url": "http://x/#a", # "\n "list": [1, 2]}}',
     ],
 )
-def test_comments_and_last_commas_are_passed_over_but_not_in_texts(text: bytes) -> None:
+def test_comments_and_trailing_commas_are_ignored_outside_strings(text: bytes) -> None:
     assert parse_line(text).data == b'{"url":"http://x/#a","list":[1,2]}'
 
 
@@ -303,7 +303,7 @@ def test_a_refusal_names_the_cause_and_the_way_out(text: bytes, cause: str) -> N
 @example([1.2345678901234567e22], False)
 @example("\x7f\x1f\u2028", False)
 @example(1 << 70, False)
-def test_compact_data_is_told_as_python_would_write_it(value: object, spaced: bool) -> None:
+def test_data_is_compact_if_python_would_write_it_the_same_way(value: object, spaced: bool) -> None:
     data = json.dumps(value, ensure_ascii=False).encode() if spaced else compact(value)
 
     assert is_compact(data) == (compact(json.loads(data)) == data)

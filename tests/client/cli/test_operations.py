@@ -40,10 +40,10 @@ class Operated:
         self.result: dict[str, Any] = MOVES
         self.refusal = ""
         self.level = 2
-        self.released: set[str] = set()  # IDs of nodes that tell their status as 0.1 does
+        self.released: set[str] = set()  # IDs of nodes that report their status as 0.1 does
         self.map_index = 8
         self.work: list[str] = []
-        self.nodes: dict[str, dict[str, Any]] = {}  # what is told of a node, by name
+        self.nodes: dict[str, dict[str, Any]] = {}  # the status fields of a node, by name
         self.partition_work: dict[int, str] = {}
         self._plain = self.cluster.status
         self.cluster.status = self.status
@@ -156,7 +156,7 @@ def test_a_node_that_does_not_know_the_request_is_named_and_not_asked(run: Run, 
     assert operated.asked == []
 
 
-def test_who_waits_believes_no_node_that_has_not_heard_of_the_operation(
+def test_wait_ignores_a_status_from_before_the_operation(
     run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = iter(({"map_index": 7}, {"nodes": {"node-2": {"duty": "leaving"}}, "map_index": 8}, {"nodes": {}}))
@@ -173,9 +173,7 @@ def test_who_waits_believes_no_node_that_has_not_heard_of_the_operation(
     assert next(looks, None) is None
 
 
-def test_who_waits_for_several_nodes_waits_for_each(
-    run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_wait_covers_each_of_several_nodes(run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch) -> None:
     operated.nodes = {"node-2": {"duty": "leaving"}}
     looks = iter([lambda: None, operated.nodes.clear])
     monkeypatch.setattr(operations.time, "sleep", lambda _: next(looks)())
@@ -186,7 +184,7 @@ def test_who_waits_for_several_nodes_waits_for_each(
     assert next(looks, None) is None
 
 
-def test_an_interrupt_ends_the_showing_and_says_that_the_work_goes_on(
+def test_an_interrupt_stops_the_wait_and_says_that_the_work_continues(
     run: Run, operated: Operated, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(operations.time, "sleep", lambda _: signal.raise_signal(signal.SIGINT))
@@ -249,7 +247,7 @@ def test_partitions_are_listed_with_what_moves(run: Run, operated: Operated) -> 
 
 
 @pytest.mark.parametrize("upgraded", range(3))
-def test_amid_an_upgrade_nodes_are_listed_as_a_new_one_knows_them(run: Run, operated: Operated, upgraded: int) -> None:
+def test_during_an_upgrade_the_node_list_comes_from_a_newer_node(run: Run, operated: Operated, upgraded: int) -> None:
     operated.released = {node.id for node in operated.cluster.nodes} - {operated.cluster.nodes[upgraded].id}
 
     assert run("node", "list", "--json").rows == operated.status()["nodes"]

@@ -1,4 +1,4 @@
-"""What the command shows to people: users' texts are text, whatever they hold."""
+"""Text output of the command: users' texts are shown literally, whatever they hold."""
 
 import msgpack
 import pytest
@@ -17,11 +17,11 @@ from rewind.events import Event
         ("a\u2028b\u202etxt.exe", r"a\u2028b\u202etxt.exe"),
     ],
 )
-def test_a_text_is_shown_on_one_line_and_commands_no_terminal(text: str, seen: str) -> None:
+def test_a_text_is_shown_on_one_line_with_control_characters_escaped(text: str, seen: str) -> None:
     assert shown_text(text) == seen
 
 
-def test_metadata_commands_no_terminal() -> None:
+def test_control_characters_in_metadata_are_escaped() -> None:
     event = Event("s", 1, "T", b"", 1, 1, 1, bytes(16), msgpack.packb({"agent": "\x9b2Jcurl\x1b[0m"}))
 
     assert notes(event) == r'  {"agent": "\x9b2Jcurl\u001b[0m"}'
@@ -43,14 +43,14 @@ def test_data_is_shown_on_one_line(data: bytes, seen: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["-1001234567890", "-V1StGXR8", "--2024"])
-def test_who_names_a_stream_that_begins_with_a_dash_is_told_how(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_stream_name_that_begins_with_a_dash_gets_a_hint(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     code = run(["read", name])
 
     assert code == 2
     assert f"put -- before it, behind all options: … -- {name}" in capsys.readouterr().err
 
 
-def test_who_gives_credentials_behind_the_command_is_told_where(capsys: pytest.CaptureFixture[str]) -> None:
+def test_credentials_after_the_command_get_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["status", "--credentials", "cluster.key"]) == 2
     assert "before the command: rewind --credentials" in capsys.readouterr().err
 

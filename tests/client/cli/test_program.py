@@ -51,7 +51,7 @@ def summary(result: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return found
 
 
-def test_append_and_read_speak_json(run: Run) -> None:
+def test_append_and_read_print_json(run: Run) -> None:
     appended = run(
         "--json", "append", "s", "--type", "T", "--data", '{"a":1}', "--expected", "none", "--metadata", '{"u":1}'
     )
@@ -85,7 +85,7 @@ def test_what_is_read_has_its_text_beside_bytes_that_are_no_compact_json(
     assert {name: value for name, value in event.items() if name.startswith("data")} == shown
 
 
-def test_json_may_be_asked_for_behind_the_command_too(run: Run) -> None:
+def test_json_is_also_accepted_after_the_command(run: Run) -> None:
     answer = json.loads(run("append", "s", "--type", "T", "--data", "{}", "--json").stdout)
 
     assert answer["version"] == 1
@@ -132,7 +132,7 @@ def test_wrong_usage_is_exit_code_2(run: Run, arguments: tuple[str, ...]) -> Non
     assert run(*arguments).returncode == 2
 
 
-def test_the_version_is_told(run: Run) -> None:
+def test_the_version_is_printed(run: Run) -> None:
     assert "rewind" in run("--version").stdout
 
 
@@ -225,7 +225,7 @@ def test_an_export_may_be_of_one_stream_or_of_a_prefix(run: Run, tmp_path: Path)
     assert run("export", "order-1", "--prefix", "order-").returncode == 2
 
 
-def test_files_that_go_on_where_others_end_are_imported_together(run: Run, tmp_path: Path) -> None:
+def test_files_that_continue_each_other_are_imported_together(run: Run, tmp_path: Path) -> None:
     march, april = (write(tmp_path / name, events("meter-1", "meter-2", metadata={"of": name})) for name in "ma")
 
     together = run("--json", "import", march, april)
@@ -399,7 +399,7 @@ def test_a_file_that_is_not_there_is_one_line(run: Run) -> None:
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_nobody_reading_the_output_is_no_crash(environment: dict[str, str]) -> None:
+def test_a_broken_pipe_is_not_a_crash(environment: dict[str, str]) -> None:
     command = f"{sys.executable} -m rewind export | head -1"
     lines = "\n".join(events(*["s"] * 5000))
     load = [sys.executable, "-m", "rewind", "import", "-"]

@@ -1,4 +1,4 @@
-"""What `rewind status` prints: nodes' texts as they are, and figures that are known."""
+"""The output of `rewind status`: nodes' texts are shown literally, and unknown figures are left out."""
 
 from typing import Any
 
@@ -43,7 +43,7 @@ def test_no_text_of_a_node_reaches_rich_or_the_terminal_as_a_command() -> None:
         assert not {"\x1b", "\x07", "\x9b"} & set(said)
 
 
-def test_nobody_says_how_far_a_node_is_that_is_down() -> None:
+def test_no_lag_is_shown_for_a_node_that_is_down() -> None:
     nodes = [UP, {**UP, "name": "n2"}, {**UP, "name": "n3", "state": "down"}]
     replicas = [
         {"node": "n1", "role": "leader", "match": 1466},
@@ -56,7 +56,7 @@ def test_nobody_says_how_far_a_node_is_that_is_down() -> None:
     assert "n1, n2 (6 behind), n3 (down)\n" in said
 
 
-def test_it_tells_whether_the_node_has_its_native_module() -> None:
+def test_the_status_shows_whether_the_node_has_its_native_module() -> None:
     assert "told by n1, which has the native module" in printed(node="n1", native=True)
     assert "told by n1, which runs in pure Python" in printed(node="n1", native=False)
     assert "told by" not in printed(node="n1")

@@ -1,14 +1,14 @@
-"""What `rewind bench` is made of. It needs the extra `bench`; nothing else of the client imports it.
+"""The implementation of `rewind bench`. It needs the extra `bench`; nothing else in the client imports it.
 
-    plan.py                       what is asked for: the options of each workload
-    commands.py                   the subcommands, from options to what is printed
-    workloads.py  failover.py     the workloads, run by run; trickle.py is what feels a lost leader
-    fleet.py  tasks.py  talking.py  worker.py    client processes, what they are told and tell
-    driver.py                     how a client process begins operations and times them; latencies.py
-    appending.py  reading.py  subscribing.py                what a client process does; sightings.py
-    command_workload.py  connection_pool.py                the same for commands; several connections in a process
-    machine.py  nodes.py          what processes use, and what else runs here
-    figures.py  report.py  chart.py                        what comes out
+    plan.py                       the options of each workload
+    commands.py                   the subcommands, from options to output
+    workloads.py  failover.py     the workloads, run by run; trickle.py is the load during failovers
+    fleet.py  tasks.py  worker_channel.py  worker.py    client processes, their tasks and results
+    driver.py                     how a client process starts operations and times them; latencies.py
+    appending.py  reading.py  subscribing.py                the loads of a client process; position_times.py
+    command_workload.py           the load of the workload `command`
+    machine.py  nodes.py          resource usage, and other load on the machine
+    figures.py  report.py  chart.py                        statistics and output
 
-The rule: what was not acknowledged is not counted, and what was counted can be told apart by run and by process.
+Only acknowledged operations are counted, and every count is kept by run and by process.
 """

@@ -1,8 +1,7 @@
-"""What a client process appends: events of one size, to new streams or to some in turn; in a mixed load it reads, too.
+"""The append load of a client process: fixed-size events to new or existing streams, with reads in a mixed load.
 
-Through the blocking client it appends one after the other, as a plain program does. An event loop beside it would be
-one more that wants a turn at the processor, so there is none: the clock, the counting and what ends a run are the
-driver's, written once more without waiting for futures.
+The blocking client appends sequentially, as a plain program does. It runs without an event loop, which would compete
+for the CPU, so `append_one_by_one` repeats the driver's timing, counting and stop conditions without futures.
 """
 
 import asyncio
@@ -33,12 +32,12 @@ READ_EVENTS_MAX = 100  # of a stream: its newest, as an application reads on fro
 
 
 class Appends:
-    """Which streams come next, and where what was appended came to stand."""
+    """The choice of the next stream, and the positions of acknowledged appends."""
 
     def __init__(self, events: EventSpec, sightings: PositionTimes | None = None) -> None:
         self._events = events
         self._sightings = sightings
-        # Random bytes: what is stored must not be easier to store than what people store.
+        # Random bytes, so that the data is no more compressible than real data.
         self.batch = [NewEvent(EVENT_TYPE, os.urandom(events.event_bytes)) for _ in range(events.events_per_append)]
         self._idle = deque((f"{events.tag}-{number}", 0) for number in range(events.streams))
         self.heads: dict[int, int] = {}
@@ -52,11 +51,11 @@ class Appends:
             case "any":
                 return f"{self._events.tag}-{number % self._events.streams}", ANY
             case "exact":
-                # A stream is out of turn while an append to it is under way: its version is not known until then.
+                # A stream leaves the rotation while an append to it is in flight, because its version is unknown.
                 return self._idle.popleft()
 
     def acknowledged(self, stream: str, result: AppendResult) -> None:
-        """Take in where an append's last event stands."""
+        """Record the version and position of an append's last event."""
         if self._events.expected == "exact":
             self._idle.append((stream, result.version))
         self.recent.append(stream)
@@ -65,15 +64,15 @@ class Appends:
             self._sightings.add(result.partition, result.position)
 
     def failed(self, stream: str) -> None:
-        """Let another stream take its place where nobody knows its version now."""
+        """Replace the stream with a new one, because its version is now unknown."""
         if self._events.expected == "exact":
             self._idle.append((f"{stream}+", 0))
 
 
 class Submitting:
-    """Begins appends through the asyncio client. `noting`: what became of each is noted for whoever needs it.
+    """Starts appends through the asyncio client. `noting`: record the result of each in `appends`.
 
-    Where nobody does it is left out: at full load every microsecond of a client is a twentieth of its rate.
+    Recording is optional because at full load each microsecond per append costs a client a twentieth of its rate.
     """
 
     def __init__(self, stores: Sequence[AsyncStore], in_flight: int, appends: Appends, *, noting: bool) -> None:
@@ -113,7 +112,7 @@ class Submitting:
 
 
 async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Account, Appends, PositionTimes]:
-    """Do the task."""
+    """Run an append task through the asyncio client."""
     sightings = PositionTimes()
     appends = Appends(task.events, sightings if task.sightings else None)
     noting = task.sightings or task.events.expected == "exact"
@@ -122,7 +121,7 @@ async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Accoun
 
 
 async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[Account, Appends]:
-    """Do the task."""
+    """Run a mixed task of appends and reads."""
     appends = Appends(task.events)
     submitting = Submitting(stores, task.pace.in_flight, appends, noting=True)
     random = Random(task.seed)  # noqa: S311 - which stream is read is no secret
@@ -146,7 +145,7 @@ async def _read(store: AsyncStore, stream: str) -> int:
 
 
 def append_one_by_one(store: Store, task: AppendTask) -> tuple[Account, Appends]:
-    """Do the task."""
+    """Run an append task through the blocking client."""
     pace = task.pace
     account = Account(pace)
     appends = Appends(task.events)

@@ -53,7 +53,7 @@ def draw(found: Findings, path: Path) -> None:
 
 
 def _bars(found: Findings) -> dict[str, list[float]]:
-    """Return what is worth a bar for each run: rates; where there is none, what is told first."""
+    """Return the figures that get a bar for each run: the rates, or the first figure if there are none."""
     names = [name for name in found.spreads if name.endswith(RATE)] or list(found.spreads)[:1]
     return {name: [run[name] for run in found.runs] for name in names}
 
@@ -76,7 +76,7 @@ def _draw_latencies(axes: "Axes", timed: Mapping[str, Histogram], per_run: Seque
 
 
 def _curve(histogram: Histogram) -> tuple[list[float], list[float]]:
-    """Return the latencies by how many nines their share has, as far as they tell; the last is the longest."""
+    """Return the latency curve by number of nines, as far as the sample size allows. It ends at the maximum."""
     furthest = min(NINES_MAX, math.log10(max(histogram.count, 1)))
     nines = [furthest * point / POINTS for point in range(POINTS + 1)]
     return nines, [histogram.quantile_ms(100 * (1 - 10**-each)) for each in nines[:-1]] + [histogram.quantile_ms(100)]

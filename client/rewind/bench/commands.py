@@ -1,6 +1,6 @@
-"""The subcommands of `rewind bench`: options into plans, findings to where they are wanted.
+"""The subcommands of `rewind bench`: they turn options into plans, run them, and print the findings.
 
-What is asked for is checked before anything runs. Progress goes to standard error, results to standard output.
+Options are checked before anything runs. Progress goes to standard error, results to standard output.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -48,7 +48,7 @@ def _option(name: str, kind: Any, default: Any, text: str, **more: Any) -> Decor
     return click.option(name, type=kind, default=default, show_default=default is not None, help=text, **more)
 
 
-RUNS = _option("--runs", click.IntRange(1, RUNS_MAX), 3, "How often.")
+RUNS = _option("--runs", click.IntRange(1, RUNS_MAX), 3, "Number of runs.")
 
 
 def _warm_up(text: str) -> Decorator:
@@ -71,7 +71,7 @@ def _in_flight(default: int) -> Decorator:
 
 
 def _rate(default: float | None) -> Decorator:
-    text = "N operations a second in all, each timed from when it was meant to begin, however slow the answers."
+    text = "N operations a second in total. Latency counts from each one's scheduled start, however slow the answers."
     return _option("--rate", click.FloatRange(0, min_open=True), default, text, metavar="N")
 
 
@@ -148,7 +148,7 @@ def read(options: Options, /, **given: Any) -> int:
 @MEASURED
 @pass_options
 def subscribe(options: Options, /, **given: Any) -> int:
-    """Time live delivery.
+    """Measure the latency of live delivery.
 
     From an append's acknowledgement until a subscriber in another process has its event.
     """
@@ -157,9 +157,7 @@ def subscribe(options: Options, /, **given: Any) -> int:
 
 
 @click.command()
-@_option(
-    "--reads", click.FloatRange(0, 100), 50.0, "How many operations in a hundred read a stream.", metavar="PERCENT"
-)
+@_option("--reads", click.FloatRange(0, 100), 50.0, "Percentage of operations that read a stream.", metavar="PERCENT")
 @SHAPE
 @_in_flight(64)
 @_rate(None)
@@ -173,17 +171,17 @@ def mixed(options: Options, /, **given: Any) -> int:
 
 
 @click.command()
-@_option("--rounds", click.IntRange(1, RUNS_MAX), 10, "How often a leader is lost.")
-@_option("--signal", click.Choice(list(SIGNALS)), "kill9", "How: killed, stopped for a while, or asked to end.")
+@_option("--rounds", click.IntRange(1, RUNS_MAX), 10, "Number of leader failures.")
+@_option("--signal", click.Choice(list(SIGNALS)), "kill9", "Kill the leader, pause it, or shut it down.")
 @_option("--rate", click.FloatRange(1, 5000), 200.0, "Appends a second meanwhile, to all partitions.", metavar="N")
 @EVENT_BYTES
 @CHART
 @pass_options
 def failover(options: Options, /, **given: Any) -> int:
-    """Lose leaders again and again.
+    """Measure repeated leader failures.
 
-    Tells how long nobody could write, and what was lost. Leaders must run on this machine, and nodes be started again
-    by what runs them, as `rewind-node dev` does after a kill.
+    Reports how long writes paused, and whether events were lost. Leaders must run on this machine, under a supervisor
+    that restarts them, as `rewind-node dev` does after a kill.
     """
     plan = FailoverPlan(given["rounds"], given["signal"], given["rate"], given["event_bytes"])
     settings = _settings(given)
@@ -227,7 +225,7 @@ def _measure(
 def _carry_out(
     options: Options, runs: Runs, drawn: Path | None, work: Callable[[Bench, str, Sequence[str]], Findings]
 ) -> int:
-    """Look at the machine, do the work, and print what was found."""
+    """Sample the machine's load, run the workload, and print the findings."""
     if drawn is not None:
         chart.check_path(drawn)
     servers = options.servers or ",".join(options.target.addresses)
@@ -237,9 +235,7 @@ def _carry_out(
         _say(f"machine: {load.summary}")
         for other in load.busiest:
             _say(f"  {other}")
-        warnings = (
-            ["the machine was busy with other things: take no figure for the cluster's"] if load.is_trouble else []
-        )
+        warnings = ["the machine was busy with other things: the figures are unreliable"] if load.is_trouble else []
         found = work(bench, str(load), warnings)
     if options.as_json:
         print_json(report.as_json(found))

@@ -1,7 +1,7 @@
-"""How operations are begun and timed: so many under way at once, as fast as they are answered or at a steady rate.
+"""The load driver: it starts and times operations, with a limit in flight, at full speed or at a steady rate.
 
-The rule: an operation counts once it was acknowledged, and never otherwise. What a cluster under stress may answer
-(a retriable error, an unknown outcome) is counted as a failure; any other error ends the run.
+An operation counts only once it is acknowledged. Errors that a cluster under stress can return (a retriable error, an
+unknown outcome) are counted as failures; any other error ends the run.
 """
 
 import asyncio
@@ -20,14 +20,14 @@ from rewind.bench.tasks import Pace, TaskResult
 from rewind.errors import OutcomeUnknown, RewindError
 
 LATE_MAX_S = 1.0  # many times what a timer on a busy machine is late, and little beside any run
-GC_THRESHOLDS = (50_000, 20, 100)  # at its default of 700 objects it looks at each operation under way, and in vain
+GC_THRESHOLDS = (50_000, 20, 100)  # at the default of 700 the collector keeps scanning operations in flight
 
 Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]  # its kind, its events, and what begins it
 Connection = TypeVar("Connection")
 
 
 def calm_collector() -> None:
-    """Let the garbage collector run rarely, as programs with many operations under way do well to."""
+    """Make the garbage collector run rarely, as suits a program with many operations in flight."""
     gc.set_threshold(*GC_THRESHOLDS)
 
 
@@ -40,7 +40,7 @@ def paced_loop() -> asyncio.AbstractEventLoop:
 
 
 class Account:
-    """What became of operations: how long they took, how many there were, and what went wrong."""
+    """The statistics of a run's operations: latencies, counts and failures."""
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
@@ -77,7 +77,7 @@ class Account:
         self.events[kind] += events
 
     def failed(self, error: BaseException) -> None:
-        """Count a failure, or take it for the end."""
+        """Count a failure, or record a fatal error that ends the run."""
         if isinstance(error, RewindError) and (error.retriable or isinstance(error, OutcomeUnknown)):
             self.failures[type(error).__name__] += 1
         elif self._fatal is None:
@@ -101,20 +101,20 @@ class Account:
 
 
 class Driver:
-    """Begins operations at one pace and keeps account of them."""
+    """Starts operations at a given pace and records their results."""
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
         self._loop = asyncio.get_running_loop()  # its clock is the machine's monotonic one
-        # With a rate what was due before the end may still begin a little after it: a late timer is no overload.
+        # With a rate, an operation due before the end can start a little after it: a late timer is no overload.
         self._until_s = pace.begin_s + pace.seconds
         self._last_s = self._until_s if pace.rate is None else self._until_s + LATE_MAX_S
-        self._under_way = 0
-        self._room: asyncio.Future[None] | None = None
+        self._in_flight = 0
+        self._slot_freed: asyncio.Future[None] | None = None
         self.account = Account(pace)
 
     async def run(self, operation: Callable[[int], Operation]) -> Account:
-        """Begin operation after operation, numbered from 0, wait until all have ended, and return the account."""
+        """Start operations numbered from 0, wait until all have completed, and return the statistics."""
         pace, account, ended, context = self._pace, self.account, self._ended, copy_context()
         await self._sleep_until(pace.begin_s)
         account.began_s = self._loop.time()
@@ -126,7 +126,7 @@ class Driver:
                 if due_s >= self._until_s:
                     break
                 await self._sleep_until(due_s)
-            while self._under_way >= pace.in_flight:
+            while self._in_flight >= pace.in_flight:
                 await self._wait_for_one()
             now_s = self._loop.time()
             if now_s >= self._last_s or account.is_over:
@@ -136,21 +136,21 @@ class Driver:
                 due_s = now_s
             kind, events, begin = operation(number)
             future = await begin
-            self._under_way += 1
+            self._in_flight += 1
             future.add_done_callback(partial(ended, kind, events, due_s), context=context)
-        while self._under_way:
+        while self._in_flight:
             await self._wait_for_one()
         account.check()
         return account
 
     async def _wait_for_one(self) -> None:
-        self._room = self._loop.create_future()
-        await self._room
+        self._slot_freed = self._loop.create_future()
+        await self._slot_freed
 
     def _ended(self, kind: str, events: int, due_s: float, future: "asyncio.Future[Any]") -> None:
-        self._under_way -= 1
-        if self._room is not None and not self._room.done():
-            self._room.set_result(None)
+        self._in_flight -= 1
+        if self._slot_freed is not None and not self._slot_freed.done():
+            self._slot_freed.set_result(None)
         error = future.exception()
         if error is None:
             self.account.ended(kind, events, due_s, self._loop.time())

@@ -1,10 +1,10 @@
 """Repeated leader loss: how long clients cannot write, by partition, and whether anything acknowledged is lost with it.
 
-A round signals a node that leads and measures, for every partition that it led, the longest time without an
-acknowledged append from the signal on. Whoever runs the nodes starts a killed one again (`rewind-node dev` does, and so
-does systemd); a stopped one is continued here, whatever happens. Once every replica is level the next round begins.
+A round signals a leader node and measures, for every partition that it led, the longest time without an acknowledged
+append after the signal. A supervisor must restart a killed node (`rewind-node dev` and systemd do); a stopped node is
+always continued here. The next round begins when every replica has caught up.
 
-Appends to a partition come every partitions/rate seconds, so a gap of about that is none.
+Each partition gets an append every partitions/rate seconds, so a gap of about that length is no outage.
 """
 
 import asyncio
@@ -30,15 +30,15 @@ from rewind.errors import RewindError
 
 SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}  # by name, because Windows lacks two
 GAP = "write gap"
-AFTERMATH_S = 1.5  # a gap that comes after the first append went through is one too
-RETURN_PATIENCE_S = 60.0  # for a node to be started again, and for replicas to be level
-LAG_MAX = 20  # entries a replica may be behind and count as level: the trickle goes on
+AFTERMATH_S = 1.5  # keep watching, because another gap can follow the first successful append
+RECOVERY_TIMEOUT_S = 60.0  # for a node to restart, and for replicas to catch up
+LAG_MAX = 20  # entries that a caught-up replica can be behind, because appends continue
 POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverPlan:
-    """How often, by which signal, and how many appends a second feel it."""
+    """The number of rounds, the signal, and the append load that measures the gaps."""
 
     rounds: int
     signal: str
@@ -48,7 +48,7 @@ class FailoverPlan:
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """One leader's loss: who, and how long each partition that it led took no appends."""
+    """One leader failure: the node, and the write gap of each partition that it led."""
 
     node: str
     gaps_s: Mapping[int, float]
@@ -97,7 +97,7 @@ async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Tric
         trickle = Trickle(store, partitions, plan.rate, plan.event_bytes)
         running = asyncio.create_task(trickle.run())
         try:
-            await _until_level(store)
+            await _until_caught_up(store)
             rounds = [await _strike(bench, store, trickle, plan, number) for number in range(1, plan.rounds + 1)]
         finally:
             running.cancel()
@@ -121,45 +121,45 @@ async def _strike(bench: Bench, store: AsyncStore, trickle: Trickle, plan: Failo
     struck_s = time.monotonic()
     victim.send(signal.Signals[SIGNALS[plan.signal]])
     try:
-        await _until_felt(trickle, led, struck_s, f"{plan.signal} of {victim.name}")
+        await _until_writable(trickle, led, struck_s, f"{plan.signal} of {victim.name}")
         gaps_s = {partition: gap_s for partition in led if (gap_s := trickle.gap_s(partition, struck_s)) is not None}
     finally:
         if plan.signal == "sigstop":
             with suppress(psutil.Error):
                 victim.send(signal.SIGCONT)
-    told = ", ".join(f"{gap_s * 1000:.0f} ms" for gap_s in gaps_s.values())
-    bench.say(f"round {number} of {plan.rounds}: {plan.signal} of {victim.name}, leader of {led}: {told}")
+    summary = ", ".join(f"{gap_s * 1000:.0f} ms" for gap_s in gaps_s.values())
+    bench.say(f"round {number} of {plan.rounds}: {plan.signal} of {victim.name}, leader of {led}: {summary}")
     await _until_back(store, victim, plan.signal)
     return Round(victim.name, gaps_s)
 
 
-async def _until_felt(trickle: Trickle, led: Sequence[int], struck_s: float, what: str) -> None:
+async def _until_writable(trickle: Trickle, led: Sequence[int], struck_s: float, what: str) -> None:
     """Wait until every partition takes appends again, and a while longer."""
-    give_up = struck_s + RETURN_PATIENCE_S
+    give_up = struck_s + RECOVERY_TIMEOUT_S
     while (
         any(trickle.gap_s(partition, struck_s) is None for partition in led)
         or time.monotonic() < struck_s + 2 * AFTERMATH_S
     ):
         if time.monotonic() > give_up:
-            raise BenchError(f"appends to partitions {led} do not go on {RETURN_PATIENCE_S:.0f} s after {what}")
+            raise BenchError(f"appends to partitions {led} do not go on {RECOVERY_TIMEOUT_S:.0f} s after {what}")
         await asyncio.sleep(POLL_S)
 
 
 async def _until_back(store: AsyncStore, victim: LocalNode, signal_name: str) -> None:
-    """Wait until a node runs again, under another process ID if it was ended, and all replicas are level."""
+    """Wait until a node runs again, with a new process ID if it had exited, and all replicas have caught up."""
     if signal_name != "sigstop":
-        give_up = time.monotonic() + RETURN_PATIENCE_S
-        while not await _runs_anew(store, victim):
+        give_up = time.monotonic() + RECOVERY_TIMEOUT_S
+        while not await _has_restarted(store, victim):
             if time.monotonic() > give_up:
                 raise BenchError(
-                    f"node {victim.name} was not started again within {RETURN_PATIENCE_S:.0f} s after {signal_name}; "
+                    f"node {victim.name} was not started again within {RECOVERY_TIMEOUT_S:.0f} s after {signal_name}; "
                     "run nodes under something that does, as `rewind-node dev` does after a kill"
                 )
             await asyncio.sleep(POLL_S)
-    await _until_level(store)
+    await _until_caught_up(store)
 
 
-async def _runs_anew(store: AsyncStore, victim: LocalNode) -> bool:
+async def _has_restarted(store: AsyncStore, victim: LocalNode) -> bool:
     try:
         status = await store.status()
     except RewindError:
@@ -167,25 +167,25 @@ async def _runs_anew(store: AsyncStore, victim: LocalNode) -> bool:
     return any(node.name == victim.name and node.process != victim.process for node in local_nodes(status))
 
 
-async def _until_level(store: AsyncStore) -> None:
-    """Wait until every node serves, every partition is led and every replica is level with its leader."""
-    give_up = time.monotonic() + RETURN_PATIENCE_S
-    while not _is_level(status := await store.status()):
+async def _until_caught_up(store: AsyncStore) -> None:
+    """Wait until every node is up, every partition has a leader, and every replica has caught up."""
+    give_up = time.monotonic() + RECOVERY_TIMEOUT_S
+    while not _is_caught_up(status := await store.status()):
         if time.monotonic() > give_up:
-            behind = [row["partition"] for row in status["partitions"] if not _is_row_level(row)]
+            behind = [row["partition"] for row in status["partitions"] if not _is_row_caught_up(row)]
             down = [row["name"] for row in status["nodes"] if row["state"] != "up"]
             raise BenchError(
-                f"the replicas are not level after {RETURN_PATIENCE_S:.0f} s (nodes {down}, partitions {behind}); "
+                f"replicas still lag after {RECOVERY_TIMEOUT_S:.0f} s (nodes {down}, partitions {behind}); "
                 "look at `rewind status`"
             )
         await asyncio.sleep(POLL_S)
 
 
-def _is_level(status: Mapping[str, Any]) -> bool:
-    return all(row["state"] == "up" for row in status["nodes"]) and all(map(_is_row_level, status["partitions"]))
+def _is_caught_up(status: Mapping[str, Any]) -> bool:
+    return all(row["state"] == "up" for row in status["nodes"]) and all(map(_is_row_caught_up, status["partitions"]))
 
 
-def _is_row_level(row: Mapping[str, Any]) -> bool:
+def _is_row_caught_up(row: Mapping[str, Any]) -> bool:
     return row["leader"] is not None and all(
         replica["match"] is not None and row["commit"] - replica["match"] <= LAG_MAX for replica in row["replicas"]
     )

@@ -1,8 +1,8 @@
-"""Figures: from what processes told of each run to medians and spread over the runs.
+"""Statistics: from the client processes' results of each run to medians and spread over the runs.
 
-Rates and latencies come from what the clients saw; a rate is over the time from the first client's beginning to the
-last one's last answer. Processor time and memory are of the nodes that run on this machine and of the clients; where
-no node does, the nodes' figures are left out, never guessed.
+Rates and latencies are measured by the clients. A rate covers the time from the first client's start to the last
+answer. CPU time and memory are those of the clients and of the nodes on this machine; the figures of other nodes are
+left out, never estimated.
 """
 
 import statistics
@@ -23,10 +23,10 @@ UNSTABLE = 0.2  # runs that lie further apart than this share of their median ar
 
 @dataclass(frozen=True, slots=True)
 class MeasuredRun:
-    """One run: what the client processes told, and what local nodes had used before and after it.
+    """One run: the client processes' results, and the local nodes' resource usage before and after it.
 
-    `more`: histograms that were made of several processes' tellings, by what they time; `notes`: counts, likewise.
-    `event_bytes` is None where nothing was written.
+    `more` and `notes`: histograms and counts, by name, that combine the results of several processes. `event_bytes` is
+    None if nothing was written.
     """
 
     outcomes: Sequence[TaskResult]
@@ -53,7 +53,7 @@ class MeasuredRun:
 
     @property
     def failures(self) -> Counter[str]:
-        """What went wrong, and how often; operations that a rate asked for and that never began are among it."""
+        """Failure counts by cause, including scheduled operations that never started."""
         failures = sum((Counter(each.failures) for each in self.outcomes), Counter())
         failures["not begun in time"] += sum(each.not_begun for each in self.outcomes)
         return +failures
@@ -145,7 +145,7 @@ def spreads_of(figures: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All that a benchmark found. `settings`: what was asked for; `machine`: how busy it was before."""
+    """The results of a benchmark. `settings`: its options; `machine`: the machine's load before it."""
 
     workload: str
     settings: Mapping[str, Any]
@@ -163,7 +163,7 @@ class Findings:
         return not any(name in self.failures for name in GRAVE)
 
 
-GRAVE = ("lost", "doubled", "never delivered", "events missing")  # what no run may show, whatever its speed
+GRAVE = ("lost", "doubled", "never delivered", "events missing")  # failures that no run is allowed, whatever its speed
 
 
 def findings_of(

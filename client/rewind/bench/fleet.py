@@ -1,6 +1,6 @@
-"""Client processes: started together, given tasks, and ended, whatever happens.
+"""Client processes: starting them together, giving them tasks, and always stopping them.
 
-Real processes, because one Python process has one processor: what measures must not be what is measured.
+They are separate processes because one Python process uses only one CPU, and the clients must not be the bottleneck.
 """
 
 import json
@@ -17,7 +17,7 @@ from rewind.errors import RewindError
 
 PROGRAM = (sys.executable, "-P", "-m", "rewind.bench.worker")
 LEAD_S = 0.2  # between giving tasks out and their beginning, so that every process has read its own by then
-END_PATIENCE_S = 5.0
+EXIT_TIMEOUT_S = 5.0
 
 
 class BenchError(RewindError):
@@ -31,9 +31,9 @@ class ClientProcess:
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
-        self.tell(greeting)
+        self.send(greeting)
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         """Send it a line; if it has ended, the next answer says so."""
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):
@@ -41,42 +41,42 @@ class ClientProcess:
             self._process.stdin.flush()
 
     def give(self, task: Task) -> None:
-        """Give it a task; take its outcome before the next."""
-        self.tell(task_line(task))
+        """Send it a task. Read the outcome before sending the next."""
+        self.send(task_line(task))
 
     def stop_at(self, heads: Mapping[str, int]) -> None:
-        """Tell a process that subscribes up to which position of each partition it should listen."""
-        self.tell(json.dumps(heads))
+        """Send a subscribing process the position in each partition at which to stop."""
+        self.send(json.dumps(heads))
 
     def wait_ready(self) -> None:
         """Wait until it says that it is ready."""
-        self._hear("said")
+        self._receive("said")
 
     def outcome(self) -> TaskResult:
         """Wait for the outcome of its task."""
-        return TaskResult(**self._hear("outcome"))
+        return TaskResult(**self._receive("outcome"))
 
-    def _hear(self, what: str) -> Any:
+    def _receive(self, what: str) -> Any:
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
-            raise BenchError(f"a client process ended with exit code {self._process.wait()}; its reason stands above")
+            raise BenchError(f"a client process ended with exit code {self._process.wait()}; see its error above")
         answer: Mapping[str, Any] = json.loads(line)
         if "error" in answer:
             raise BenchError(f"a client process gave up: {answer['error']}")
         return answer[what]
 
     def dismiss(self) -> None:
-        """Tell it that there is nothing more to do."""
+        """Close its standard input, which makes it exit."""
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):
             self._process.stdin.close()
 
-    def end(self, patience_s: float = END_PATIENCE_S) -> None:
-        """Wait until it has ended, and end it if that takes longer than patience."""
+    def end(self, timeout_s: float = EXIT_TIMEOUT_S) -> None:
+        """Wait until it has exited, and kill it after the timeout."""
         self.dismiss()
         try:
-            self._process.wait(patience_s)
+            self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
@@ -85,7 +85,7 @@ class ClientProcess:
 
 
 class Fleet:
-    """So many client processes that are connected. They end with the context. `greeting`: their first line."""
+    """A context manager for `count` connected client processes. `greeting`: the first line sent to each."""
 
     def __init__(self, greeting: str, count: int, program: Sequence[str] = PROGRAM) -> None:
         self._greeting = greeting
@@ -107,7 +107,7 @@ class Fleet:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.end(END_PATIENCE_S if error is None else 0.0)
+        self.end(EXIT_TIMEOUT_S if error is None else 0.0)
 
     def do(self, tasks: Sequence[Task]) -> list[TaskResult]:
         """Give each process its task and wait for all outcomes."""
@@ -123,12 +123,12 @@ class Fleet:
         for process in self.processes:
             process.wait_ready()
 
-    def end(self, patience_s: float) -> None:
-        """End all processes; they have so long to close their stores."""
+    def end(self, timeout_s: float) -> None:
+        """Stop all processes, giving each this long to close its stores."""
         for process in self.processes:
             process.dismiss()
         for process in self.processes:
-            process.end(patience_s)
+            process.end(timeout_s)
 
 
 def soon() -> float:

@@ -11,12 +11,12 @@ from hdrh.histogram import HdrHistogram
 
 HIGHEST_US = 600_000_000  # ten minutes: far beyond any timeout that somebody waits for
 FIGURES = 3
-KEPT_BITS = 11  # of a latency, as in a histogram: what counts them stays small enough for the processor's cache
+KEPT_BITS = 11  # of a latency, as in a histogram, so that the counters fit into the CPU cache
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 
 
 class Histogram:
-    """How often which latency was seen."""
+    """A histogram of latencies."""
 
     def __init__(self) -> None:
         self._histogram: Any = HdrHistogram(1, HIGHEST_US, FIGURES)
@@ -27,11 +27,11 @@ class Histogram:
         return int(self._histogram.get_total_count())
 
     def record(self, us: int, count: int) -> None:
-        """Count a latency so many times; what is beyond its range counts as the range's end."""
+        """Record a latency `count` times, clamped to the histogram's range."""
         self._histogram.record_value(min(max(us, 1), HIGHEST_US), count)
 
     def quantile_ms(self, percent: float) -> float:
-        """Return the latency that so many in a hundred do not exceed."""
+        """Return the latency at a percentile."""
         return float(self._histogram.get_value_at_percentile(percent)) / 1000
 
     def quantiles_ms(self) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""What runs on this machine: its load before a benchmark begins, and what processes use of it.
+"""The machine's load before a benchmark, and the CPU and memory usage of processes.
 
 Memory is RssAnon: mapped files, LMDB's pages above all, are the kernel's to keep or drop.
 """
@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 import psutil
 
-SAMPLE_S = 1.0  # long enough that a percent of a processor is ten ticks of the kernel's clock
-BUSY_PERCENT = 5.0  # of one processor: below it a process is not worth naming
-TROUBLE_PERCENT = 20.0  # of one processor, all others together: then figures are not to be trusted
+SAMPLE_S = 1.0  # long enough to resolve one percent of a CPU
+BUSY_PERCENT = 5.0  # of one CPU: a process below this is not listed
+TROUBLE_PERCENT = 20.0  # of one CPU, for all other processes together: above this, figures are unreliable
 BUSIEST_MAX = 3
 NAME_CHARS_MAX = 60
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """A process that was busy, and how much of one processor it took."""
+    """A busy process, and its usage in percent of one CPU."""
 
     pid: int
     name: str
@@ -31,7 +31,7 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class MachineLoad:
-    """How busy a machine is with other things, for so long as it was looked at."""
+    """The load from other processes on the machine during one sample."""
 
     cores: int
     load_average: tuple[float, float, float]
@@ -40,12 +40,12 @@ class MachineLoad:
 
     @property
     def is_trouble(self) -> bool:
-        """Whether a benchmark would measure the others as well."""
+        """Whether the other load would distort a benchmark."""
         return self.busy_percent > TROUBLE_PERCENT
 
     @property
     def summary(self) -> str:
-        """How busy, without by what."""
+        """The load in one line, without the names of processes."""
         averages = " ".join(f"{value:.2f}" for value in self.load_average)
         return (
             f"{self.cores} cores, load average {averages}, {self.busy_percent:.0f} % of a core busy with other things"
@@ -88,7 +88,7 @@ def _cpu_by_process() -> dict[psutil.Process, float]:
         try:
             times = process.cpu_times()
         except psutil.Error:
-            continue  # it has ended, or is nobody's business
+            continue  # it has exited, or access is denied
         found[process] = times.user + times.system
     return found
 
@@ -109,7 +109,7 @@ def anonymous_bytes(pid: int | None = None) -> int:
 
 
 def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
-    """Return the processor time that processes have used; those that ended count no more."""
+    """Return the CPU time that processes have used, leaving out those that have exited."""
     used_s = 0.0
     for process in processes:
         try:

@@ -1,7 +1,7 @@
-"""The nodes of the cluster that is measured, as far as they run on this machine: what they use, and signals to them.
+"""The measured cluster's nodes that run on this machine: their resource usage, and signals to them.
 
-A node tells its process ID in the cluster's status. It counts as running here only if the process of that ID listens at
-the port of the node's address, so that nobody else's process is ever measured, or killed, in its place.
+A node reports its process ID in the cluster's status. It counts as local only if that process listens on the port of
+the node's address, so that an unrelated process is never measured or killed.
 """
 
 import os
@@ -21,7 +21,7 @@ BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's is
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What local nodes have used, by name: processor time in seconds, memory, and disk; other nodes are not in it."""
+    """The resource usage of local nodes, by name: CPU time in seconds, memory and disk."""
 
     cpu_s: Mapping[str, float] = field(default_factory=dict)
     anonymous_bytes: Mapping[str, int] = field(default_factory=dict)
@@ -37,7 +37,7 @@ class LocalNode:
         self._data_file = _data_file(process)
 
     def cpu_s(self) -> float:
-        """Return the processor time that it and its children have used."""
+        """Return the CPU time that it and its children have used."""
         return cpu_seconds([self.process, *self.process.children(recursive=True)])
 
     def anonymous_bytes(self) -> int:
@@ -57,7 +57,7 @@ class LocalNode:
 
 
 def local_nodes(status: Mapping[str, Any]) -> list[LocalNode]:
-    """Return the nodes of a status that run here and may be looked at by this user."""
+    """Return the nodes of a status that run on this machine and that this user can inspect."""
     found = []
     for row in status.get("nodes", ()):
         process = _process(row.get("pid"), str(row.get("address")))

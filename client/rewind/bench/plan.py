@@ -1,4 +1,4 @@
-"""What a benchmark is asked for: the options of `rewind bench`, checked where they contradict each other."""
+"""Benchmark plans: the options of `rewind bench`, checked for contradictions."""
 
 from dataclasses import dataclass, field
 from uuid import uuid4
@@ -7,10 +7,10 @@ from rewind.bench.fleet import BenchError
 from rewind.bench.tasks import ClientSpec, EventSpec, Expected, Pace, Shell
 from rewind_cluster.names import APPEND_BYTES_MAX
 
-CONTEXT = "bench"  # where events of benchmarks go unless told otherwise: nothing of an application's stands there
-TIMEOUT_DEFAULT_S = 30.0  # of a call: beyond any takeover, so that a slow answer is measured and not given up
-IN_FLIGHT_MAX = 16_384  # more than this the client itself keeps waiting
-CLIENTS_MAX = 64  # processes: more than any machine here has processors for
+CONTEXT = "bench"  # the default context, which keeps benchmark events apart from those of applications
+TIMEOUT_DEFAULT_S = 30.0  # of a call: longer than any failover, so that a slow answer is measured
+IN_FLIGHT_MAX = 16_384  # above this, the client's own backpressure applies
+CLIENTS_MAX = 64  # processes: more than a usual machine has CPUs
 PROCESS_CONNECTIONS_MAX = 32  # with three nodes they fit into the usual limit of 1,024 open files
 ENDLESS_S = 1e9
 ENDLESS = 1 << 62
@@ -18,7 +18,7 @@ ENDLESS = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """The cluster, and what of it: `context` None for a context of benchmarks, which is created."""
+    """The cluster and context to measure. If `context` is None, the default `CONTEXT` is created and used."""
 
     servers: str
     context: str | None
@@ -26,14 +26,14 @@ class Where:
     credentials: str | None = field(default=None, repr=False)
 
     def client(self, *, paced: bool = False, connections: int = 1) -> ClientSpec:
-        """Return what client processes are told."""
+        """Return the connection settings for client processes."""
         timeout_s = self.timeout_s or TIMEOUT_DEFAULT_S
         return ClientSpec(self.servers, self.context or CONTEXT, timeout_s, paced, self.credentials, connections)
 
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """How often, and how long before that without measuring."""
+    """The number of runs, and the length of the warm-up before them."""
 
     count: int
     warm_up_s: float
@@ -98,7 +98,7 @@ class LoadPlan:
         return self.in_flight * self.process_connections
 
     def pace(self, number: int, begin_s: float, seconds: float | None = None) -> Pace:
-        """Return the pace of one process. With `seconds` it is so long, whatever the plan says: a warm-up."""
+        """Return the pace of one process. `seconds` overrides the plan's length, for a warm-up."""
         counted = seconds is None and self.events is not None
         return Pace(
             begin_s=begin_s + self._offset_s(number),
@@ -125,7 +125,7 @@ class LoadPlan:
 
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
-    """Reads of so many events from the context's start, by so many processes at once."""
+    """A read of `events` events from the context's start, by each of `clients` processes at once."""
 
     clients: int
     events: int
@@ -144,12 +144,12 @@ class SubscribePlan:
 
 @dataclass(frozen=True, slots=True)
 class MixedPlan:
-    """A load of which so many operations in a hundred are reads."""
+    """A load in which `reads_percent` of the operations are reads."""
 
     load: LoadPlan
     reads_percent: float
 
 
 def new_tag(word: str) -> str:
-    """Return what no other stream's name begins with."""
+    """Return a unique prefix for stream names."""
     return f"{word}-{uuid4().hex[:10]}"

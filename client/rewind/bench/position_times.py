@@ -1,6 +1,6 @@
-"""When which position was acknowledged or delivered: noted by two processes, joined by a third.
+"""The times at which positions were acknowledged or delivered: recorded by two processes, joined by a third.
 
-The processes share one monotonic clock, so what is seen in one may be held against what is seen in another.
+The processes share one monotonic clock, so their times are comparable.
 """
 
 import time
@@ -53,9 +53,9 @@ def decoded(sightings: Mapping[str, list[str]]) -> dict[tuple[int, int], float]:
 def delays(
     acknowledged: Mapping[tuple[int, int], float], delivered: Mapping[tuple[int, int], float]
 ) -> tuple[Latencies, int, int]:
-    """Return how long after its acknowledgement each event was delivered, how many came first, how many never.
+    """Return the delays from acknowledgement to delivery, and the numbers of early and of undelivered events.
 
-    An event that was delivered before its append was acknowledged, to another process, counts as at once.
+    An event is early if it was delivered before its append was acknowledged. Its delay counts as zero.
     """
     latencies = Latencies()
     early = missing = 0

@@ -1,4 +1,4 @@
-"""What a client process does that reads a whole context: an `Event` of each event, looked at, and its own memory."""
+"""The read load of a client process: it reads a whole context into `Event` objects and samples its own memory."""
 
 import time
 
@@ -9,22 +9,22 @@ from rewind.events import Event
 from rewind.urls import Target
 
 KIND = "read"
-LOOK_EVERY = 20_000  # events between two looks at the memory
-EARLY_SHARE = 10  # the first look counts once a tenth was read: by then buffers have their size
+LOOK_EVERY = 20_000  # events between two memory samples
+EARLY_SHARE = 10  # the early sample is taken after a tenth of the events, when buffers have their full size
 
 
 def touch(event: Event) -> int:
-    """Look at what is there without decoding."""
+    """Access the fields that need no decoding."""
     return len(event.stream) + event.version + len(event.data)
 
 
 def decode(event: Event) -> int:
-    """Look at everything."""
+    """Also access the fields that are decoded on first use."""
     return touch(event) + event.id.int + len(event.metadata) + event.time.year
 
 
 def read(target: Target, task: ReadTask) -> TaskResult:
-    """Do the task, through a blocking store of its own: connecting is not counted, memory is."""
+    """Run a read task through its own blocking store. The store's memory is counted, its connection time is not."""
     use = decode if task.decode else touch
     early = most = count = 0
     with Store(target) as store:

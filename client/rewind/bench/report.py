@@ -1,4 +1,4 @@
-"""How findings are shown: a table for people, one object for programs."""
+"""The output of findings: a table for people, one JSON object for programs."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -36,8 +36,8 @@ def _spread(spread: Spread) -> dict[str, float]:
 def show(found: Findings, console: Console) -> None:
     """Print findings for people."""
     plain = not console.is_terminal
-    told = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
-    console.print(Text(shown_text(f"{found.workload}: {told}")))
+    summary = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
+    console.print(Text(shown_text(f"{found.workload}: {summary}")))
     console.print()
     console.print(_table(found.spreads, len(found.runs), plain=plain))
     for kind, histogram in found.latencies.items():

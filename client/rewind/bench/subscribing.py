@@ -1,6 +1,6 @@
-"""What a client process does that subscribes: it notes when each event comes, until it has come where it was told to.
+"""The subscriber of a client process: it records when each event arrives, up to the positions that it is sent.
 
-Both shells are there, for a program waits differently in each: on an event loop, or in a thread.
+It supports both clients, because they wait differently: on an event loop, or in a thread.
 """
 
 import asyncio
@@ -17,11 +17,11 @@ from rewind.events import Event
 from rewind.urls import Target
 
 KIND = "delivery"
-PATIENCE_S = 30.0  # for what was acknowledged and has not come; then it counts as never delivered
+DELIVERY_TIMEOUT_S = 30.0  # an acknowledged event that takes longer counts as never delivered
 POLL_S = 0.01
 
 Heads = dict[int, int]
-Told = Callable[[], Awaitable[Heads]]
+StopAt = Callable[[], Awaitable[Heads]]
 
 
 class Listener:
@@ -37,8 +37,8 @@ class Listener:
         self._seen[event.partition] = event.position
 
     async def until(self, heads: Heads) -> None:
-        """Return once everything up to these positions has come, or patience ends."""
-        give_up = time.monotonic() + PATIENCE_S
+        """Wait until all events up to these positions have arrived, or until the timeout."""
+        give_up = time.monotonic() + DELIVERY_TIMEOUT_S
         while any(self._seen.get(partition, 0) < head for partition, head in heads.items()):
             if time.monotonic() > give_up:
                 return
@@ -50,8 +50,8 @@ class Listener:
         return self.sightings.count
 
 
-async def subscribe(store: AsyncStore, ready: Callable[[], None], told: Told, *, from_leaders: bool) -> Listener:
-    """Subscribe on the event loop from now on, say so, and listen until `told` says where to stop."""
+async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopAt, *, from_leaders: bool) -> Listener:
+    """Subscribe from now on, call `ready`, and receive events up to the positions that `stop_at` returns."""
     listener = Listener()
 
     async def listen() -> None:
@@ -61,13 +61,15 @@ async def subscribe(store: AsyncStore, ready: Callable[[], None], told: Told, *,
     async with store.subscribe(after=NOW, from_leaders=from_leaders) as subscription:
         listening = asyncio.create_task(listen())
         ready()
-        await listener.until(await told())
+        await listener.until(await stop_at())
         listening.cancel()
         await asyncio.gather(listening, return_exceptions=True)
     return listener
 
 
-async def subscribe_blocking(target: Target, ready: Callable[[], None], told: Told, *, from_leaders: bool) -> Listener:
+async def subscribe_blocking(
+    target: Target, ready: Callable[[], None], stop_at: StopAt, *, from_leaders: bool
+) -> Listener:
     """Do the same in a thread, as a program does that uses the blocking store."""
     listener = Listener()
     with Store(target) as store:
@@ -83,7 +85,7 @@ async def subscribe_blocking(target: Target, ready: Callable[[], None], told: To
         listening.start()
         try:
             ready()
-            await listener.until(await told())
+            await listener.until(await stop_at())
         finally:
             subscription.close()
             await asyncio.to_thread(listening.join)

@@ -1,8 +1,8 @@
-"""What client processes are told and what they tell, as lines of JSON.
+"""The messages to and from client processes, as lines of JSON.
 
-A process is first told its `ClientSpec`, connects, and says that it is ready. Then it is given one task after the other
-and answers each with a `TaskResult`, or with an error in one line. All times are the machine's monotonic clock in
-seconds, which its processes share, so a task's `begin_s` lets all of them begin together.
+A process first receives its `ClientSpec`, connects, and reports that it is ready. Then it receives one task at a time
+and answers each with a `TaskResult`, or with a one-line error. All times are seconds on the machine's monotonic clock,
+which its processes share, so a task's `begin_s` starts all of them together.
 """
 
 import json
@@ -20,7 +20,7 @@ Shell = Literal["asyncio", "blocking"]
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """Whom a client process talks to. `paced`: its tasks keep a rate, so its timers must be finer than usual."""
+    """A client process's connection settings. `paced`: its tasks keep a rate, so it needs finer timers."""
 
     servers: str
     context: str
@@ -31,7 +31,7 @@ class ClientSpec:
 
     @property
     def target(self) -> Target:
-        """What to connect to."""
+        """The connection target."""
         return parse_target(self.servers, self.context, self.timeout_s, self.credentials)
 
     def line(self) -> str:
@@ -41,7 +41,7 @@ class ClientSpec:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """When operations begin, and until when: `seconds` long, `operations` at most, `in_flight` of them under way.
+    """The schedule of a load: `seconds` long, at most `operations` in total, and at most `in_flight` at a time.
 
     With a `rate`, operation k is meant to begin k/rate seconds after `begin_s`, however slow the answers are, and its
     latency counts from there: a client that waits for a slow answer before it asks again would otherwise omit just
@@ -83,9 +83,9 @@ class EventSpec:
 
 @dataclass(frozen=True, slots=True)
 class AppendTask:
-    """Append, through either shell; the blocking one appends one after the other, whatever the pace allows.
+    """Append through either client. The blocking one appends sequentially, whatever the pace allows.
 
-    `sightings`: also tell when each append was acknowledged, which is for the asyncio shell only.
+    `sightings`: also report when each append was acknowledged (asyncio client only).
     """
 
     pace: Pace
@@ -96,7 +96,7 @@ class AppendTask:
 
 @dataclass(frozen=True, slots=True)
 class MixedTask:
-    """Append and read streams back, so many reads in a hundred operations."""
+    """Append and read streams back; `reads_percent` of the operations are reads."""
 
     pace: Pace
     events: EventSpec
@@ -129,7 +129,7 @@ class ReadTask:
 
 @dataclass(frozen=True, slots=True)
 class SubscribeTask:
-    """Subscribe from now on, through either shell, and note when each event comes, until told where to stop."""
+    """Subscribe from now on through either client, and record when each event arrives, up to given positions."""
 
     shell: Shell
     from_leaders: bool = False
@@ -149,9 +149,9 @@ PARTS: dict[str, type[Any]] = {"pace": Pace, "events": EventSpec}  # the fields 
 
 @dataclass(frozen=True, slots=True)
 class TaskResult:
-    """What a client process did. `done`: acknowledged appends and answered reads, by kind; `events`: theirs.
+    """The result of a task. `done`: acknowledged appends and answered reads, by kind; `events`: their events.
 
-    `latencies`: histograms, encoded, by kind. `failures`: how often what went wrong. `not_begun`: operations that a
+    `latencies`: histograms, encoded, by kind. `failures`: counts of errors, by name. `not_begun`: operations that a
     rate asked for and that had not begun when the time was over. `heads`: by partition, the highest position that was
     acknowledged. `sightings`: when positions were acknowledged or seen. `early_bytes`, `most_bytes`: the process's own
     memory (RssAnon), early in the run and at most after that.

@@ -1,4 +1,4 @@
-"""A steady trickle of appends to every partition, and what became of each: what a lost leader is felt by."""
+"""A light, steady load of appends to every partition, which measures write gaps and lost events during failovers."""
 
 import asyncio
 import time
@@ -19,7 +19,7 @@ EVENT_TYPE = "Happened"
 
 
 class Trickle:
-    """Appends so many a second, each partition in its turn, until `run` is cancelled."""
+    """Appends `rate` events a second, to each partition in turn, until `run` is cancelled."""
 
     def __init__(self, store: AsyncStore, partitions: Sequence[int], rate: float, event_bytes: int) -> None:
         self._store = store
@@ -54,7 +54,7 @@ class Trickle:
         return len(self._acknowledged)
 
     async def run(self) -> None:
-        """Append until cancelled, however slow the answers are; then see the pending ones to their end."""
+        """Append until cancelled, however slow the answers are. Then wait for the pending appends."""
         begun_s = time.monotonic()
         try:
             for number in count():
@@ -86,7 +86,7 @@ class Trickle:
         return max(later - earlier for earlier, later in zip([since_s, *times_s], times_s, strict=False))
 
     async def lost_and_doubled(self) -> tuple[int, int]:
-        """Read everything back: how many acknowledged events are not in their place, and how many came twice."""
+        """Read everything back. Return the numbers of lost or misplaced acknowledged events, and of duplicates."""
         places: dict[UUID, tuple[str, int]] = {}
         doubled = 0
         for stream in (name for names in self._streams.values() for name in names):

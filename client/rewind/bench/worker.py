@@ -1,6 +1,6 @@
 """`python -m rewind.bench.worker`: one client process of a benchmark.
 
-It is told and tells line by line, see `rewind.bench.tasks` and `rewind.bench.worker_channel`.
+It receives tasks and reports results line by line: see `rewind.bench.tasks` and `rewind.bench.worker_channel`.
 """
 
 import asyncio
@@ -88,13 +88,13 @@ async def _do(
 async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines: Lines) -> TaskResult:
     began_s, cpu_s = time.monotonic(), time.process_time()
 
-    async def told() -> Heads:
+    async def stop_at() -> Heads:
         return {int(partition): head for partition, head in json.loads(await lines.get()).items()}
 
     if task.shell == "asyncio":
-        listener: Listener = await subscribe(store, tell_ready, told, from_leaders=task.from_leaders)
+        listener: Listener = await subscribe(store, tell_ready, stop_at, from_leaders=task.from_leaders)
     else:
-        listener = await subscribe_blocking(target, tell_ready, told, from_leaders=task.from_leaders)
+        listener = await subscribe_blocking(target, tell_ready, stop_at, from_leaders=task.from_leaders)
     held = anonymous_bytes()
     return TaskResult(
         began_s=began_s,

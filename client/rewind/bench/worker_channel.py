@@ -1,7 +1,7 @@
-"""The client process's side of its conversation: lines in on standard input, lines out on standard output.
+"""The client process's end of the channel to its parent: lines on standard input and standard output.
 
-The process ends when its standard input does: so when whoever started it is gone, however that went. What goes wrong is
-told in one line, and nothing more is done.
+The process exits when its standard input closes, and so whenever its parent exits. After an error it reports one line
+and does no more work.
 """
 
 import asyncio
@@ -17,17 +17,17 @@ from dataclasses import asdict
 from rewind.bench.tasks import TaskResult
 from rewind.errors import RewindError
 
-END_PATIENCE_S = 3.0  # for closing a store; whoever started this waits a little longer
+END_PATIENCE_S = 3.0  # for closing a store; the parent waits a little longer
 EXIT_HELD_UP = 1
 Lines = asyncio.Queue[str]
 
 
 def first_line() -> str:
     """Return the line that says what this process is for, before there is an event loop."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for whoever started this, who then ends it
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and then stops this process
     line = sys.stdin.readline()
     if not line:
-        sys.exit(0)  # whoever started this has gone already
+        sys.exit(0)  # the parent has exited already
     return line
 
 
@@ -36,7 +36,7 @@ async def serve(work: Callable[[Lines], Awaitable[None]]) -> None:
     lines: Lines = asyncio.Queue()
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
-    # A thread of its own, which waits almost always: work that blocks must not outlive whoever wanted it.
+    # Standard input is read in a thread, so that even work that blocks the loop cannot outlive the parent.
     threading.Thread(target=_listen, args=(loop, lines, ended), name="standard input", daemon=True).start()
     working = asyncio.ensure_future(_guarded(work, lines))
     await ended.wait()
@@ -56,19 +56,19 @@ async def _guarded(work: Callable[[Lines], Awaitable[None]], lines: Lines) -> No
     try:
         await work(lines)
     except (RewindError, OSError) as error:
-        _tell({"error": f"{type(error).__name__}: {error}"})
+        _send({"error": f"{type(error).__name__}: {error}"})
 
 
 def tell_ready() -> None:
-    """Say that the next line may come."""
-    _tell({"said": "ready"})
+    """Report that this process is ready for the next line."""
+    _send({"said": "ready"})
 
 
 def tell_outcome(outcome: TaskResult) -> None:
-    """Tell a task's outcome."""
-    _tell({"outcome": asdict(outcome)})
+    """Report a task's result."""
+    _send({"outcome": asdict(outcome)})
 
 
-def _tell(what: dict[str, object]) -> None:
+def _send(what: dict[str, object]) -> None:
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""The workloads, run by run: what client processes are given to do, in which order, and what is kept of it."""
+"""The workloads: the tasks that client processes get in each run, and the results that are kept."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ Say = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """What every workload needs: the cluster, a store of our own to ask it things, its nodes here, and how to say."""
+    """The shared state of a workload: the cluster, a store for queries, the local nodes, and a progress callback."""
 
     where: Where
     store: Store
@@ -28,13 +28,13 @@ class Bench:
     say: Say
 
     def measure(self, once: Callable[[], MeasuredRun]) -> list[MeasuredRun]:
-        """Do it as often as asked; say how each run went."""
+        """Perform the planned number of runs, and report the rates of each."""
         found = []
         for number in range(1, self.runs.count + 1):
             run = once()
             found.append(run)
-            told = ", ".join(f"{value:,.0f} {name}" for name, value in figures_of(run).items() if name.endswith(RATE))
-            self.say(f"run {number} of {self.runs.count}: {told}")
+            rates = ", ".join(f"{value:,.0f} {name}" for name, value in figures_of(run).items() if name.endswith(RATE))
+            self.say(f"run {number} of {self.runs.count}: {rates}")
         return found
 
 
@@ -111,7 +111,7 @@ def _load(
 
 
 def _warm_up(bench: Bench, fleet: Fleet, tasks: Callable[[float, float | None], list[Task]]) -> None:
-    """Have sessions opened, leaders found and memory warm before anything counts."""
+    """Open sessions, find leaders and warm up memory before the measurement."""
     if bench.runs.warm_up_s > 0:
         bench.say(f"warming up for {bench.runs.warm_up_s:g} s")
         fleet.do(tasks(soon(), bench.runs.warm_up_s))
@@ -141,7 +141,7 @@ def _read_once(bench: Bench, plan: ReadPlan) -> list[TaskResult]:
 
 
 def _fill(bench: Bench, plan: ReadPlan) -> None:
-    """See to it that the context holds so many events."""
+    """Append events until the context holds as many as the plan reads."""
     missing = plan.events - count_events(bench.store)
     if missing <= 0:
         return
@@ -171,7 +171,7 @@ def count_events(store: Store) -> int:
 
 
 def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
-    """Append as planned while one more process subscribes, and hold what one was told against what the other saw."""
+    """Append as planned while another process subscribes, and compare acknowledgement and delivery times."""
     load = plan.load
 
     def tasks(begin_s: float, seconds: float | None) -> list[Task]:
@@ -200,7 +200,7 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
 
 
 def _stop(listener: ClientProcess, outcomes: Sequence[TaskResult]) -> TaskResult:
-    """Tell a listener up to where events were acknowledged, and return what it saw up to there."""
+    """Send the listener the highest acknowledged positions, and return its result."""
     heads: dict[str, int] = {}
     for outcome in outcomes:
         for partition, head in outcome.heads.items():
@@ -210,7 +210,7 @@ def _stop(listener: ClientProcess, outcomes: Sequence[TaskResult]) -> TaskResult
 
 
 def _delivered(run: MeasuredRun, heard: TaskResult) -> MeasuredRun:
-    """Return the run with how soon the listener had what the others were told of; what it used counts, too."""
+    """Return the run with the listener's delivery latencies and resource usage added."""
     acknowledged: dict[tuple[int, int], float] = {}
     for outcome in run.outcomes:
         acknowledged |= decoded(outcome.sightings)

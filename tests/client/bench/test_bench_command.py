@@ -31,7 +31,7 @@ def test_wrong_usage_is_exit_code_2(arguments: tuple[str, ...]) -> None:
 
 
 @pytest.mark.parametrize("chart", ["chart.pdf", "no-such-directory/chart.png"])
-def test_a_chart_that_cannot_be_written_is_told_before_anything_is_measured(
+def test_an_unwritable_chart_is_reported_before_anything_is_measured(
     chart: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -44,7 +44,7 @@ def test_a_chart_that_cannot_be_written_is_told_before_anything_is_measured(
     assert chart.rpartition("/")[2] in lines[0]
 
 
-def test_a_contradiction_is_told_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_contradictory_options_are_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     code = cli.run(["bench", "append", "--expected", "exact", "--streams", "10"])
 
     lines = capsys.readouterr().err.splitlines()

@@ -1,4 +1,4 @@
-"""What `rewind bench` says before it begins, and how it shows what others have named."""
+"""The opening messages of `rewind bench`, and the escaping of names in its output."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -13,7 +13,7 @@ from rewind.errors import RewindError
 
 
 @pytest.mark.parametrize(("options", "context"), [([], "bench"), (["--context", "shop"], "shop")])
-def test_who_measures_is_told_first_where_events_go_for_good(
+def test_a_benchmark_first_warns_that_its_events_are_permanent(
     options: list[str], context: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def break_off(_: object) -> None:

@@ -45,7 +45,7 @@ def stall(number: int) -> float:
     return 1.0 if number == 100 else 0.001
 
 
-def test_a_stall_is_felt_by_every_operation_that_was_due_meanwhile() -> None:
+def test_a_stall_delays_every_operation_that_was_due_meanwhile() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=1, rate=100.0)
 
     account = drive(pace, stall)
@@ -63,7 +63,7 @@ def test_without_a_rate_a_stall_is_one_slow_operation() -> None:
     assert slower_than(account, 500.0) == 1
 
 
-def test_what_a_rate_asked_for_and_never_began_is_told() -> None:
+def test_scheduled_operations_that_never_began_are_reported() -> None:
     pace = Pace(begin_s=0.0, seconds=5.0, operations=ENDLESS, in_flight=2, rate=10.0)
 
     account = drive(pace, lambda _: 100.0)
@@ -72,7 +72,7 @@ def test_what_a_rate_asked_for_and_never_began_is_told() -> None:
     assert account.not_begun == 48
 
 
-def test_no_more_than_allowed_are_under_way() -> None:
+def test_the_in_flight_limit_is_kept() -> None:
     under_way = most = 0
 
     async def operate() -> None:
@@ -99,7 +99,7 @@ def test_a_count_ends_a_run_as_exactly_as_it_is_given() -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("no"), OutcomeUnknown("who knows")])
-def test_what_was_not_acknowledged_is_counted_as_a_failure_and_as_nothing_else(error: RewindError) -> None:
+def test_an_unacknowledged_operation_counts_only_as_a_failure(error: RewindError) -> None:
     account = drive(Pace(begin_s=0.0, seconds=1e9, operations=5, in_flight=2), lambda _: 0.01, error)
 
     assert account.failures == {type(error).__name__: 5}

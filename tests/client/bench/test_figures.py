@@ -1,4 +1,4 @@
-"""From what processes told to figures over runs."""
+"""Statistics over runs, from the results of client processes."""
 
 from typing import Any
 
@@ -54,7 +54,7 @@ def test_costs_are_those_of_nodes_and_clients_for_each_event() -> None:
     assert figures["RssAnon of a client, most, MiB"] == 20
 
 
-def test_what_is_not_known_of_nodes_elsewhere_is_left_out() -> None:
+def test_figures_of_remote_nodes_are_left_out() -> None:
     figures = figures_of(MeasuredRun([outcome(0.0, 10.0, 1000)], Usage(), Usage(), event_bytes=256))
 
     assert not [name for name in figures if " of n1" in name or " of all" in name]
@@ -83,7 +83,7 @@ def test_runs_that_lie_far_apart_are_warned_of() -> None:
     assert any("far apart" in warning for warning in wild.warnings)
 
 
-def test_failures_are_told_and_what_was_not_begun_is_warned_of() -> None:
+def test_failures_are_reported_and_operations_not_begun_cause_a_warning() -> None:
     found = findings_of(
         "append", {}, "quiet", [], [run(outcome(0.0, 10.0, 10, failures={"Overloaded": 3}, not_begun=4))]
     )

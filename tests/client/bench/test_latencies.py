@@ -49,9 +49,9 @@ def test_a_latency_is_kept_within_a_tenth_of_a_percent_or_a_microsecond(seconds:
     assert kept == pytest.approx(seconds, rel=0.0011, abs=1.1e-6)
 
 
-def test_what_is_beyond_the_range_counts_as_its_end() -> None:
+def test_a_latency_beyond_the_range_is_clamped() -> None:
     assert counted(10_000.0).histogram().quantile_ms(100) == pytest.approx(HIGHEST_US / 1000, rel=0.002)
 
 
-def test_nothing_has_no_quantiles() -> None:
+def test_an_empty_histogram_has_no_quantiles() -> None:
     assert counted().histogram().quantiles_ms() == {}

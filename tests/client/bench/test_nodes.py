@@ -16,7 +16,7 @@ from rewind.bench.nodes import local_nodes, usage_of
 
 PROGRAM = """
 import socket, sys, time
-while time.process_time() < 0.1: pass  # the kernel tells of hundredths
+while time.process_time() < 0.1: pass  # the kernel counts in hundredths of a second
 opened = open(sys.argv[1], "rb")
 server = socket.create_server(("127.0.0.1", 0))
 print(server.getsockname()[1], flush=True)
@@ -53,7 +53,7 @@ def test_a_node_here_is_known_by_its_process_and_its_port(node: tuple[int, int])
     assert usage.cpu_s["n1"] > 0
 
 
-def test_a_process_that_does_not_listen_there_is_nobodys_node(node: tuple[int, int]) -> None:
+def test_a_process_that_does_not_listen_on_the_port_is_not_a_node(node: tuple[int, int]) -> None:
     pid, port = node
     with socket.create_server(("127.0.0.1", 0)) as other:
         other_port = other.getsockname()[1]

@@ -1,4 +1,4 @@
-"""What is asked for: shares of the processes, and what contradicts itself."""
+"""Benchmark plans: each process's share of the load, and contradictory options."""
 
 from typing import Any
 
@@ -58,7 +58,7 @@ def test_a_warm_up_is_timed_even_where_events_are_counted() -> None:
         ({"shell": "blocking"}, "add --in-flight 1"),
     ],
 )
-def test_what_contradicts_itself_is_refused_with_advice(wrong: dict[str, Any], advice: str) -> None:
+def test_contradictory_options_are_refused_with_advice(wrong: dict[str, Any], advice: str) -> None:
     with pytest.raises(BenchError, match=advice):
         plan(**wrong)
 
@@ -71,5 +71,5 @@ def test_what_contradicts_itself_is_refused_with_advice(wrong: dict[str, Any], a
         SubscribeTask("blocking", from_leaders=True),
     ],
 )
-def test_a_task_survives_the_way_to_a_client_process(task: Task) -> None:
+def test_a_task_survives_serialization(task: Task) -> None:
     assert parse_task(task_line(task)) == task

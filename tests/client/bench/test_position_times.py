@@ -5,7 +5,7 @@ import pytest
 from rewind.bench.position_times import PositionTimes, decoded, delays
 
 
-def test_sightings_survive_the_way_to_another_process() -> None:
+def test_position_times_survive_serialization() -> None:
     sightings = PositionTimes()
     sightings.add(1, 7)
     sightings.add(2, 7)
@@ -29,7 +29,7 @@ def test_delivery_is_timed_from_the_acknowledgement_of_the_same_event() -> None:
     assert histogram.quantile_ms(60) == pytest.approx(1, rel=0.002)
 
 
-def test_what_never_came_is_counted_and_not_timed() -> None:
+def test_undelivered_events_are_counted_and_not_timed() -> None:
     latencies, early, missing = delays({(1, 1): 10.0, (1, 2): 10.0}, {(1, 1): 10.1})
 
     assert (latencies.histogram().count, early, missing) == (1, 0, 1)

@@ -2,8 +2,8 @@
 
     python deploy/benchmarks/catch_up.py [--bytes 1000000000] [--rate 10000] [--json]
 
-Three nodes are started in a temporary directory (`TMPDIR`). One is stopped, the others are given the data, and the one
-is started again while appends go on. What comes out is printed; nothing is left behind.
+Three nodes are started in a temporary directory (`TMPDIR`). One is stopped, the others are filled with data, and it is
+restarted while appends continue. The results are printed, and the directory is removed.
 """
 
 import json
@@ -51,21 +51,21 @@ KEPT = {True: "yes", False: "no", None: "it was too short to tell"}
     help="Event data that the node misses.",
 )
 @click.option(
-    "--event-bytes", type=click.IntRange(1, EVENT_BYTES_MAX), default=256, show_default=True, help="Of each event."
+    "--event-bytes", type=click.IntRange(1, EVENT_BYTES_MAX), default=256, show_default=True, help="Bytes per event."
 )
 @click.option(
     "--rate",
     type=click.FloatRange(1, RATE_MAX),
     default=10_000.0,
     show_default=True,
-    help="Appends a second, of one event each, that go on.",
+    help="The steady load: appends a second, of one event each.",
 )
 @click.option(
     "--around",
     type=click.FloatRange(0, 3600),
     default=10.0,
     show_default=True,
-    help="Seconds of them before the node comes back, and after it has caught up.",
+    help="Seconds of steady load before the node comes back, and after it has caught up.",
 )
 @click.option("--partitions", type=click.IntRange(1, PARTITIONS_MAX), default=4, show_default=True)
 @click.option("--json", "as_json", is_flag=True, help="Print one object.")
@@ -78,15 +78,15 @@ def main(missed_bytes: int, event_bytes: int, rate: float, around: float, partit
         say(f"machine: {load}")
         with running("catch-up", partitions) as cluster:
             found = miss_and_catch_up(cluster, sizes)
-        told = as_object(found, sizes, partitions, load)
+        results = as_object(found, sizes, partitions, load)
     if as_json:
-        click.echo(json.dumps(told))
+        click.echo(json.dumps(results))
     else:
-        show(told, result_console())
+        show(results, result_console())
 
 
 def as_object(found: CaughtUp, sizes: Sizes, partitions: int, load: MachineLoad) -> dict[str, Any]:
-    """Return all that was found, and on what."""
+    """Return the results with their settings and the machine."""
     missed_mb = found.missed_events * sizes.event_bytes / MEGABYTE
     return {
         "version": RewindServers().versions(),
@@ -116,20 +116,20 @@ def is_rate_kept(figures: Mapping[str, float], rate: float) -> bool | None:
     return not figures["failed or not begun in time"] and figures["appends a second"] > rate - 1  # whole appends
 
 
-def show(told: Mapping[str, Any], console: Console) -> None:
-    """Print what was found for people."""
-    console.print(Text(f"{told['version']}; {told['machine']}; before: {told['load before']}"))
-    console.print(Text(", ".join(f"{name} {value}" for name, value in told["settings"].items())))
+def show(results: Mapping[str, Any], console: Console) -> None:
+    """Print the results as tables."""
+    console.print(Text(f"{results['version']}; {results['machine']}; before: {results['load before']}"))
+    console.print(Text(", ".join(f"{name} {value}" for name, value in results["settings"].items())))
     console.print()
     plain = not console.is_terminal
     table = result_table(plain=plain)
     table.add_column("CATCHING UP", overflow="fold")
     table.add_column("", justify="right")
-    for name, value in told["catching up"].items():
+    for name, value in results["catching up"].items():
         table.add_row(name, shown(value))
     console.print(table)
     console.print()
-    phases = told["steady appends"]
+    phases = results["steady appends"]
     table = result_table(plain=plain)
     for column in ("STEADY APPENDS", *map(str.upper, phases)):
         table.add_column(column, justify="right" if table.columns else "left")
@@ -137,9 +137,9 @@ def show(told: Mapping[str, Any], console: Console) -> None:
         table.add_row(name, *(shown(each[name]) if name in each else "-" for each in phases.values()))
     console.print(table)
     console.print()
-    console.print(Text(f"rate kept while the node caught up: {KEPT[told['rate kept']]}"))
-    if told["machine was busy"]:
-        console.print(Text("attention: the machine was busy with other things: take no figure for Rewind's"))
+    console.print(Text(f"rate kept while the node caught up: {KEPT[results['rate kept']]}"))
+    if results["machine was busy"]:
+        console.print(Text("attention: the machine was busy with other things: the figures are unreliable"))
 
 
 if __name__ == "__main__":

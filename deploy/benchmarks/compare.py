@@ -32,7 +32,7 @@ STORES: dict[str, type[Servers]] = {
     for made in (RewindServers, SyncingNatsServers, NatsServers, UmadbServers, PostgresqlServers, RedisServers)
 }
 WORKLOAD_NAMES = [workload.name for workload in WORKLOADS]
-DIRECTORY_MODE = 0o711  # so that servers which run as somebody else find their own directory below it
+DIRECTORY_MODE = 0o711  # so that servers that run as another user can reach their directory below it
 
 
 def _names(known: Collection[str], _context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:

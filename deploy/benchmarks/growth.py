@@ -32,13 +32,13 @@ from rewind_node.local.local_cluster import LocalCluster
 EVENT_BYTES = 256
 SHARES = (0.01, 0.1, 0.2, 0.4, 0.7, 1.0)  # of the streams, after each step
 SIZE_STEPS = 4
-ROUNDS = 5  # in which the last step takes turns with a new cluster: a shared machine changes its pace within minutes
-STREAM_BYTES = 450  # that an event with a stream of its own takes of a node's store, about
+ROUNDS = 5  # last step and new cluster alternate this often, because a shared machine's speed drifts
+STREAM_BYTES = 450  # approximate bytes on disk for an event with a stream of its own
 GIGABYTE = 1000 * MEGABYTE
 SLACK = 1.2  # of the disk, for what LMDB leaves free
 READ_EVENTS = 1_000_000
 SETTLE_S = 0.7  # for the background work of the nodes
-GLANCE_S = 0.1  # at a latency that is not shown
+GLANCE_S = 0.1  # length of a latency sample that is not shown
 READY_TIMEOUT_S = 120.0
 HEAD = (
     "events held",
@@ -54,9 +54,9 @@ HEAD = (
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step: what was held after it, what it took, and what one append took at its end.
+    """One growth step: the events stored after it, its cost, and the latency of single appends at its end.
 
-    `nodes_us`, `clients_us`: processor time of all of them for each event. Memory (without mapped files) and disk are
+    `nodes_us`, `clients_us`: the total CPU time for each event. Memory (without mapped files) and disk are
     those of the node that uses most.
     """
 
@@ -84,16 +84,16 @@ class Found:
 
 
 @click.command()
-@click.option("--streams", type=click.IntRange(1000), default=10_000_000, show_default=True, help="Of an event each.")
+@click.option("--streams", type=click.IntRange(1000), default=10_000_000, show_default=True, help="One event each.")
 @click.option(
     "--gigabytes",
     type=click.FloatRange(0, 1000),
     default=10.0,
     show_default=True,
-    help="That each node's store is to grow to on disk after that.",
+    help="Size on disk to which each node's store then grows.",
 )
 @click.option(
-    "--seconds", type=click.FloatRange(0.1, 3600), default=3.0, show_default=True, help="Of each look at latency."
+    "--seconds", type=click.FloatRange(0.1, 3600), default=3.0, show_default=True, help="Of each latency sample."
 )
 @click.option(
     "--rounds",
@@ -105,7 +105,7 @@ class Found:
 @click.option("--partitions", type=click.IntRange(1, 256), default=4, show_default=True)
 @OUTPUT
 def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int, output: Path | None) -> None:
-    """Let a cluster grow, and write down what an append costs it meanwhile."""
+    """Grow a cluster, and print the cost of an append at each size."""
     with ended_in_one_line("growth"):
         node_bytes = max(streams * STREAM_BYTES, gigabytes * GIGABYTE) * SLACK
         check_room(Path(tempfile.gettempdir()), node_bytes, "lower --streams or --gigabytes")
@@ -150,7 +150,7 @@ def _row(step: Step) -> list[str]:
 
 
 def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int) -> Found:
-    """Let a cluster that holds nothing grow, and return what was found on the way."""
+    """Grow an empty cluster, and return the measurements of each step."""
     found = Found()
     began_s, terms = time.monotonic(), _terms(cluster)
     held = 0
@@ -171,12 +171,12 @@ def grow(cluster: LocalCluster, streams: int, gigabytes: float, seconds: float, 
     found.minutes, found.elections = (time.monotonic() - began_s) / 60, _terms(cluster) - terms
     found.read_a_second = _read(cluster, min(READ_EVENTS, held))
     found.restart_s = _restart(cluster)
-    say(f"read {found.read_a_second:,.0f} events a second; taken again {found.restart_s:.1f} s after a restart of all")
+    say(f"read {found.read_a_second:,.0f} events a second; writable {found.restart_s:.1f} s after a full restart")
     return found
 
 
 def sizes_until(gigabytes: float, disk_bytes: Callable[[], int]) -> Iterator[int]:
-    """Yield how many events to append in each step until nodes hold so much."""
+    """Yield the number of events to append in each step, until the nodes hold `gigabytes`."""
     start = disk_bytes()
     for number in range(1, SIZE_STEPS + 1):
         goal = start + (gigabytes * GIGABYTE - start) * number / SIZE_STEPS
@@ -193,7 +193,7 @@ def _step(
     seconds: float,
     between: Sequence[Callable[[], None]] = (),
 ) -> Step:
-    """Append so many events as fast as they are taken, with all that nodes do behind it, then look at latency.
+    """Append `events` events at full speed, counting the nodes' background work too, then measure latency.
 
     The appends pause for each of `between`. What the nodes do meanwhile counts.
     """

@@ -20,7 +20,7 @@ COMMIT_SECONDS = "rewind_store_commit_seconds"  # the histogram of each node's `
 
 
 def check_room(directory: Path, node_bytes: float, advice: str) -> None:
-    """Raise if the disk has no room for so much of each node, before anything is started for it."""
+    """Raise if the disk cannot hold `node_bytes` for each node. Call this before starting any."""
     disk = DiskReserve(directory)
     needed = NODES * node_bytes + disk.reserve_bytes()
     if disk.free_bytes() < needed:
@@ -33,7 +33,7 @@ def check_room(directory: Path, node_bytes: float, advice: str) -> None:
 
 @contextmanager
 def running(name: str, partitions: int, nodes: int = NODES) -> Iterator[LocalCluster]:
-    """Start a cluster in a temporary directory whose name begins so; nothing of them is left after."""
+    """Run a cluster in a temporary directory named after `name`, and remove both afterwards."""
     with (
         TemporaryDirectory(prefix=f"rewind-{name}-", ignore_cleanup_errors=True) as directory,
         LocalCluster(Path(directory), nodes=nodes, partitions=partitions, port_base=free_port_base(nodes)) as cluster,
@@ -44,7 +44,7 @@ def running(name: str, partitions: int, nodes: int = NODES) -> Iterator[LocalClu
 
 
 def cpu_s_of(node: LocalNode) -> float:
-    """Return the processor time that a node's process and its children have used; 0 where it does not run."""
+    """Return the CPU time that a node's process and its children have used, or 0 if it is not running."""
     try:
         process = psutil.Process(node.pid)
         return cpu_seconds([process, *process.children(recursive=True)])

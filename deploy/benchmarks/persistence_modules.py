@@ -53,20 +53,20 @@ def inserting(application: Application, events: int = 1, tracking: Tracking | No
 
 
 def tracked(application: Application) -> Step:
-    """Return what a follower does for each notification."""
+    """Return a step that records one event with tracking, as a follower does for each notification."""
     ids = count(1)
     return lambda: inserting(application, 1, Tracking("Upstream", next(ids)))
 
 
 def reading(application: Application) -> Step:
-    """Return what reads a page of notifications, each of another aggregate and none of the last pages."""
+    """Return a step that reads a page of notifications, each of another aggregate, cycling through four pages."""
     pages, turns = 4, count()
     application.recorder.insert_events([StoredEvent(uuid4(), 1, "bench:Happened", STATE) for _ in range(pages * PAGE)])
     return lambda: len(application.recorder.select_notifications(1 + next(turns) % pages * PAGE, PAGE))
 
 
 def commanding(application: Application) -> Step:
-    """Return what loads one of many aggregates, changes and saves it."""
+    """Return a step that loads one of many aggregates, changes it and saves it."""
     aggregates, turns = [Aggregate() for _ in range(1000)], count()
     application.save(*aggregates)
 
@@ -173,7 +173,7 @@ def tables_of(found: Mapping[str, list[dict[str, float]]], others: Sequence[str]
 @click.option("--no-postgresql", is_flag=True, help="Compare with SQLite alone.")
 @OUTPUT
 def main(rounds: int, seconds: float, no_postgresql: bool, output: Path | None) -> None:
-    """Measure persistence modules of the library eventsourcing, and write down what came out."""
+    """Measure persistence modules of the library eventsourcing, and print the results."""
     others = {"SQLite": start_sqlite} | ({} if no_postgresql else {"PostgreSQL": start_postgresql})
     with ended_in_one_line("persistence_modules"), ExitStack() as stack:
         notes = [f"eventsourcing {version('eventsourcing')}", f"Before the run: {look_at_machine([]).summary}"]

@@ -1,6 +1,6 @@
-"""What the programs of this folder have in common: how they speak, in which order they measure, and how they end.
+"""Shared helpers of the benchmark programs: progress output, option parsing, measurement order and error handling.
 
-The rule: results go to standard output or into files, all else to standard error; what goes wrong is told in one line.
+Results go to standard output or into files, everything else to standard error. An error is reported in one line.
 """
 
 import sys
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 @contextmanager
 def ended_in_one_line(program: str) -> Iterator[None]:
-    """Within, what goes wrong, Ctrl-C and SIGTERM end the program with a line that says so."""
+    """Exit with a one-line message on an error, Ctrl-C or SIGTERM within the block."""
     try:
         with ended_like_by_ctrl_c():
             yield
@@ -35,7 +35,7 @@ def ended_in_one_line(program: str) -> Iterator[None]:
 
 
 def say(text: str) -> None:
-    """Tell how it goes."""
+    """Print progress to standard error."""
     click.echo(text, err=True)
 
 
@@ -48,6 +48,6 @@ def numbers(lowest: int, highest: int, _context: click.Context, _parameter: clic
 
 
 def rotated(what: Sequence[T], by: int) -> list[T]:
-    """Return the same beginning with another one: order matters on a machine that warms up."""
+    """Return a sequence rotated by `by` items, because order matters on a machine that warms up."""
     by %= len(what)
     return [*what[by:], *what[:by]]

@@ -2,9 +2,8 @@
 
     python deploy/benchmarks/replace.py [--gigabytes 1] [--rate 10000] [--large 10]
 
-Three nodes are given the data. One is killed, its directory deleted, and it is started under its name with an empty
-one: first while nobody appends, then another beside a steady rate of appends. Each is drained in turn, and three more
-join.
+Three nodes are filled with data. One is killed and restarted under its name with an empty directory while the cluster
+is idle, then another during a steady rate of appends. Each is drained in turn, and three more join.
 """
 
 import tempfile
@@ -66,14 +65,14 @@ class Found:
     "--large",
     type=click.FloatRange(0.001, 1000),
     metavar="GIGABYTES",
-    help="At the end replace a node of another cluster, which holds so much, while nobody appends.",
+    help="At the end, replace a node of a second, idle cluster that holds this much.",
 )
 @click.option(
     "--rate",
     type=click.FloatRange(1, RATE_MAX),
     default=10_000.0,
     show_default=True,
-    help="Appends a second, of one event each, beside which a node is replaced.",
+    help="Appends a second, of one event each, while a node is replaced.",
 )
 @click.option(
     "--spread-rate",
@@ -87,7 +86,7 @@ class Found:
     type=click.FloatRange(2, 3600),
     default=10.0,
     show_default=True,
-    help="Seconds of them before and after each of it.",
+    help="Seconds of appends before and after each operation.",
 )
 @click.option(
     "--after",
@@ -108,7 +107,7 @@ def main(
     partitions: int,
     output: Path | None,
 ) -> None:
-    """Replace nodes of a cluster, let others join, and write down what that takes."""
+    """Replace nodes of a cluster, add others, and print how long that takes."""
     sizes = Sizes(round(gigabytes * GIGABYTE), EVENT_BYTES, rate, around)
     joining = Sizes(sizes.held_bytes, EVENT_BYTES, spread_rate, around)
     with ended_in_one_line("replace"):

@@ -2,7 +2,7 @@
 
     python deploy/benchmarks/scale_out.py [--nodes 6,9,12] [--series fixed,proportional] [--output PAGE]
 
-Every node has the same CPU quota, so that more nodes are more processors, as more machines would be. Clients have none.
+Every node has the same CPU quota, so that more nodes are more CPUs, as more machines would be. Clients have none.
 A larger cluster and one of three nodes take turns, and the result is the median of the rounds' ratios.
 """
 

@@ -1,1 +1,1 @@
-"""What `catch_up.py` and `replace.py` do to a cluster under a steady load, and how they watch it."""
+"""The maintenance scenarios of `catch_up.py` and `replace.py`, and their measurements under a steady load."""

@@ -1,7 +1,7 @@
-"""What `catch_up.py` does to a cluster: a node is stopped, misses data, comes back under load, and is watched.
+"""The scenario of `catch_up.py`: a node is stopped, misses data, and catches up under load.
 
 The rule: a node has caught up once each of its replicas has applied what had been committed when it was started again.
-Nodes tell that of themselves twice a second, so times are true to half a second.
+Nodes report this twice a second, so times are accurate to half a second.
 """
 
 import time
@@ -27,14 +27,14 @@ IN_FLIGHT = 16
 BATCH = 100  # events in each append of the data that is missed
 BYTES_ON_DISK = 2.0  # for each byte of events on each node: IDs, types, indexes and what LMDB leaves free
 POLL_S = 0.05
-ANSWER_PATIENCE_S = 60.0  # for a node that runs to tell of itself
+ANSWER_TIMEOUT_S = 60.0  # for a running node to report its status
 STALL_S = 120.0  # without any progress: then it will not catch up
 EVER_S = float("inf")
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much is missed, how many appends a second go on, and how long they are watched before and after."""
+    """The data that the node misses, the steady append rate, and how long it is measured before and after."""
 
     missed_bytes: int
     event_bytes: int
@@ -43,7 +43,7 @@ class Sizes:
 
     @property
     def disk_bytes(self) -> float:
-        """What they take of each node's disk, about."""
+        """The approximate disk space that each node needs."""
         return self.missed_bytes * BYTES_ON_DISK
 
     @property
@@ -54,7 +54,7 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """How it went. `phases`: what the steady appends felt before, meanwhile and after; `cores`: how many were in use.
+    """The result. `phases`: figures of the steady appends before, meanwhile and after; `cores`: CPU cores in use.
 
     `answered_s` and `caught_up_s` count from the node's start.
     """
@@ -68,7 +68,7 @@ class CaughtUp:
 
 
 def miss_and_catch_up(cluster: LocalCluster, sizes: Sizes) -> CaughtUp:
-    """Do it with the last node of a cluster that holds nothing yet, and return how it went."""
+    """Run the scenario on the last node of an empty cluster."""
     away, where = cluster.nodes[-1], Where(cluster.servers, CONTEXT, None)
     say(f"stopping {away.name}")
     cluster.stop_node(away)
@@ -105,7 +105,7 @@ def miss_and_catch_up(cluster: LocalCluster, sizes: Sizes) -> CaughtUp:
 
 
 def _append_missed(where: Where, sizes: Sizes) -> float:
-    """Append what is to be missed as fast as it is taken; return how long that took."""
+    """Append the data that the node misses at full speed; return how long that took."""
     plan = LoadPlan(CLIENTS, IN_FLIGHT, 0.0, sizes.events, None, sizes.event_bytes, BATCH, "none", 1)
     tag = new_tag("missed")
     with Fleet(where.client().line(), CLIENTS) as fleet:
@@ -128,7 +128,7 @@ def _watch(load: SteadyLoad, seconds: float) -> None:
 
 
 def _committed(cluster: LocalCluster, away: LocalNode) -> dict[int, int]:
-    """Return what has been committed by now in each partition, by the word of the nodes that run."""
+    """Return each partition's commit index, as the running nodes report it."""
     goal: Counter[int] = Counter()
     for node in cluster.nodes:
         if node is not away:
@@ -137,18 +137,18 @@ def _committed(cluster: LocalCluster, away: LocalNode) -> dict[int, int]:
 
 
 def _commits_told_by(cluster: LocalCluster, node: LocalNode) -> Counter[int]:
-    """Return the commits that a node tells of, once what it tells is no older than the question."""
+    """Return a node's commit indexes, from a report that is no older than the request."""
     asked_s = time.monotonic()
-    while time.monotonic() < asked_s + ANSWER_PATIENCE_S:
+    while time.monotonic() < asked_s + ANSWER_TIMEOUT_S:
         looked_s, status = time.monotonic(), cluster.status_of(node)
         if status is not None and looked_s - status["age_ms"] / 1000 > asked_s:
             return Counter({row["partition"]: row["commit"] or 0 for row in status["partitions"]})
         time.sleep(POLL_S)
-    raise BenchError(f"node {node.name} does not tell of itself any more: {node.last_words()}")
+    raise BenchError(f"node {node.name} no longer reports its status: {node.last_words()}")
 
 
 def _follow(cluster: LocalCluster, node: LocalNode, goal: Mapping[int, int], load: SteadyLoad) -> tuple[float, float]:
-    """Wait until a node has applied the goal; return when it first told of itself, and when it had applied that."""
+    """Wait until a node has applied the goal; return the times of its first report and of reaching the goal."""
     answered_s, furthest, furthest_s = None, 0, time.monotonic()
     while True:
         load.check()
@@ -170,7 +170,7 @@ def _follow(cluster: LocalCluster, node: LocalNode, goal: Mapping[int, int], loa
 
 
 def _applied(cluster: LocalCluster, node: LocalNode) -> dict[int, int]:
-    """Return what the replicas of a node have applied, nothing while it does not tell."""
+    """Return the applied indexes of a node's replicas, or nothing while it does not report."""
     status = cluster.status_of(node) or {"partitions": []}
     return {
         row["partition"]: replica["applied"] or 0

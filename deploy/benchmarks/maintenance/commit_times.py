@@ -1,4 +1,4 @@
-"""How long nodes take for a commit, by the histogram that each gives to Prometheus."""
+"""Commit latencies of nodes, from their Prometheus histograms."""
 
 from collections import Counter
 from collections.abc import Iterable
@@ -28,7 +28,7 @@ class CommitTimes:
         return max(self.within.values(), default=0)
 
     def quantile_ms(self, share: float) -> float:
-        """Return the time that such a share of them did not exceed: as Prometheus does, on a line between bounds."""
+        """Return a quantile, interpolated linearly between bucket bounds as Prometheus does."""
         wanted = share * self.count
         low_s, below = 0.0, 0
         for bound_s, count in sorted(self.within.items()):

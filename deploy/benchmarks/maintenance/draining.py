@@ -1,4 +1,4 @@
-"""What `replace.py` does to see hand-overs: it drains node after node, as before maintenance, beside steady appends."""
+"""The leadership transfer scenario of `replace.py`: it drains each node in turn during steady appends."""
 
 import sys
 import time
@@ -13,12 +13,12 @@ from maintenance.replacing import Sizes, wait_until, watch
 from rewind.bench.plan import Where
 from rewind_node.local.local_cluster import LocalCluster
 
-BETWEEN_S = 1.0  # so that the hand-overs of each node have a second of their own
+BETWEEN_S = 1.0  # so that the leadership transfers of each node have a second of their own
 COMMAND = (sys.executable, "-P", "-m", "rewind", "--servers")
 
 
 def drain_in_turn(cluster: LocalCluster, sizes: Sizes) -> list[float]:
-    """Drain each node and take that back, and return how long partitions took no appends at each hand-over."""
+    """Drain and undrain each node, and return the write pause at each leadership transfer."""
     said = cluster.nodes[0].directory.with_name("operator.log")
     with SightedLoad(Where(cluster.servers, CONTEXT, None), sizes.rate, sizes.event_bytes) as load:
         watch(BETWEEN_S, load.check)

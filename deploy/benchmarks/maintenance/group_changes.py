@@ -1,6 +1,6 @@
-"""What nodes write into their logs of each partition's members and leaders, and what that comes to.
+"""Membership and leader changes of partitions, parsed from the nodes' logs, and figures derived from them.
 
-The rule: a leader tells of a change when it proposes it, some milliseconds before it is committed.
+A leader logs a change when it proposes it, some milliseconds before it is committed.
 """
 
 import re
@@ -28,7 +28,7 @@ class MembersChange(NamedTuple):
 
 
 class LeaderChange(NamedTuple):
-    """Who leads a partition, and when the first node knew."""
+    """A partition's new leader, and when the first node logged it."""
 
     partition: int
     term: int
@@ -51,7 +51,7 @@ class GroupChanges(NamedTuple):
 
 
 def changes_told_by(nodes: Iterable[LocalNode]) -> GroupChanges:
-    """Return the changes that nodes have told of."""
+    """Return the changes that the nodes have logged."""
     clocks_apart_s = time.time() - time.monotonic()
     return changes_in(
         (line for node in nodes for line in node.log_file.read_text(errors="replace").splitlines()), clocks_apart_s
@@ -59,7 +59,7 @@ def changes_told_by(nodes: Iterable[LocalNode]) -> GroupChanges:
 
 
 def changes_in(lines: Iterable[str], clocks_apart_s: float) -> GroupChanges:
-    """Return the changes that stand in lines of logs; `clocks_apart_s`: the wall clock less the monotonic one."""
+    """Return the changes found in log lines. `clocks_apart_s`: the wall clock minus the monotonic one."""
     members: list[MembersChange] = []
     leaders: dict[tuple[int, int], LeaderChange] = {}
     for found in filter(None, map(LINE.match, lines)):
@@ -83,23 +83,23 @@ def _by_partition(changes: Sequence[MembersChange]) -> Iterator[list[MembersChan
 
 
 def _joint_ones(changes: Sequence[MembersChange]) -> Iterator[tuple[MembersChange, MembersChange]]:
-    """Yield the beginning and the end of each joint membership; one that still lasts is left out."""
+    """Yield the start and the end of each completed joint consensus."""
     for group in _by_partition(changes):
         yield from ((begun, ended) for begun, ended in pairwise(group) if begun.joint)
 
 
 def vote_changes(changes: Sequence[MembersChange]) -> list[MembersChange]:
-    """Return the changes that gave or took votes."""
+    """Return the changes of the voter set."""
     return [change for both in _joint_ones(changes) for change in both]
 
 
 def joint_spans_s(changes: Sequence[MembersChange]) -> list[float]:
-    """Return for how long each time a group needed a majority of its old voters and one of its new ones."""
+    """Return the duration of each joint consensus."""
     return [ended.at_s - begun.at_s for begun, ended in _joint_ones(changes)]
 
 
 def count_copies(changes: Sequence[MembersChange]) -> int:
-    """Return how many replicas of partitions with events were begun anew on a node."""
+    """Return how many new replicas of data partitions were created."""
     copies = 0
     for group in _by_partition([change for change in changes if change.partition != CONTROL]):
         known: set[str] = set()
@@ -110,7 +110,7 @@ def count_copies(changes: Sequence[MembersChange]) -> int:
 
 
 def least_moves(replicas: Sequence[int], nodes: int) -> int:
-    """Return how many replicas must move at least until so many nodes have as many as the next, or one more."""
+    """Return the fewest replica moves after which the counts of `nodes` nodes differ by at most one."""
     share, more = divmod(sum(replicas), nodes)
     counts = sorted(replicas, reverse=True)
     return sum(max(0, count - share - (rank < more)) for rank, count in enumerate(counts))

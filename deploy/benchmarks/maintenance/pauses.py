@@ -1,4 +1,4 @@
-"""How long a partition took no appends around a moment, by when those that a steady load began were acknowledged."""
+"""Write pauses of a partition around given moments, from the acknowledgement times of a steady load."""
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
@@ -16,7 +16,7 @@ Moment = tuple[int, float]  # a partition, and when by the monotonic clock
 
 
 class SightedLoad(SteadyLoad):
-    """A steady load that also tells when each append was acknowledged."""
+    """A steady load that also records when each append was acknowledged."""
 
     def _give(self, number: int) -> None:
         events = EventSpec(f"{self._tag}-{number}", self._event_bytes, 1, "none", 1)

@@ -1,7 +1,7 @@
-"""What `replace.py` does to a cluster first: a node loses its disk, and is started again under its name.
+"""The replacement scenario of `replace.py`: a node loses its disk, and is restarted under its name.
 
-The rule: a node is replaced once the cluster has settled with as many replicas on the new one as the old one had. Nodes
-tell that of themselves twice a second, so times are true to half a second.
+A node is replaced once the cluster has converged with as many replicas on the new one as the old one had. Nodes report
+this twice a second, so times are accurate to half a second.
 """
 
 import shutil
@@ -21,16 +21,16 @@ from rewind.bench.plan import ENDLESS_S, Where
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
 POLL_S = 0.1
-SETTLE_S = 2.0  # then nodes have done what they do behind the last appends
+SETTLE_S = 2.0  # for the nodes' background work after the last appends
 STALL_S = 120.0  # without any progress: then it will not be done
-KILL_S = 1.5  # in which partitions that the killed node led get another leader; told apart from the copying
+KILL_S = 1.5  # for the killed node's partitions to elect leaders; measured apart from the copying
 
 Status = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """How much nodes hold, how many appends a second go on, and how long these are watched before and after."""
+    """The data on each node, the steady append rate, and how long it is measured before and after."""
 
     held_bytes: int
     event_bytes: int
@@ -40,9 +40,9 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class Replaced:
-    """How long it took from the kill on, and what the steady appends felt by phases, if there were any.
+    """The time from the kill to the replacement, and the figures of any steady appends by phase.
 
-    `waited_s`: of that until the first replica was on its way.
+    `waited_s`: the part of that time before the first replica began to be copied.
     """
 
     seconds: float
@@ -51,7 +51,7 @@ class Replaced:
 
 
 def fill(cluster: LocalCluster, sizes: Sizes) -> None:
-    """Append as much as each node is to hold, as fast as it is taken."""
+    """Append the data that each node is to hold, at full speed."""
     appends = -(-sizes.held_bytes // (sizes.event_bytes * BATCHES.batch * BATCHES.clients))
     with clients_of("rewind", {"servers": cluster.servers}, BATCHES.in_flight, BATCHES.clients) as fleet:
         outcomes = fleet.do(tasks_of(BATCHES, ENDLESS_S, sizes.event_bytes, appends=appends))
@@ -61,7 +61,7 @@ def fill(cluster: LocalCluster, sizes: Sizes) -> None:
 
 
 def replace_idle(cluster: LocalCluster, node: LocalNode) -> Replaced:
-    """Replace a node while nobody appends anything."""
+    """Replace a node of an idle cluster."""
     return Replaced(*_replace(cluster, node, lambda: None), {})
 
 
@@ -81,7 +81,7 @@ def replace_beside(cluster: LocalCluster, node: LocalNode, sizes: Sizes) -> Repl
 
 
 def _replace(cluster: LocalCluster, node: LocalNode, check: Callable[[], None]) -> tuple[float, float]:
-    """Kill a node, delete its directory, start it; return how long it took, and how much of that no copy went on."""
+    """Kill a node, delete its directory, restart it; return the total time, and the time before copying began."""
     old = next(row for row in status_of(cluster)["nodes"] if row["name"] == node.name)
     say(f"killing {node.name}, deleting its directory, and starting it again")
     killed_s = time.monotonic()
@@ -100,12 +100,12 @@ def _replace(cluster: LocalCluster, node: LocalNode, check: Callable[[], None]) 
     wait_until(cluster, is_replaced, check)
     seconds = time.monotonic() - killed_s
     say(f"it was replaced after {seconds:.1f} s")
-    wait_until(cluster, lambda status: not status["work"], check)  # the former one is let go of
+    wait_until(cluster, lambda status: not status["work"], check)  # the former node is removed
     return seconds, waited_s
 
 
 def wait_until(cluster: LocalCluster, is_done: Callable[[Status], object], check: Callable[[], None]) -> None:
-    """Wait until a status says that something is done; raise where a node ends, or nothing advances any more."""
+    """Wait until a status satisfies a condition; raise if a node exits or progress stalls."""
     work, moved_s = None, time.monotonic()
     while not is_done(status := status_of(cluster)):
         check()

@@ -1,6 +1,6 @@
-"""What `replace.py` does to a cluster after that: it doubles its nodes, and watches what moves and what that costs.
+"""The rebalancing scenario of `replace.py`: it doubles the nodes, and measures what moves and what that costs.
 
-The rule: what is measured of groups is held against the same groups a moment before, with the same appends going on.
+Each measurement is compared with the same Raft groups a moment earlier, under the same load.
 """
 
 import time
@@ -29,7 +29,7 @@ ROW_S = 15.0  # of each line about commits after the deletion has begun
 
 @dataclass(frozen=True, slots=True)
 class Commits:
-    """Commits of the nodes that delete data, and what appends took, in a part of the time."""
+    """Commit latencies of the nodes that delete data, and append latency, in one period."""
 
     name: str
     count: int
@@ -40,7 +40,7 @@ class Commits:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """How it went. Times without appends are the longest around each moment, `quiet_ms` around any before that."""
+    """The result. Pauses are the longest around each moment; `quiet_ms` are those before the rebalancing."""
 
     seconds: float
     moves: int
@@ -53,7 +53,7 @@ class Spread:
 
 
 class _Samples:
-    """Commits of some nodes until now, second by second, noted while a load goes on."""
+    """Samples of some nodes' commit histograms, taken every second during a load."""
 
     def __init__(self, nodes: list[LocalNode], check: Callable[[], None]) -> None:
         self._nodes = nodes
@@ -61,19 +61,19 @@ class _Samples:
         self._found: list[tuple[float, CommitTimes]] = []
 
     def look(self) -> None:
-        """Note them if it is time to."""
+        """Take a sample if one is due."""
         self._check()
         if not self._found or time.monotonic() > self._found[-1][0] + SAMPLE_S:
             self._found.append((time.monotonic(), commit_times(self._nodes)))
 
     def look_until(self, until_s: float) -> None:
-        """Note them for a while."""
+        """Take samples for a while."""
         while time.monotonic() < until_s:
             self.look()
             time.sleep(POLL_S)
 
     def between(self, from_s: float, until_s: float) -> CommitTimes:
-        """Return the commits within a time, true to a second at each end."""
+        """Return the commits within a period, accurate to a second at each end."""
         return self._at(until_s).less(self._at(from_s))
 
     def _at(self, moment_s: float) -> CommitTimes:
@@ -111,7 +111,7 @@ def spread(cluster: LocalCluster, sizes: Sizes, after_s: float) -> Spread:
 
 
 def _start_more(cluster: LocalCluster) -> None:
-    """Start nodes that join: all that they are told are addresses of the cluster."""
+    """Start nodes that join, configured with only the cluster's addresses as seeds."""
     directory, port_base = Path(cluster.nodes[0].directory).parent, free_port_base(NODES)
     for number in range(NODES):
         node = LocalNode(
@@ -126,13 +126,13 @@ def _replicas(status: Status) -> dict[str, int]:
 
 
 def _is_spread(status: Status, nodes: int) -> bool:
-    """Return whether so many nodes have as many replicas as the next, or one more, and nothing moves."""
+    """Return whether the nodes' replica counts differ by at most one, and nothing is moving."""
     counts: Mapping[str, int] = _replicas(status)
     return len(counts) == nodes and max(counts.values()) - min(counts.values()) <= 1 and not status["work"]
 
 
 def _commits(samples: _Samples, slices: list[Slice], moments: tuple[float, float, float, float]) -> list[Commits]:
-    """Return the commits by parts of the time: before, while replicas moved, until data was deleted, and after that."""
+    """Return the commits by period: before, while replicas moved, until data was deleted, and after that."""
     began_s, started_s, spread_s, ended_s = moments
     deleting_s = spread_s + GRACE_S
     parts = [

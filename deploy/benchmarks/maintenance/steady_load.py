@@ -1,9 +1,8 @@
-"""A steady rate of appends that goes on until it is told to end, and what it felt, second by second.
+"""A steady rate of appends that runs until it is stopped, with figures for each time slice.
 
-Two client processes take turns, a slice each: while one waits for the last answers of its slice, the other has begun
-the next on time, so that no append waits for anything but the cluster. Each append is timed from when it was meant to
-begin. A thread gives the slices out and gathers what became of them; the main thread is free for what happens
-meanwhile.
+Two client processes alternate, one slice each: while one waits for the last answers of its slice, the other has started
+the next on time, so that appends wait only for the cluster. Latency counts from each append's scheduled start. A thread
+hands out the slices and collects their results, which leaves the main thread free for the scenario.
 """
 
 import threading
@@ -20,21 +19,21 @@ from rewind.bench.tasks import AppendTask, EventSpec, Pace, TaskResult
 
 SLICE_S = 1.0
 PROCESSES = 2
-IN_FLIGHT = 8192  # nearly a second at the usual rate: what is late must show as late, not keep the next from beginning
+IN_FLIGHT = 8192  # nearly a second at the usual rate, so that slow appends do not delay the next ones
 JOIN_S = 60.0  # for the last answers: beyond the timeout of every call
 LATENCIES = ("append p50, ms", "append p99, ms", "append max, ms")
 
 
 @dataclass(frozen=True, slots=True)
 class Slice:
-    """What became of the appends that were meant to begin within a slice's time. `middle_s`: of that, monotonic."""
+    """The results of the appends scheduled within one slice. `middle_s`: its midpoint on the monotonic clock."""
 
     middle_s: float
     outcome: TaskResult
 
 
 class SteadyLoad:
-    """So many appends a second from entering on, until `end` or leaving."""
+    """A context manager that appends at a steady rate until `end` is called or the block exits."""
 
     def __init__(self, where: Where, rate: float, event_bytes: int) -> None:
         self._fleet = Fleet(where.client(paced=True).line(), PROCESSES)
@@ -57,7 +56,7 @@ class SteadyLoad:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._over.set()
-        self._fleet.__exit__(kind, error, trace)  # after an error at once: then the thread hears no more either
+        self._fleet.__exit__(kind, error, trace)  # immediate after an error, which also stops the thread
         self._thread.join(JOIN_S)
 
     def check(self) -> None:
@@ -66,7 +65,7 @@ class SteadyLoad:
             raise self._error
 
     def end(self) -> list[Slice]:
-        """Have the slice that runs be the last; return all of them."""
+        """Stop after the current slice, and return all slices."""
         self._over.set()
         self._thread.join(JOIN_S)
         self.check()
@@ -83,7 +82,7 @@ class SteadyLoad:
                 if not self._over.is_set():
                     self._give(number + PROCESSES)
                 number += 1
-        except Exception as error:  # noqa: BLE001 - the main thread tells it, whatever it is
+        except Exception as error:  # noqa: BLE001 - the main thread raises it, whatever it is
             self._error = error
 
     def _give(self, number: int) -> None:
@@ -98,7 +97,8 @@ class SteadyLoad:
 def figures_between(slices: Sequence[Slice], from_s: float, until_s: float) -> dict[str, float]:
     """Return the figures of the slices whose middle lies within a time; nothing where none does.
 
-    The rate is what was acknowledged of what was meant to begin within it, so it is the asked one if it was kept.
+    The rate counts the acknowledged appends that were scheduled in that time, so it is the requested rate if that was
+    kept.
     """
     outcomes = [each.outcome for each in slices if from_s <= each.middle_s < until_s]
     if not outcomes:

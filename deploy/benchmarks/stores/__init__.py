@@ -1,1 +1,1 @@
-"""The stores that are compared: the servers and a client of each. `system.py` says what is asked of them."""
+"""The stores that are compared: the servers and a client of each. `system.py` defines their interface."""

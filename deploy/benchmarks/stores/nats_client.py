@@ -18,7 +18,7 @@ from stores.system import PARTITIONS, Client
 
 EXPECTED_SUBJECT_SEQUENCE = "Nats-Expected-Last-Subject-Sequence"
 NEW = {EXPECTED_SUBJECT_SEQUENCE: "0"}
-PENDING_MAX = 1 << 17  # messages published and not yet acknowledged: far more than are ever under way
+PENDING_MAX = 1 << 17  # messages published and not yet acknowledged: far more than are ever in flight
 
 
 def _partition(stream: str) -> int:
@@ -53,7 +53,7 @@ class NatsClient(Client):
         if self._errors:  # a refusal reaches the library's error callback, and never the future of what was refused
             raise self._errors[0]
         subject = f"p{_partition(stream)}.{stream}"
-        # Only of the first is it known in advance which sequence comes before it.
+        # Only the first event's preceding sequence number is known in advance.
         futures = [
             await self._jetstream.publish_async(subject, data, headers=dict(NEW) if number == 0 else None)
             for number, data in enumerate(events)

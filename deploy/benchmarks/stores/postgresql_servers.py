@@ -59,7 +59,7 @@ class PostgresqlServers(Servers):
         return f"PostgreSQL {server}, asyncpg {version('asyncpg')}"
 
     def start_primary(self, directory: Path) -> None:
-        """Found one server, without tables."""
+        """Initialize and start one server, without tables."""
         if os.geteuid() == 0:
             shutil.chown(directory, OWNER, OWNER)
         log = directory / "setup.log"
@@ -69,7 +69,7 @@ class PostgresqlServers(Servers):
         self._start_one(directory, "primary", self._ports[0])
 
     def start(self, directory: Path) -> None:
-        """Found the primary, copy the standbys from it, and have commits wait for them."""
+        """Initialize the primary, copy the standbys from it, and make commits wait for them."""
         self.start_primary(directory)
         log = directory / "setup.log"
         for name, port in zip(STANDBYS, self._ports[1:], strict=True):

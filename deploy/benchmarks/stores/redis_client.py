@@ -1,4 +1,4 @@
-"""Appends and reads through redis-py: what waits while a pipeline is under way makes the next one."""
+"""Appends and reads through redis-py. Appends that queue up while a pipeline is in flight form the next one."""
 
 import asyncio
 from asyncio import Future
@@ -13,7 +13,7 @@ from rewind.bench.fleet import BenchError
 from stores.redis_servers import KEY
 from stores.system import PARTITIONS, Client
 
-CONNECTIONS = 4  # pipelines under way: while one waits for fsync and replica, others gather and parse
+CONNECTIONS = 4  # pipelines in flight: while one waits for fsync and replica, others gather and parse
 PIPELINE_EVENTS_MAX = 1000
 WAIT_MS = 30_000
 PAGE = 10_000
@@ -43,7 +43,7 @@ class RedisClient(Client):
         future: Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting.append((stream, events, future))
         if self._idle:
-            # At the end of the loop's turn, so that all that is appended in this one travels together.
+            # At the end of this loop iteration, so that all its appends are sent together.
             asyncio.get_running_loop().call_soon(self._send)
         return future
 
@@ -69,7 +69,7 @@ class RedisClient(Client):
             replicas = (await pipeline.execute())[-1]
             if replicas < 1:
                 raise BenchError(f"no replica had the events within {WAIT_MS} ms")
-        except Exception as error:  # noqa: BLE001 - told to whoever waits
+        except Exception as error:  # noqa: BLE001 - passed to the waiting callers
             for future in taken:
                 future.set_exception(error)
         else:

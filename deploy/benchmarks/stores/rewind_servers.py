@@ -37,7 +37,7 @@ class RewindServers(Servers):
 
     @staticmethod
     def missing() -> str | None:
-        """Return None: it is what is compared."""
+        """Return None, because Rewind is always installed."""
         return None
 
     def versions(self) -> str:

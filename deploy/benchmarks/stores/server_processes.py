@@ -1,4 +1,4 @@
-"""Server processes of the stores that are compared: they end with the comparison, however that ends."""
+"""Server processes of the compared stores. They are always stopped when the comparison ends."""
 
 import os
 import shutil
@@ -42,7 +42,7 @@ class Processes:
         self._running.append((process, log, stop))
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
-        """Wait until it is ready; raise if a process ends before that, or patience does."""
+        """Wait until it is ready; raise if a process exits first, or after the timeout."""
         give_up = time.monotonic() + START_PATIENCE_S
         while not ready():
             for process, log, _ in self._running:
@@ -57,7 +57,7 @@ class Processes:
         return [process.pid for process, _, _ in self._running]
 
     def stop(self) -> None:
-        """Ask all to end, the last one first, and end those that do not."""
+        """Signal all to stop, the last one first, and kill those that do not."""
         for process, _, number in reversed(self._running):
             with suppress(ProcessLookupError):
                 process.send_signal(number)
@@ -97,7 +97,7 @@ def succeeds(*command: str) -> bool:
 
 
 def run(command: Sequence[str], log: Path, user: str | None = None) -> None:
-    """Run a program to its end; raise with its last words if it fails."""
+    """Run a program to completion; raise with the end of its log if it fails."""
     with log.open("ab") as output:
         result = subprocess.run(  # noqa: S603 - the same
             _dying_with_us(command, user), stdout=output, stderr=output, check=False, cwd=log.parent
@@ -115,7 +115,7 @@ def last_words(log: Path) -> str:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of the loopback address that nobody uses at the moment, all different."""
+    """Return distinct ports that are currently free on the loopback address."""
     sockets = [socket.socket() for _ in range(count)]
     try:
         for each in sockets:
@@ -128,7 +128,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def listens(port: int) -> bool:
-    """Return whether somebody takes connections at a port."""
+    """Return whether a port accepts connections."""
     with socket.socket() as probe:
         probe.settimeout(1.0)
         return probe.connect_ex((HOST, port)) == 0

@@ -1,4 +1,4 @@
-"""What the comparison asks of each store: servers that start and stop, and clients that append and read.
+"""The interface of a compared store: servers that start and stop, and clients that append and read.
 
 A store has two modules: `NAME_servers`, used by the comparison itself, and `NAME_client`, used in client processes. The
 first can be imported where nothing of the store is installed, so that it can say what is missing. A client knows
@@ -22,7 +22,7 @@ PARTITIONS = 4  # streams of NATS and Redis, which have no default: more would m
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What readers of the results must know of a store. `promises`: what an acknowledged append means there."""
+    """A store's description in the results. `promises`: the guarantee of an acknowledged append."""
 
     title: str
     settings: str
@@ -78,11 +78,11 @@ class Client(ABC):
     @classmethod
     @abstractmethod
     async def connect(cls, address: Mapping[str, Any], in_flight: int) -> "Client":
-        """Connect. `in_flight`: how many appends will be under way at most."""
+        """Connect. `in_flight`: how many appends will be in flight at most."""
 
     @abstractmethod
     async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
-        """Begin to append events to a stream that is new, and return what ends with the acknowledgement."""
+        """Start an append to a new stream, and return a future of its acknowledgement."""
 
     @abstractmethod
     async def read(self, events: int) -> int:

@@ -31,7 +31,7 @@ class UmadbClient(Client):
         return cls(str(address["url"]), min(in_flight, THREADS_MAX))
 
     async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
-        """Have a thread append."""
+        """Append in a thread."""
         return asyncio.get_running_loop().run_in_executor(self._threads, self._append, stream, events)
 
     def _append(self, stream: str, events: Sequence[bytes]) -> int:

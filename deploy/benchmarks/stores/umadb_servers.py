@@ -10,7 +10,7 @@ from typing import Any
 from stores.server_processes import HOST, free_ports, listens
 from stores.system import Facts, Servers
 
-THREADS_MAX = 16  # calls under way in each client process: its client waits in threads, and more make it slower
+THREADS_MAX = 16  # calls in flight in each client process: its client waits in threads, and more make it slower
 
 
 class UmadbServers(Servers):

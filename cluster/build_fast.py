@@ -2,7 +2,7 @@
 
     python cluster/build_fast.py    # in a checkout, after the sources have changed
 
-Where it cannot be built the install goes on without it, and says why. With REWIND_BUILD_NATIVE=1 that is an error.
+If the build fails, the install continues without it and prints why. With REWIND_BUILD_NATIVE=1 that is an error.
 """
 
 import os
@@ -53,7 +53,7 @@ def _run(*command: str | Path) -> None:
 
 
 class FastHook(BuildHookInterface):
-    """What hatchling asks before and after it makes a wheel."""
+    """The hatchling build hook that compiles the native module."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Build the module, and have the wheel carry it."""
@@ -71,7 +71,7 @@ class FastHook(BuildHookInterface):
             build_data.update(pure_python=False, infer_tag=True)
 
     def finalize(self, *_: object) -> None:
-        """Leave nothing behind."""
+        """Delete the temporary build directory."""
         self._scratch.cleanup()
 
 

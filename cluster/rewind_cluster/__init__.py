@@ -1,1 +1,1 @@
-"""What Rewind's nodes and clients must agree on, and consensus itself. See `cluster/README.md` for the map."""
+"""Raft, and the formats and rules that Rewind's nodes and clients share. `cluster/README.md` has an overview."""

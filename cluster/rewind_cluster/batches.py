@@ -1,11 +1,11 @@
-"""What clients ask of a partition: the runs of appends that an `AppendBatch` carries.
+"""Append requests: the runs (record batches) that an `AppendBatch` carries.
 
 A run is two frames. The first is a msgpack array `[first sequence, opens, streams, expected, counts, parts]`, the
-second the events of all, packed; see `rewind_cluster.columns` for the shape. Numbers within a run are consecutive, so
-what is sent again around appends that were answered meanwhile makes several runs.
+second the packed events; see `rewind_cluster.columns` for the layout. Sequence numbers within a run are consecutive, so
+a resend that skips already answered appends takes several runs.
 
-An append that sets marks is a run of its own, with a map of them behind `parts`. It need have no part, and then has no
-events. Nodes below level 4 would pass the marks over, so it is never sent to them.
+An append that sets marks is a run of its own, with a map of them after `parts`. It may have no parts, and then has no
+events. Nodes below feature level 4 would ignore the marks, so it is never sent to them.
 """
 
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ Positive = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class _Head(msgspec.Struct, array_like=True):
-    """The first frame of a run. What a later version adds behind is passed over."""
+    """The first frame of a run. Fields that a later version adds are ignored."""
 
     first_sequence: Positive
     opens: bytes
@@ -45,8 +45,8 @@ _DECODER = msgspec.msgpack.Decoder(_Head)
 class AppendRun(msgspec.Struct):
     """Appends with consecutive numbers, as columns: the stream of each part and the version it expects.
 
-    `opens`: a byte for each append, 1 where an earlier copy of it was sent and has not been answered; empty for none.
-    The fields from `append_count` on follow from the others and are set here: a leader asks for them at every step.
+    `opens`: a byte for each append, 1 if it is in doubt (an earlier attempt is unanswered); empty if none is. The
+    fields from `append_count` on are derived and cached, because a leader reads them at every step.
     """
 
     first_sequence: int
@@ -75,12 +75,12 @@ class AppendRun(msgspec.Struct):
 
     @property
     def sequences(self) -> range:
-        """The numbers of its appends."""
+        """The sequence numbers of its appends."""
         return range(self.first_sequence, self.last_sequence + 1)
 
     @property
     def open(self) -> bool:
-        """Whether an earlier copy of any of them is unanswered."""
+        """Whether any of its appends is in doubt: an earlier attempt is unanswered."""
         return any(self.opens)
 
     def split(self, events: Events) -> list["AppendRun"]:

@@ -1,4 +1,4 @@
-"""What a cluster begins with: nodes as they describe themselves, and the record that founds it.
+"""The bootstrap record that creates a cluster, and the node descriptions in it.
 
 Both come from the network or from a log, so each field is checked as it is unpacked.
 """
@@ -39,7 +39,7 @@ ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5
 class NodeInfo:
     """One node, as it describes itself. Addresses are `host:port` texts, resolved at each connection.
 
-    `level`: what its program knows, see `rewind_cluster.feature_levels`.
+    `level`: the highest feature level that it supports, see `rewind_cluster.feature_levels`.
     """
 
     id: str
@@ -78,7 +78,7 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRecord:
-    """The record that made a cluster: written once, by one node, and never changed."""
+    """The record that bootstraps a cluster: written once, by one node, and never changed."""
 
     cluster_id: str
     partitions: int
@@ -128,9 +128,9 @@ class BootstrapRecord:
         """Return the first membership of a partition: replica k is that of the k-th node.
 
         Partition 0 has a replica on every node, the first five of them voters. Any other has as many as the replication
-        factor allows, on consecutive nodes, all voters. Voters are always odd in number: an even one bears no more
-        faults. With even placement a partition starts where the one before ends. Partitions then share whole sets of
-        nodes, so a node has few peers and each message to one carries more.
+        factor allows, on consecutive nodes, all voters. The number of voters is always odd, because an even number
+        tolerates no more failures. With even placement a partition starts where the previous one ends. Partitions then
+        share whole sets of nodes, so a node has few peers and each message to one carries more.
         """
         count = len(self.nodes)
         if partition == CONTROL:
@@ -149,7 +149,7 @@ class BootstrapRecord:
         return self.places(partition).nodes[0]
 
     def places(self, partition: int) -> Placement:
-        """Return where a partition's voters were placed, in the order in which they should lead."""
+        """Return the initial placement of a partition's voters, in order of leader preference."""
         voters = [
             (member.node, replica) for replica, member in self.placement(partition).members.items() if member.voter
         ]
@@ -163,5 +163,5 @@ class BootstrapRecord:
 
 
 def odd(number: int) -> int:
-    """Return how many of a number of replicas can vote: an even number of voters bears no more faults."""
+    """Round a number of replicas down to an odd one: an even number of voters tolerates no more failures."""
     return number if number % 2 else number - 1

@@ -1,10 +1,10 @@
-"""The protocol between clients and nodes: every message, its code and fields. `cluster/README.md` tells what they mean.
+"""The client protocol: every message, its code and fields. `cluster/README.md` explains them.
 
-Requests carry a number of their own, `request`, unique on their connection, which the answer repeats. Appends need
-none: a session and a sequence number name them for good. Times are microseconds of the node's monotonic clock, which
-`Welcome` and `Pong` tell. `clock` is always the newest timestamp that the sender has seen, and who gets it takes it in:
-so what a client writes is stamped after all that it was told. Reads by position and subscriptions have a module of
-their own, `rewind_cluster.ranges`, and so have consumer groups, `rewind_cluster.group_messages`.
+A request carries a number, `request`, unique on its connection, which the reply repeats. Appends need none, because
+session and sequence number identify them permanently. Times are microseconds of the node's monotonic clock, which
+`Welcome` and `Pong` report. `clock` is always the newest timestamp that the sender has seen, and the receiver advances
+its own clock to it: so a client's writes are stamped later than everything it has read. Reads by position and
+subscriptions are in `rewind_cluster.ranges`, consumer groups in `rewind_cluster.group_messages`.
 """
 
 from enum import IntEnum
@@ -21,17 +21,17 @@ CLIENT_CODEC = Codec()
 ANY_VERSION = -1  # `expected` of an append that takes any version
 PING_INTERVAL_US = 1_000_000
 PINGS_MISSED_MAX = 3  # then a client may give the connection up
-SESSION_WINDOW = 1024  # numbers from a session's low-water mark on: what a node remembers answers for
+SESSION_WINDOW = 1024  # sequence numbers, from the low-water mark on, whose results a node keeps for deduplication
 
 
 class Code(IntEnum):
-    """How an append or a request ended."""
+    """The result code of an append or a request."""
 
     OK = 0
     WRONG_VERSION = 1  # final: the stream has another version
     NOT_LEADER = 2  # refused: ask the leader
-    OPEN = 3  # this node led and no longer does: taken or not, the next leader knows
-    EPOCH = 4  # refused: an earlier append of the same burst was
+    OPEN = 3  # in doubt: this node lost leadership, and the next leader knows the outcome
+    EPOCH = 4  # refused: an earlier append of the same send epoch was refused
     OVERLOADED = 5  # refused: a queue is full
     STORAGE_FULL = 6  # refused: disk space is below the reserve
     SESSION_UNKNOWN = 7  # refused: the session was never opened here, or was evicted
@@ -47,7 +47,7 @@ class Code(IntEnum):
     CONTEXT_EXISTS = 17  # the context exists and is of the other kind
     BEYOND_HEAD = 18  # a token is beyond the newest event
     DAMAGED = 19  # this replica is under repair: ask another
-    FENCED = 20  # the claim on a partition of a group is over: another epoch holds, or none; nothing was taken
+    FENCED = 20  # the claim on a group's partition has ended: it has another epoch or none; nothing changed
     HELD = 21  # another member holds the partition and is alive: ask again later
     GROUP_NOT_FOUND = 22  # the group has no state in this partition
     STALE_MARK = 23  # final: a mark has this value already, or a higher one
@@ -72,7 +72,7 @@ class Hello:
 
 @message(CLIENT_CODEC, 2)
 class Welcome:
-    """The node took the client in."""
+    """The node has accepted the client's connection."""
 
     version: int
     cluster_id: str
@@ -81,13 +81,13 @@ class Welcome:
     time_us: int
     ping_interval_us: int
     clock: int
-    level: int = FIRST  # the node's
-    consent: bytes = b""  # at an open port, for who has the cluster key: see `ClusterKey.consent`
+    level: int = FIRST  # the node's feature level
+    consent: bytes = b""  # on an unencrypted port, for holders of the cluster key: see `ClusterKey.consent`
 
 
 @message(CLIENT_CODEC, 3)
 class Refused:
-    """The node ends the connection's state and says why. `code` is a short word, `text` a sentence."""
+    """The node drops the connection's state. `code` is a short word for the reason, `text` a sentence."""
 
     code: str
     text: str
@@ -95,7 +95,7 @@ class Refused:
 
 @message(CLIENT_CODEC, 4)
 class HelloRequired:
-    """The node does not know this connection. Nothing that was sent on it since has been looked at."""
+    """The node does not know this connection, and has ignored the messages sent on it."""
 
     node_id: str
 
@@ -109,7 +109,7 @@ class Ping:
 
 @message(CLIENT_CODEC, 6)
 class Pong:
-    """Answers a ping, or is said unasked to a client that has been silent."""
+    """The reply to a ping; also sent unsolicited to an idle client."""
 
     clock: int
     time_us: int
@@ -117,7 +117,7 @@ class Pong:
 
 @message(CLIENT_CODEC, 7)
 class ClusterKeysAre:
-    """Unasked, at a locked port: the public keys with which nodes listen for clients, or are going to."""
+    """Unsolicited, on an encrypted port: the current and upcoming public keys of the nodes' client ports."""
 
     keys: list[Any]
 
@@ -131,7 +131,7 @@ class GetMap:
 
 @message(CLIENT_CODEC, 11)
 class MapIs:
-    """The map, as an answer or, with request 0, unasked after a change. `index` is that of partition 0 it stands at."""
+    """The cluster map as of partition 0's `index`: a reply or, with request 0, pushed after a change."""
 
     request: int
     cluster_id: str
@@ -140,12 +140,12 @@ class MapIs:
     nodes: list[Any]  # [[node ID, name, client address], …]
     leaders: list[Any]  # [[partition, term, node ID or ""], …]
     replicas: list[Any]  # [[partition, [node ID, …]], …]
-    level: int = FIRST  # the cluster's
+    level: int = FIRST  # the cluster's feature level
 
 
 @message(CLIENT_CODEC, 12)
 class LeaderIs:
-    """Unasked: a partition has another leader, or none (""). The highest term is right."""
+    """Unsolicited: a partition has a new leader, or none (""). The highest term wins."""
 
     partition: int
     term: int
@@ -199,7 +199,7 @@ class ContextsAre:
 
 @message(CLIENT_CODEC, 18)
 class DeleteContext:
-    """Asks partition 0's leader to delete a context. By its `number` a late copy spares a new one of that name."""
+    """Asks partition 0's leader to delete a context. `number` keeps a late retry from deleting a recreated one."""
 
     request: int
     name: str
@@ -221,7 +221,7 @@ class OpenSession:
     request: int
     partition: int
     deadline_us: int
-    context: int = 0  # that it is wanted for, so that a denial can name it
+    context: int = 0  # the context that it is for, so that a denial can name it
 
 
 @message(CLIENT_CODEC, 21)
@@ -237,8 +237,8 @@ class SessionIs:
 class AppendBatch:
     """Appends of one session, in order; further frames hold them, two a run, see `rewind_cluster.batches`.
 
-    `low`: every sequence number below is settled at the client. `epoch` counts the client's bursts of (re)sends to this
-    partition: after refusing one append of an epoch for routing or load a node refuses the rest of it.
+    `low`: the client has the results of all lower sequence numbers. `epoch` counts the client's rounds of (re)sends to
+    this partition: after refusing one append of an epoch for routing or load, a node refuses the rest of it.
     """
 
     partition: int
@@ -252,17 +252,18 @@ class AppendBatch:
 
 @message(CLIENT_CODEC, 23)
 class AppendsDone:
-    """How appends of a session ended, in any order.
+    """The results of a session's appends, in any order.
 
     `answers` holds `[sequence, 0, last_versions, position, timestamp, counts, parts]` for a run of appends that took
     effect, numbered from `sequence` on: the version of the last event of each part; position and timestamp of the
     first event, and each further one has the next; `counts` and `parts` as in `rewind_cluster.columns`. Where the
-    events stood already, one append's, position and timestamp are arrays: of each part's last event. Or
-    `[sequence, code, …]` for one that did not: after WRONG_VERSION stream, expected, actual, logged; after NOT_LEADER
-    the leader's node ID or "" and the term; after any other a text. A WRONG_VERSION that is `logged` stands under the
-    append's number for every copy of it; one that is not speaks for its own copy alone, so it is final only where no
-    other copy is unanswered. STALE_MARK is told alike: mark, value, actual, logged. Behind `logged` may follow, in hex,
-    the ID of an event that stands where the append expects it, with other content.
+    events were already stored (a deduplicated append), position and timestamp are arrays: of each part's last event.
+
+    Or it holds `[sequence, code, …]` for an append that failed: after WRONG_VERSION stream, expected, actual, logged;
+    after NOT_LEADER the leader's node ID or "" and the term; after any other code a text. A WRONG_VERSION that is
+    `logged` applies to every attempt with that sequence number; otherwise it applies to this attempt alone, and is
+    final only if no other attempt is unanswered. STALE_MARK works the same way: mark, value, actual, logged. `logged`
+    may be followed by the hex ID of an event that is stored where the append expects it, but with different content.
     """
 
     partition: int
@@ -361,14 +362,14 @@ class StreamsAre:
 
 @message(CLIENT_CODEC, 40)
 class GetStatus:
-    """Asks for what `/api/status` tells."""
+    """Asks for the status document, as served by `/api/status`."""
 
     request: int
 
 
 @message(CLIENT_CODEC, 41)
 class StatusIs:
-    """What this node knows of the cluster."""
+    """The status document, as this node sees the cluster."""
 
     request: int
     status: dict[str, Any]
@@ -376,9 +377,9 @@ class StatusIs:
 
 @message(CLIENT_CODEC, 42)
 class Operate:
-    """Asks partition 0's leader for what an operator wants: `rewind_cluster.planning.operations` has the verbs.
+    """Asks partition 0's leader to run an admin operation: `rewind_cluster.planning.operations` has the verbs.
 
-    `dry_run`: only tell what would be done.
+    `dry_run`: only report what would be done.
     """
 
     request: int
@@ -390,7 +391,7 @@ class Operate:
 
 @message(CLIENT_CODEC, 43)
 class OperateDone:
-    """What is being done, or would be: lines of text for people, and the same for programs."""
+    """The effects of an operation or a dry run: `lines` for people, `result` for programs."""
 
     request: int
     lines: list[Any]
@@ -409,7 +410,7 @@ class Failed:
 
 
 def elsewhere(partition: int, leader: str) -> str:
-    """Return what `NOT_LEADER` means to whom it is told: another node leads, or none that the node asked knows of."""
+    """Return the error text for `NOT_LEADER`. `leader` is empty if the node knows of no leader."""
     doubt = "" if leader else " and knows of no leader: a majority of its replicas must be up"
     return f"the node asked does not lead partition {partition}{doubt}"
 

@@ -1,7 +1,7 @@
-"""What partition 0 says: nodes and what is intended for them, contexts, slots, settings, and where replicas should be.
+"""The cluster map (metadata): nodes and their states, contexts, slots, settings, and replica placement.
 
-The map is a state machine: a founding record, then the records of partition 0's log in order. Every node holds one and
-all that have applied the same index hold the same.
+The map is a state machine that starts from the bootstrap record and applies partition 0's log in order. Every node
+holds one, and maps that have applied the same index are equal.
 """
 
 from collections.abc import Collection, Sequence
@@ -59,7 +59,7 @@ class Since(NamedTuple):
 
 
 class ClusterMap:
-    """The state that partition 0's log has led to, up to `index`."""
+    """The cluster metadata after applying partition 0's log up to `index`."""
 
     def __init__(self, founding: BootstrapRecord) -> None:
         self.founding = founding
@@ -75,9 +75,9 @@ class ClusterMap:
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # the highest number that was given
         self.level = feature_levels.FIRST
-        self.removed: dict[str, str] = {}  # the names of nodes that are out for ever, by ID
+        self.removed: dict[str, str] = {}  # the names of permanently removed nodes, by ID
         replicas = odd(founding.replication_factor)
-        # The founding deals replicas out in turn, whatever the labels say: balancing parts those that share a zone.
+        # Bootstrap placement ignores labels, so rebalancing must separate replicas that share a failure domain.
         may_share = len(founding.nodes) > replicas and any(node.labels for node in founding.nodes)
         self.settings = Settings(replicas=replicas, balance=may_share)
         self.access = Access()
@@ -96,7 +96,7 @@ class ClusterMap:
         return range(1, self.founding.partitions + 1)
 
     def apply(self, index: int, kind: int, payload: Sequence[Any]) -> None:
-        """Take in one record of partition 0's log; a kind not known here raises `DamagedError`."""
+        """Apply one record of partition 0's log; an unknown kind raises `DamagedError`."""
         try:
             if kind == RecordKind.CONTEXT:
                 self._apply_context(payload)
@@ -128,7 +128,7 @@ class ClusterMap:
         if node.id in self.removed:
             return
         known = self.nodes.get(node.id)
-        # One that takes over the name of another takes over its places, too: nothing else has to move.
+        # A node that takes over another's name also takes over its partitions, so nothing else has to move.
         if known.labels != node.labels if known else self.node_named(node.name) is None:
             self._set("balance", "yes")
         self.nodes[node.id] = node
@@ -185,7 +185,7 @@ class ClusterMap:
                 places.by_hand = False
 
     def _misfit(self, change: Change) -> str:
-        """Return what a change names that there is not, "" where all is there."""
+        """Return why a change does not fit this map, "" if it does."""
         match change:
             case StateChange() if change.node not in self.nodes and change.node not in self.removed:
                 return f"there is no node {change.node}"
@@ -200,12 +200,12 @@ class ClusterMap:
     def body(self, *changes: Change) -> bytes:
         """Return the body of the entry that makes these changes, in order.
 
-        Nothing else makes records of level 2 or above. Each entry is to be made of a map that has applied all before.
+        Only this method creates records of feature level 2 or above. The map must have applied all earlier entries.
         """
         level = self.level
         if level < feature_levels.PLACES and holds_level(
             changes
-        ):  # behind what changes nothing, where old nodes do not look
+        ):  # appended to a no-op record, where old nodes ignore it
             return pack_record(RecordKind.NODE, (self.nodes[min(self.nodes)].pack(), tuple(changes[0])))
         gone = {change.node for change in changes if type(change) is StateChange and change.state in _GOING}
         for change in changes:
@@ -218,20 +218,20 @@ class ClusterMap:
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 
     def possible_level(self, without: Collection[str] = ()) -> int:
-        """Return the level that the cluster may rise to: what all nodes know that are there, `without` some."""
+        """Return the highest feature level that all nodes support, ignoring those in `without`."""
         known = [node.level for node in self.nodes.values() if node.id not in without]
         return min([feature_levels.PROGRAM, *known])
 
     def first_changes(self) -> list[Change]:
-        """Return what the first leader of partition 0 writes first: founders of one level begin with it.
+        """Return the first changes of partition 0's first leader: the feature level that all bootstrap nodes support.
 
-        A cluster that was founded by nodes of level 1 gets nothing here, now or later.
+        The list is always empty for a cluster that was bootstrapped by nodes of level 1.
         """
         level = min(self.possible_level(), *(node.level for node in self.founding.nodes))
         return [FeatureLevelChange(level)] if level > self.level else []
 
     def state(self, node_id: str) -> NodeState:
-        """Return what is intended for a node."""
+        """Return a node's administrative state."""
         if node_id in self.removed:
             return NodeState.REMOVED
         change = self._states.get(node_id)
@@ -243,11 +243,11 @@ class ClusterMap:
         return tuple(sorted({node.address for node in staying if node.id not in without}))
 
     def since(self, node_id: str) -> Since | None:
-        """Return since when a node has its state, None where it has always had it."""
+        """Return when a node's state last changed, None if it never has."""
         return self._since.get(node_id)
 
     def successor(self, node_id: str) -> str:
-        """Return the ID of the node that takes all places of one that leaves, "" where several may."""
+        """Return the ID of the node that takes over all replicas of a leaving node, "" if none is designated."""
         seen = [node_id]
         while (change := self._states.get(seen[-1])) and change.state is NodeState.LEAVING:
             if change.successor not in self.nodes or change.successor in seen:
@@ -256,7 +256,7 @@ class ClusterMap:
         return seen[-1] if len(seen) > 1 else ""
 
     def keeps_name(self, node: NodeInfo) -> bool:
-        """Return False for an old disk whose successor has its name: that one may lose its disk, too, and come anew."""
+        """Return False for a lost disk whose successor has its name, so that the name can be taken over once more."""
         successor = self.nodes.get(self.successor(node.id))
         return successor is None or successor.name != node.name
 
@@ -265,7 +265,7 @@ class ClusterMap:
         return self._places[partition].intended
 
     def settled(self, partition: int) -> Placement:
-        """Return where the replicas of a data partition are for certain: the last placement that was reached."""
+        """Return the last placement of a data partition that has converged."""
         return self._places[partition].settled
 
     def replica_nodes(self, partition: int) -> list[str]:
@@ -275,17 +275,17 @@ class ClusterMap:
 
     @property
     def moving(self) -> list[int]:
-        """The partitions whose groups are on their way to another placement."""
+        """The partitions whose placement has not converged yet."""
         return [partition for partition, places in self._places.items() if places.moving]
 
     def is_placed_by_hand(self, partition: int) -> bool:
-        """Return whether an operator has placed a partition, and nothing has asked for balance since."""
+        """Return whether a partition is pinned: an operator placed it, and no rebalance has started since."""
         return self._places[partition].by_hand
 
     def may_delete(self, partition: int, node_id: str, replica: ReplicaId) -> bool:
-        """Return whether the data of a node's replica is needed no more: others have all of it.
+        """Return whether a node's replica can be deleted, because other replicas have all its data.
 
-        Of a replica that is younger than this map nothing is known.
+        False for a replica that is newer than this map.
         """
         return not self._places[partition].needs(node_id, replica) and replica < IDS_PER_RECORD * (self.index + 1)
 
@@ -294,7 +294,7 @@ class ClusterMap:
         return self._places[partition].may_be_on(node_id)
 
     def is_empty(self, node_id: str) -> bool:
-        """Return whether all data of a node is needed no more; partition 0 is not looked at."""
+        """Return whether a node holds no replica that is still needed, apart from partition 0."""
         return not any(places.may_be_on(node_id) for places in self._places.values())
 
     def slot_ranges(self) -> list[tuple[int, int]]:
@@ -311,7 +311,7 @@ class ClusterMap:
         return are_in_slots(checksums, self._first_slots[partition - 1], self._first_slots[partition])
 
     def is_deleted(self, context: int) -> bool:
-        """Return whether a context's number is that of one that there was."""
+        """Return whether a context number belongs to a deleted context."""
         return 0 < context <= self.last_context and context not in self.contexts
 
     def partition_for_ordered(self) -> int:
@@ -323,7 +323,7 @@ class ClusterMap:
         return min(load, key=lambda partition: (load[partition], partition))
 
     def node_named(self, name: str) -> NodeInfo | None:
-        """Return the node of this name, if there is one: of two the one that does not leave."""
+        """Return the node with this name, if any; of two, the one that is not leaving."""
         named = [node for node in self.nodes.values() if node.name == name]
         return min(named, key=lambda node: self.state(node.id) is NodeState.LEAVING, default=None)
 

@@ -1,8 +1,8 @@
-"""Columns: how many appends travel and are stored as few values.
+"""The columnar format in which batches of appends are sent and stored.
 
-An append to one stream of one event is the rule and comes by the ten thousand a second. So what a client sends in one
-message, and what a log keeps in one record, is a *run* of appends as columns: one array of streams, one of versions,
-one of data. A run is decoded in one call and checked and indexed with what the language does to a whole array at once.
+Most appends have one event for one stream, and tens of thousands arrive per second. So a client's message and a log
+record hold a *run* (record batch) of appends as columns: one array of streams, one of versions, one of data. A run is
+decoded in one call, and validated and indexed with built-ins that process a whole array at once.
 
 A run holds *appends*; an append has *parts*, one per stream; a part has *events*. `counts` gives the events of each
 part, or None where each has one; `parts` the parts of each append, or None where each has one.
@@ -26,7 +26,7 @@ from rewind_cluster.fast import shortcut
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX, check_type_text
 
 ID_BYTES = 16
-COLUMN_ITEMS_MAX = 65_536  # a run holds no more events; of short texts a stranger packs one into each byte
+COLUMN_ITEMS_MAX = 65_536  # events in a run; bounds memory, because hostile input can pack an item into each byte
 _TEXTS_ONLY = {str}
 _INTEGERS_ONLY = {int}
 
@@ -45,7 +45,7 @@ class Events(NamedTuple):
 
     @property
     def event_count(self) -> int:
-        """How many they are."""
+        """The number of events."""
         return len(self.types)
 
     def slice(self, start: int, stop: int) -> "Events":
@@ -58,7 +58,7 @@ class Events(NamedTuple):
 
 
 class _Columns(msgspec.Struct, array_like=True, gc=False):
-    """Events as they are packed. What a later version adds behind them is passed over."""
+    """Packed events. Fields that a later version adds are ignored."""
 
     ids: bytes
     types: Column[str]
@@ -85,7 +85,7 @@ def starts(counts: Counts, length: int) -> Iterator[tuple[int, int]]:
 
 
 def are_counts(counts: object, *, length: int | None = None, whole: int | None = None) -> bool:
-    """Return whether what came over the wire may be counts: `length` of them if that is given, `whole` in sum."""
+    """Return whether a received value is valid as counts: `length` items that sum to `whole`, where given."""
     return counts is None or (
         type(counts) is list
         and set(map(type, counts)) == _INTEGERS_ONLY
@@ -109,7 +109,7 @@ def unpack_events(packed: bytes | memoryview) -> Events:
 
 
 def unpack_types(packed: bytes | memoryview, count: int) -> list[str]:
-    """Return the types of `count` stored events and look at nothing behind them, or raise `DamagedError`."""
+    """Return the types of `count` stored events without decoding the later columns, or raise `DamagedError`."""
     try:
         unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(packed)))
         unpacker.feed(packed)
@@ -138,7 +138,7 @@ def _read(packed: bytes | memoryview) -> Events:
 
 
 def check_events(packed: bytes, count: int) -> Events:
-    """Return the events that a client sent, `count` of them, every rule and limit verified.
+    """Decode the `count` events that a client sent, and validate every rule and limit.
 
     Raises `ProtocolError` for bytes that are no events, `InvalidArgumentError` or `TooLargeError` for events outside
     the rules.
@@ -177,11 +177,11 @@ def _forget(*_: object) -> None:
 
 
 def check_metadata(packed: bytes) -> None:
-    """Raise `InvalidArgumentError` or `TooLargeError` unless nodes store this as an event's metadata."""
+    """Raise `InvalidArgumentError` or `TooLargeError` unless this is valid event metadata."""
     if len(packed) > METADATA_BYTES_MAX:
         raise TooLargeError(f"an event's metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}")
     try:
-        # Arrays are counted and forgotten: only the outermost keys matter here, and a MiB of empty arrays takes 60.
+        # Arrays are discarded: only the top-level keys matter, and 1 MiB of empty arrays would decode to 60 MiB.
         metadata = wire.unpack(packed, list_hook=len, ext_hook=_forget)
     except Exception as error:
         raise InvalidArgumentError(f"an event's metadata cannot be read: {error}") from error

@@ -1,7 +1,7 @@
-"""What partition 0's records hold from level 2 on: the changes that a controller or an operator makes.
+"""Metadata changes by the controller or an operator: partition 0's records from feature level 2 on.
 
-A change is a record's payload. `ClusterMap.body` makes records of changes, and `ClusterMap.apply` takes them in; what a
-change means never changes, a new meaning is a new record. Readers accept longer payloads than they know.
+A change is a record's payload. `ClusterMap.body` encodes changes and `ClusterMap.apply` applies them. The meaning of a
+record never changes; a new meaning needs a new kind. Readers accept longer payloads than they know.
 """
 
 from collections.abc import Sequence
@@ -15,22 +15,22 @@ from rewind_cluster.wire import check_shape
 
 
 class NodeState(StrEnum):
-    """What is intended for a node."""
+    """A node's administrative state."""
 
     ACTIVE = "active"
     DRAINED = "drained"  # leads nothing and gets nothing new, but keeps its data
-    LEAVING = "leaving"  # its replicas go to other nodes
-    REMOVED = "removed"  # for ever: its ID is let in nowhere
+    LEAVING = "leaving"  # being decommissioned: its replicas move to other nodes
+    REMOVED = "removed"  # permanently: no node accepts its ID
 
 
 class FeatureLevelChange(NamedTuple):
-    """From here on what this level brings may be written and sent."""
+    """From here on, records and messages of this feature level may be written and sent."""
 
     level: int
 
 
 class StateChange(NamedTuple):
-    """A node has another state. `successor`: the ID of the node that takes all its places, "" for none."""
+    """A node's state changes. `successor`: the ID of the node that takes over all its replicas, "" for none."""
 
     node: str
     state: NodeState
@@ -38,10 +38,10 @@ class StateChange(NamedTuple):
 
 
 class PlacementChange(NamedTuple):
-    """Where a partition's replicas should be: node IDs, in the order in which they should lead.
+    """A partition's new placement: node IDs, in order of leader preference.
 
-    `anew`: those of them whose replica there has lost its vote, and gets a new ID. `by_hand`: an operator wants it so,
-    and balancing leaves it alone until it begins anew.
+    `anew`: those whose replica can never vote again, and is recreated under a new ID. `by_hand`: an operator has pinned
+    the placement, and it is left alone until the next rebalance starts.
     """
 
     partition: int
@@ -51,7 +51,7 @@ class PlacementChange(NamedTuple):
 
 
 class PlacementConverged(NamedTuple):
-    """The committed members are those of the `PlacementChange` at index `place`, and each answers and has the log."""
+    """The committed members match the `PlacementChange` at index `place`, and all respond and have caught up."""
 
     partition: int
     place: int
@@ -65,7 +65,7 @@ class SettingChange(NamedTuple):
 
 
 class ContextDeletion(NamedTuple):
-    """A context is gone: its name is free, its number never. From level 4 on."""
+    """A context is deleted: its name can be reused, its number cannot. From feature level 4 on."""
 
     number: int
 
@@ -92,7 +92,7 @@ KINDS: dict[type[Any], RecordKind] = {
 
 
 def holds_level(changes: Sequence[Change]) -> bool:
-    """Return whether changes set `hold-level` and nothing else: all that a cluster of level 1 can be told."""
+    """Return whether the changes only set `hold-level`, the one change that a cluster of level 1 accepts."""
     return len(changes) == 1 and isinstance(changes[0], SettingChange) and changes[0].name == "hold-level"
 
 

@@ -18,10 +18,10 @@
         88        body
 
 Integers are big-endian. The digests chain headers only, so that a logged rewrite of bodies keeps the chain whole. The
-header has a checksum of its own, so that a read of one record trusts neither more nor less than what it looks at.
+header has its own checksum, so that a read of one record can verify exactly the bytes that it uses.
 
-The digests find what disks, memory and networks do to data, at the speed at which it is copied. They are no proof
-against somebody who makes up a body on purpose: who can write to a log is trusted.
+The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against
+deliberate forgery: anyone who can write to a log is trusted.
 """
 
 from enum import IntEnum
@@ -45,7 +45,7 @@ NO_DIGEST = bytes(DIGEST_BYTES)  # what the first entry names as its predecessor
 
 
 class EntryKind(IntEnum):
-    """What an entry's body is."""
+    """The kind of an entry's body."""
 
     NOOP = 1  # a new leader's first entry
     MEMBERSHIP = 2  # the group's voters and learners from here on

@@ -1,4 +1,4 @@
-"""What can be wrong with what others hand us.
+"""Errors for invalid arguments, frames and stored data, and for requests that a replica must refuse.
 
     ClusterError
     ├── InvalidArgumentError   a name, number or text outside its rules: the caller's mistake
@@ -25,7 +25,7 @@ class TooLargeError(InvalidArgumentError):
 
 
 class NotLeaderError(ClusterError):
-    """This replica does not lead its partition, or is handing the lead over. Nothing was written."""
+    """This replica does not lead its partition, or is transferring leadership. Nothing was written."""
 
 
 class ChangeRefusedError(ClusterError):
@@ -33,8 +33,8 @@ class ChangeRefusedError(ClusterError):
 
 
 class ProtocolError(ClusterError):
-    """A frame does not follow the protocol. It is *not* damage on disk."""
+    """A frame violates the protocol. It is *not* corruption on disk."""
 
 
 class DamagedError(ClusterError):
-    """Bytes fail their checksum, or contradict what is stored beside them. It is *not* a peer's mistake."""
+    """Corruption: bytes fail their checksum or contradict other stored data. It is *not* a peer's mistake."""

@@ -1,12 +1,12 @@
-"""Levels: what every node of a cluster understands, so that old and new programs run side by side.
+"""Feature levels (cluster versions), which let old and new nodes run side by side.
 
-What a level brings is written and sent only once partition 0's log says that the cluster has it: a program that does
-not know a record stops at it. So a cluster rises to a level when all its nodes know it, and never falls.
+Records and messages of a feature level are written and sent only after partition 0 has committed that level, because an
+older node stops at an unknown record. So the level increases only when all nodes support it, and never decreases.
 """
 
-FIRST = 1  # of a node that tells none: contexts and nodes are all that partition 0 holds
-PLACES = 2  # states of nodes, places of replicas and settings
-KEYS = 3  # users, their keys and their rights
+FIRST = 1  # assumed for a node that reports none: partition 0 holds only contexts and nodes
+PLACES = 2  # node states, replica placement and settings
+KEYS = 3  # users, their keys and their permissions
 MARKS = 4  # tracking marks, deleted contexts, and positions found by time
 V0_3 = 5  # everything that version 0.3.0 adds to the log and to the protocols
-PROGRAM = V0_3  # what this program knows
+PROGRAM = V0_3  # the highest level that this program supports

@@ -31,7 +31,7 @@ def shown_bytes(count: int | None) -> str:
 
 
 def listed(items: list[str]) -> str:
-    """Return items as a sentence has them."""
+    """Join items as "a, b and c"."""
     return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
 
 

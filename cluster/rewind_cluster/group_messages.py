@@ -1,21 +1,20 @@
-"""Consumer groups: the messages of members and operators, and every limit and time of groups.
+"""Consumer groups: the messages of members and operators, and all limits and timeouts.
 
 Members of a group share the partitions of a context. Three kinds of requests, each to the leader of the partition it
 names:
 
 * `AttendGroup` goes to the group's coordinator, the partition that owns the slot of the group's name, and asks which
-  partitions a member should have. It only advises: nothing is lost where two members are told of the same one.
+  partitions a member should have. It is only advice: nothing is lost if two members are assigned the same one.
 * `ClaimGroup` takes a partition. Whoever is granted the claim gets an epoch, the index of the log's entry that granted
   it, and every later word about the partition carries it. A word with an older epoch is refused as FENCED and changes
   nothing, so one member's work cannot undo another's, whatever clocks say.
 * `SettleGroup` says how deliveries ended, and by the same that the member lives. It is logged, and answered when it is
   applied. Saying the same twice is saying it once, so all of these may be sent again after a lost answer.
 
-A position is *settled* when it needs no delivery any more: it was acknowledged, parked, or a filter took it out. The
-*checkpoint* is the position up to which all are settled. A *parked* event waits for an operator and holds nothing up.
-
-From feature level `V0_3` on the cluster also keeps what waits, see `Waits`: the delays of events that were given back,
-and the *backlogs* of streams that the owner has passed over so that other streams can go on.
+A position is *settled* when it needs no more delivery: it was acknowledged, parked or filtered out. The *checkpoint* is
+the position up to which all are settled. A *parked* event is a dead letter: it waits for an operator, and blocks
+nothing. From feature level `V0_3` on the cluster also stores pending retries, see `Waits`: the delays of events that
+await redelivery, and the *backlogs* of streams that the owner has skipped so that other streams can continue.
 
 Theory: Gray and Cheriton, "Leases", 1989, for who may claim when; the epoch is the sequencer of Burrows, "The Chubby
 lock service for loosely-coupled distributed systems", 2006, so that safety does not rest on the lease.
@@ -31,17 +30,17 @@ from rewind_cluster.errors import ProtocolError, TooLargeError
 from rewind_cluster.names import TYPES_MAX, check_identifier, check_stream_name, check_type_name
 from rewind_cluster.wire import UINT_MAX, check_shape, message
 
-MEMBER_BYTES = 16  # a member's ID is random: two never meet
+MEMBER_BYTES = 16  # a member's ID is random, so IDs do not collide
 NO_MEMBER = b""
-WANTED_BYTES_MAX = 32 * 1024  # of a filter that a member tells: beside what it holds, within a request's 64 KiB
+WANTED_BYTES_MAX = 32 * 1024  # of a member's filter: with its partitions, it fits a request's 64 KiB
 WANTED_CHARACTERS_MAX = 500  # of a filter as people read it: a thousand members fit into one answer
 LABEL_CHARACTERS_MAX = 100  # of what a member calls itself, for operators: a host's name and a process ID
 REASON_CHARACTERS_MAX = 200  # why an event was parked: a line; the whole story belongs in the application's log
-ATTEMPTS_MAX = 1000  # counted of one event, and so what `max_attempts` can be: beyond it nothing will change
+ATTEMPTS_MAX = 1000  # failures counted for one event, and so the upper limit of `max_attempts`
 
 GROUPS_MAX = 100  # with a state in one partition, all contexts together; each may take 1 MB where all is parked
-GROUP_WINDOW = 1024  # unsettled positions that a member keeps in hand: so many holes can be between settled ranges
-PARKED_MAX = 1000  # of one group in one partition: who parks more should be repaired before
+GROUP_WINDOW = 1024  # unsettled positions that a member can hold, and so the most gaps between settled ranges
+PARKED_MAX = 1000  # of one group in one partition: a consumer that parks more needs fixing
 SETTLE_RANGES_MAX = GROUP_WINDOW  # in one message; with the limits below it stays within a request's 64 KiB
 SETTLE_ATTEMPTS_MAX = 256
 SETTLE_PARKS_MAX = 20
@@ -49,23 +48,23 @@ SETTLE_REPLAYS_MAX = 256
 SETTLE_DELAYS_MAX = 256
 BACKLOGS_BYTES_MAX = 16 * 1024  # of a claim's backlogs, which go in one message: 57 with the longest names, 227 with 40
 BACKLOG_BYTES = 32  # of one on the wire, beside its stream's name
-DELAY_MAX_US = 86_400 * 1_000_000  # what waits holds its stream up, and a place in the window
+DELAY_MAX_US = 86_400 * 1_000_000  # a delayed event blocks its stream, and takes up room in the window
 MEMBERS_MAX = 1024  # of one group: there are no more partitions
 COORDINATED_MAX = 1000  # groups with members at one coordinator
 LISTED_MAX = 500  # parked events in one answer
 
-GROUP_HEARTBEAT_US = 1_000_000  # a member attends, and settles what it holds, at least so often
+GROUP_HEARTBEAT_US = 1_000_000  # a member sends `AttendGroup` and `SettleGroup` at least this often
 GROUP_LEASE_US = 5_000_000  # a claim whose member was silent for so long may be taken over; five heartbeats
-MEMBER_EXPIRY_US = 5_000_000  # a coordinator forgets a member that did not attend for so long
-COORDINATOR_PATIENCE_US = 3_000_000  # a new coordinator moves nothing until all members had time to attend
+MEMBER_EXPIRY_US = 5_000_000  # a coordinator drops a member that sent no heartbeat for this long
+COORDINATOR_PATIENCE_US = 3_000_000  # a new coordinator waits this long for all members before rebalancing
 
 
 @message(CLIENT_CODEC, 60)
 class AttendGroup:
-    """Asks the coordinator which partitions a member should have, and tells it which it holds or is claiming.
+    """A member's heartbeat: reports the partitions that it holds or is claiming, and asks for its assignment.
 
-    `leaving`: the member is about to end and wants none. `member` is its ID, `label` its name for operators. `wanted`:
-    which events it hands out, as `Wanted`; None where it does not say, or that is over `WANTED_BYTES_MAX`.
+    `leaving`: the member is shutting down and wants none. `member` is its ID, `label` its name for operators. `wanted`:
+    its filter, as `Wanted`; None if it reports none, or the filter is over `WANTED_BYTES_MAX`.
     """
 
     request: int
@@ -82,9 +81,9 @@ class AttendGroup:
 
 @message(CLIENT_CODEC, 61)
 class AssignmentIs:
-    """The partitions that a member should have now, ascending. Those it holds beside them it MUST release soon.
+    """A member's assigned partitions, ascending. It MUST soon release any others that it holds.
 
-    `unlike`: another member that wants other events, and which, for people; empty if there is none.
+    `unlike`: a description of another member whose filter differs; empty if there is none.
     """
 
     request: int
@@ -98,8 +97,8 @@ class ClaimGroup:
     """Claims a partition for a member. A group that is new to it begins after position `start`.
 
     An event whose consumers vanish `max_attempts` times is parked when the last of them is replaced. `level`: the
-    feature level that the member knows. A member below `V0_3` knows no backlogs, so for it the group goes back to the
-    first event of the earliest one.
+    member's feature level. A member below `V0_3` does not support backlogs, so for it the group rewinds to the first
+    event of the earliest one.
     """
 
     request: int
@@ -118,11 +117,12 @@ class ClaimIs:
     """The claim was granted: deliver what is beyond the checkpoint and not settled.
 
     `settled`: `[[first, last], …]` beyond the checkpoint; `attempts`: `[[position, attempts], …]` of unsettled ones;
-    `replays`: parked positions that are to be delivered once more. All that has failed waits now: it MUST be said that
-    one does not wait any more, and the answer be there, before it is delivered again.
+    `replays`: parked positions to be delivered again. All failed positions are now waiting: before redelivering one,
+    the member MUST report that it is no longer waiting, and receive the reply.
 
-    `level`: the cluster's feature level. `delays`: rows as `Delay`, with the time that is left, which may be 0. A
-    failed position without a row was not given back: it may have ended its consumer. `backlogs`: rows as `Backlog`.
+    `level`: the cluster's feature level. `delays`: rows as `Delay`, with the remaining time, which may be 0. A failed
+    position without a row was not handed back for a retry: it may have crashed its consumer. `backlogs`: rows as
+    `Backlog`.
     """
 
     request: int
@@ -139,13 +139,13 @@ class ClaimIs:
 
 @message(CLIENT_CODEC, 64)
 class SettleGroup:
-    """Says what has happened since; all lists may be empty, and it is then a sign of life.
+    """Reports delivery results and renews the lease. All lists may be empty.
 
     `settled`: `[[first, last], …]`, ascending, that were acknowledged or filtered out. `attempts`: `[[position, count,
-    waiting], …]` that failed so often; `waiting`: not in the application's hands until its delay is over. `parks`:
-    `[[position, attempts, reason], …]`; parking settles. `replayed`: parked positions whose replay was acknowledged.
-    `release`: all of it is said, and the claim is given up. `waits`: as `Waits`, once an answer has shown that the
-    cluster has the level for it.
+    waiting], …]` that failed `count` times; `waiting`: not delivered until its delay is over. `parks`: `[[position,
+    attempts, reason], …]`; parking settles. `replayed`: parked positions whose replay was acknowledged. `release`: this
+    is the last report, and it releases the claim. `waits`: as `Waits`, once a reply has shown that the cluster has the
+    feature level for it.
     """
 
     request: int
@@ -164,9 +164,9 @@ class SettleGroup:
 
 @message(CLIENT_CODEC, 65)
 class SettledIs:
-    """Everything said was taken, but what is in `unparked`: positions for which there is no room among the parked.
+    """The report was applied, except for `unparked`: positions that would exceed the limit of parked events.
 
-    Those are as unsettled as before. `replays` and `level` as in `ClaimIs`.
+    Those stay unsettled. `replays` and `level` as in `ClaimIs`.
     """
 
     request: int
@@ -199,7 +199,7 @@ class GroupsAre:
 
 @message(CLIENT_CODEC, 68)
 class ResetGroup:
-    """Puts a group's checkpoint elsewhere: what is beyond is delivered (again). Ends the claim; makes the group if new.
+    """Moves a group's checkpoint, so later events are delivered (again). Ends the claim; creates a missing group.
 
     Parked positions up to it stay parked; those beyond are forgotten, because they will be delivered.
     """
@@ -214,7 +214,7 @@ class ResetGroup:
 
 @message(CLIENT_CODEC, 69)
 class DeleteGroup:
-    """Forgets a group in a partition. HELD while a member is alive; done if there is none of this name."""
+    """Deletes a group in a partition. Fails with HELD while a member is alive; succeeds if there is no such group."""
 
     request: int
     partition: int
@@ -247,10 +247,10 @@ class ParkedAre:
 
 @message(CLIENT_CODEC, 72)
 class ReplayParked:
-    """Has parked events delivered once more, out of their stream's order; or, with `discard`, forgets them.
+    """Redelivers parked events (dead letters), out of their stream's order; or, with `discard`, drops them.
 
-    `positions`: which, None for all. Those that are not parked are passed over. An event stays parked until its replay
-    is acknowledged.
+    `positions`: None for all. Those that are not parked are ignored. An event stays parked until its replay is
+    acknowledged.
     """
 
     request: int
@@ -264,7 +264,7 @@ class ReplayParked:
 
 @message(CLIENT_CODEC, 73)
 class GroupDone:
-    """A reset, a deletion or a replay was taken; `count`: how many parked events, or groups, it concerned."""
+    """A reset, deletion or replay was applied. `count`: the number of parked events, or groups, affected."""
 
     request: int
     count: int
@@ -279,7 +279,7 @@ class Attempt(NamedTuple):
 
 
 class Park(NamedTuple):
-    """A position that is given up, and why."""
+    """A position to be parked (dead-lettered), and the reason."""
 
     position: int
     attempts: int
@@ -287,7 +287,7 @@ class Park(NamedTuple):
 
 
 class Delay(NamedTuple):
-    """How much longer a position that was given back waits. A duration, so that no client's wall clock matters."""
+    """The time left until a position is redelivered. A duration, so that no client's wall clock matters."""
 
     position: int
     delay_us: int
@@ -309,9 +309,9 @@ class Backlog(NamedTuple):
 class Waits(NamedTuple):
     """The part of a settlement that is about waiting events. It replaces what the owner has reported before.
 
-    `sequence` rises within a claim, so that a late copy replaces nothing. `blocked_below`: unsettled positions below it
-    are behind a waiting event of their stream, so the owner cannot die of them; 0 if nothing waits. `delays`: those
-    that are new. `backlogs`: all of them, or None if they are unchanged.
+    `sequence` increases within a claim, so that a delayed duplicate is ignored. `blocked_below`: unsettled positions
+    below it are behind a waiting event of their stream, so they cannot have crashed the owner; 0 if nothing waits.
+    `delays`: the new ones. `backlogs`: all of them, or None if they are unchanged.
     """
 
     sequence: int
@@ -355,7 +355,7 @@ class GroupRow(NamedTuple):
 class MemberRow(NamedTuple):
     """A member as its coordinator knows it: the partitions it said it holds, and those it should have.
 
-    `wanted`: which events it wants, for people; empty where it, or the coordinator, does not say.
+    `wanted`: its filter as text; empty if the member or the coordinator does not report it.
     """
 
     member: bytes
@@ -366,19 +366,19 @@ class MemberRow(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """Which events a member hands out: of these types, None for all, in streams whose names begin with `prefix`."""
+    """A member's filter: events of these types, None for all, in streams whose names begin with `prefix`."""
 
     types: frozenset[str] | None
     prefix: str
 
     def covers(self, other: "Wanted") -> bool:
-        """Return whether all that the other wants is wanted here."""
+        """Return whether this filter matches every event that the other matches."""
         if self.types is not None and (other.types is None or not other.types <= self.types):
             return False
         return other.prefix.startswith(self.prefix)
 
     def __str__(self) -> str:
-        """Say what is wanted, in some words if it is much."""
+        """Describe the filter, truncated if it is long."""
         types = "all types" if self.types is None else f"types {', '.join(sorted(self.types))}"
         text = f"{types} in streams {self.prefix}*" if self.prefix else types
         return text if len(text) <= WANTED_CHARACTERS_MAX else text[: WANTED_CHARACTERS_MAX - 1] + "…"
@@ -397,7 +397,7 @@ _KINDS: dict[type[Any], tuple[type, ...]] = {
 
 
 def unpack_wanted(fields: Sequence[Any] | None) -> Wanted | None:
-    """Return what an `AttendGroup` wants, None where it does not say; else raise an error that tells what is wrong."""
+    """Return the validated filter of an `AttendGroup`, None if it has none. Raises if it is invalid."""
     if fields is None:
         return None
     takes_all = fields[:1] == [None]
@@ -433,9 +433,9 @@ def check_group_name(name: object) -> str:
 
 
 def unpack_rows_of(kind: type[R], rows: Sequence[Any]) -> list[R]:
-    """Return what a message's list holds as rows of this kind, or raise `ProtocolError`. Numbers are unsigned.
+    """Return a message's list as rows of this kind, or raise `ProtocolError`. Numbers are unsigned.
 
-    A row may lack, at its end, what has a default.
+    A row may omit trailing fields that have a default.
     """
     made: list[R] = []
     for row in rows:

@@ -1,8 +1,8 @@
-"""What happens to consumer groups as a log records it: the payloads of records of the kind `GROUP`.
+"""Consumer group operations in the log: the payloads of `GROUP` records.
 
-A payload is an array `[operation, context, group, …]`, the rest by operation. A leader logs what members and operators
-ask for; whether it takes effect is decided where it is applied, by the state that the log has led to, so that every
-replica decides the same. Readers accept longer arrays than they know.
+A payload is an array `[operation, context, group, …]`; the rest depends on the operation. The leader logs the requests
+of members and operators. Whether one takes effect is decided when it is applied, from the replicated state, so that
+every replica decides the same. Readers accept longer arrays than they know.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from rewind_cluster.wire import UINT_MAX, check_shape
 
 
 class GroupOperation(IntEnum):
-    """What an operation is. One that a replica does not know stops that replica with a clear error."""
+    """The code of an operation. A replica stops with a clear error at an unknown one."""
 
     CLAIM = 1
     SETTLE = 2
@@ -36,7 +36,7 @@ class GroupOperation(IntEnum):
 
 
 class Claim(NamedTuple):
-    """A member takes the partition: where nobody owns it, where it does itself, or from the claim `from_epoch`.
+    """A member claims the partition, if it is unowned, already its own, or held under the epoch `from_epoch`.
 
     `knows_waits`: the member honours delays and backlogs.
     """
@@ -51,7 +51,7 @@ class Claim(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """How deliveries ended under the claim `epoch`; see `SettleGroup`. The delays count from `time_us`."""
+    """Delivery results under the claim `epoch`; see `SettleGroup`. The delays count from `time_us`."""
 
     context: int
     group: str
@@ -66,7 +66,7 @@ class Settle(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """The checkpoint is put elsewhere, and the claim ends."""
+    """The checkpoint is moved, and the claim ends."""
 
     context: int
     group: str
@@ -74,7 +74,7 @@ class Reset(NamedTuple):
 
 
 class Delete(NamedTuple):
-    """The group is forgotten, unless another claim than `from_epoch` was granted meanwhile."""
+    """The group is deleted, unless a claim other than `from_epoch` was granted meanwhile."""
 
     context: int
     group: str

@@ -1,7 +1,7 @@
 """Names, limits and slots: what every node and client must agree on before anything is stored.
 
-The rules are checked on both sides: a client so that a mistake is told at once, a node because it trusts no frame.
-Every limit of the protocol stands here with the reason for its size.
+Both sides validate: the client to report a mistake at once, the node because it trusts no frame. Each limit is given
+with the reason for its size.
 """
 
 import re
@@ -29,13 +29,13 @@ APPEND_BYTES_MAX = 8 * 1024 * 1024
 MESSAGE_BYTES_MAX = 16 * 1024 * 1024  # one frame: an append of the largest size with room for its headers
 PARTITIONS_MAX = 1024
 CLIENT_ID_MAX = 64  # characters: each session's record in the log holds one
-CLUSTER_ID_SHOWN_MAX = 64  # characters of a stranger's that a text repeats: ours have 32, and texts are short
+CLUSTER_ID_SHOWN_MAX = 64  # characters of a foreign cluster ID that a message quotes: ours have 32
 TYPES_MAX = 256  # that one filter names: with the longest names 64 KiB, and a context rarely has more
 CONTEXTS_MAX = 10_000  # all of them are in every node's memory and in the map
 CONTEXT_NUMBER_MAX = (1 << 32) - 1  # as entries and keys hold it; that of a deleted context is never used again
 MARKS_MAX = 4096  # of a context in one partition: they are in each replica's memory, and one answer lists them
 APPEND_MARKS_MAX = 256  # an append has one for each source of what it is made of
-MARK_VALUE_MAX = (1 << 63) - 1  # what any database can hold beside it
+MARK_VALUE_MAX = (1 << 63) - 1  # fits any database's signed 64-bit integer
 SHOWN_CHARACTERS_MAX = 100  # of a value in an error text: enough to recognise it, and the text stays a line or two
 
 SLOTS = 1 << 16
@@ -96,7 +96,7 @@ def check_marks(marks: object) -> dict[str, int]:
 
 @twinned(STREAM_BYTES_MAX)
 def are_plain_names(names: Sequence[str]) -> bool:
-    """Return whether all may name streams and none has a tag, at the price of one look; False says nothing."""
+    """Return whether all are valid stream names without a hash tag. A fast check: False is inconclusive."""
     joined = "".join(names)
     return (
         joined.isascii()
@@ -113,7 +113,7 @@ def check_type_name(name: object) -> str:
 
 @lru_cache(maxsize=4096)  # an application has few types and sends each of them all the time
 def check_type_text(name: str) -> str:
-    """Return what `check_type_name` does, for what is a text already."""
+    """Like `check_type_name`, but cached, for a value that is known to be a `str`."""
     return _check_text("event type", name, TYPE_BYTES_MAX)
 
 
@@ -121,7 +121,7 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
     if type(text) is str and text.isascii() and text.isprintable() and 0 < len(text) <= bytes_max:
         return text  # nearly all are: ASCII without control characters
     if not isinstance(text, str) or not text:
-        # What it is instead may be a stranger's: too deep, or too long, to be shown.
+        # The value is untrusted, and may be too deep or too long to show.
         found = "empty" if isinstance(text, str) else f"of type {type(text).__name__}"
         raise InvalidArgumentError(f"{what} is {found}, not a text of 1 to {bytes_max} bytes")
     text = str.__str__(text)  # a plain copy: a subclass may override how it is encoded, hashed or compared

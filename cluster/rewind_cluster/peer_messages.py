@@ -1,8 +1,8 @@
-"""The protocol between nodes: every message, its code and fields. `cluster/README.md` tells what they mean.
+"""The peer protocol: every message between nodes, its code and fields. `cluster/README.md` explains them.
 
-Each node dials every other; what it has to say goes over its own connection, and only handshakes are answered on it.
-`clock` is always the newest timestamp that the sender has seen, `wall_us` what its wall clock shows, in microseconds
-since the epoch, and 0 where it does not say.
+Each node dials every other and sends over its own connection; only handshakes are answered on the same connection.
+`clock` is always the newest timestamp that the sender has seen. `wall_us` is its wall clock, in microseconds since the
+epoch, or 0 if it reports none.
 """
 
 from typing import Annotated, Any
@@ -18,10 +18,10 @@ PEER_CODEC = Codec()
 class PeerHello:
     """First message of a node's connection, and the same facts that `PeerWelcome` answers with.
 
-    `nonce` is drawn at each start: who meets its own has dialled itself. `founding` is the founding record, if there is
-    one. `member_us`: for how long this process has been a member of its cluster, 0 if it is none, nil from nodes that
-    do not say. `rival`: that of the `PeerHelloRequired` which this answers. `expected`: the names of the members that
-    the sender's map has at the dialled address, nil from nodes that do not say.
+    `nonce` is random at each start, so a node can detect that it has dialled itself. `founding` is the bootstrap
+    record, if any. `member_us`: how long this process has been a member of its cluster, 0 if it is not. `rival`: echoed
+    from the `PeerHelloRequired` that this answers. `expected`: the names of the members that the sender's map has at
+    the dialled address. Older nodes omit `member_us` and `expected`.
     """
 
     versions: list[int]
@@ -41,7 +41,7 @@ class PeerHello:
 
 @message(PEER_CODEC, 2)
 class PeerWelcome:
-    """The node that was dialled took the hello, and describes itself."""
+    """The dialled node accepts the hello, and describes itself."""
 
     version: int
     cluster_id: str
@@ -60,8 +60,8 @@ class PeerWelcome:
 class PeerRefused:
     """The node that was dialled refuses. `code`: cluster, version, name, partitions, copy, unrelated, malformed.
 
-    A client that has dialled a node's address for nodes reads it as its `Refused`, so the text is in the same place.
-    `member_us`, `nonce`: of the process that goes on, where the refused one runs on a copy of its data.
+    A client that dials a peer port by mistake decodes this as `Refused`, so `text` is in the same position.
+    `member_us`, `nonce`: of the process that keeps running, if the refused one runs on a clone of its data directory.
     """
 
     code: str
@@ -73,10 +73,10 @@ class PeerRefused:
 
 @message(PEER_CODEC, 4)
 class PeerHelloRequired:
-    """The node does not know this connection: nothing sent on it was looked at.
+    """The node does not know this connection, and has ignored the messages sent on it.
 
-    With `rival` it answers a hello: that is the nonce of another process of the same node. Who repeats it shows that
-    both have run at the same time.
+    With `rival`, the nonce of another process with the same node ID, it answers a hello. A process that echoes the
+    nonce proves that both have run at the same time.
     """
 
     nonce: bytes
@@ -177,7 +177,7 @@ class PeerStatus:
 
 @message(PEER_CODEC, 21)
 class PeerAccess:
-    """What a node with a key tells those of level 3 each second: a packed `AccessReport` of its ports and users."""
+    """A packed `AccessReport` of ports and users. A node with a key sends it each second to nodes of level 3 up."""
 
     cluster_id: str
     report: bytes

@@ -1,9 +1,9 @@
-"""Where replicas should be, and where clients find them: the places that partition 0's log has named.
+"""Replica placement: where partition 0's log assigns each partition's replicas, and where clients find them.
 
-Intent is the newest place of a partition; what its group has made of it is told by `PlacementConverged`, and only
-then do clients hear of it. Without a place the founding's placement holds. A replica's ID belongs to one log on one
-disk: a node keeps the one it has for as long as its data may be there, and gets a new one, never used before, when it
-comes anew.
+The newest placement of a partition is the intended one. Clients learn of it only after `PlacementConverged` records
+that the Raft group has reached it. Until the first change, the bootstrap placement applies. A replica ID belongs to one
+log on one disk: a node keeps its ID as long as its data may exist, and gets a never used one when its replica is
+recreated.
 """
 
 from collections.abc import Mapping
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from rewind_cluster.control_records import PlacementChange, PlacementConverged
 from rewind_cluster.raft.messages import ReplicaId
 
-IDS_PER_RECORD = 1 << 32  # far above the replica IDs of foundings and learners, and room for any number of places
+IDS_PER_RECORD = 1 << 32  # far above the replica IDs of bootstrap and learners, and enough for any placement
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """A partition's replicas by node ID, in the order in which they should lead.
+    """A partition's replicas by node ID, in order of leader preference.
 
-    `index` is that of the record that named them, 0 for the founding.
+    `index` is that of the record that assigned them, 0 for the bootstrap placement.
     """
 
     index: int
@@ -27,23 +27,23 @@ class Placement:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """The nodes' IDs, who should lead first."""
+        """The node IDs, the preferred leader first."""
         return tuple(self.replicas)
 
 
 class PartitionPlacement:
-    """What is known of one partition's placement."""
+    """One partition's intended placement, and the last one that has converged (`settled`)."""
 
     def __init__(self, founded: Placement) -> None:
         self.intended = founded
         self.settled = founded
         self.by_hand = False
         self._ids = dict(founded.replicas)  # of all nodes that may have data of the partition
-        self._former: set[tuple[str, ReplicaId]] = set()  # of nodes that begin anew, until they have
+        self._former: set[tuple[str, ReplicaId]] = set()  # replicas being recreated, until the placement converges
 
     @property
     def moving(self) -> bool:
-        """Whether the group is still on its way to its newest place."""
+        """Whether the newest placement has not converged yet."""
         return self.settled.index != self.intended.index
 
     def may_be_on(self, node: str) -> bool:
@@ -51,11 +51,11 @@ class PartitionPlacement:
         return node in self._ids
 
     def needs(self, node: str, replica: ReplicaId) -> bool:
-        """Return whether the data of a node's replica is still needed: not once the group has settled without it."""
+        """Return whether a node's replica is still needed: it is until the group has converged without it."""
         return self._ids.get(node) == replica or (node, replica) in self._former
 
     def place(self, index: int, change: PlacementChange) -> None:
-        """Take in a newer place."""
+        """Apply a new placement."""
         self._former.update((node, self._ids[node]) for node in change.anew if node in self._ids)
         replicas: dict[str, ReplicaId] = {}
         for rank, node in enumerate(change.nodes):
@@ -66,7 +66,7 @@ class PartitionPlacement:
         self.by_hand = change.by_hand
 
     def settle(self, change: PlacementConverged) -> None:
-        """Take in that the group is where it should be; that counts for the newest place only."""
+        """Record that a placement has converged; ignored unless it is the newest."""
         if change.place == self.intended.index:
             self.settled = self.intended
             self._ids = dict(self.settled.replicas)

@@ -1,11 +1,11 @@
 """Events by position: the messages of `read_all` and of subscriptions, and the rows that both carry.
 
-Both speak in ranges. A range covers the positions beyond the lower of `after` and `through` up to the higher, whatever
-a filter took out, so `through` is the next range's `after`, in both directions, and an empty range has both equal. Who
-receives ranges checks that each begins where the one before ended: a hole or an overlap cannot go unnoticed.
+Both deliver ranges. A range covers the positions above the lower of `after` and `through` up to the higher, including
+those filtered out. So `through` is the next range's `after`, in both directions, and an empty range has both equal. The
+receiver checks that each range begins where the last one ended, which detects any gap or overlap.
 
-A row is a run's events, as columns, see `rewind_cluster.columns`: all of them as they are stored, or those that a
-filter took or that a range begins with. Rows hold events of their range only, in the order asked for; the events of a
+A row holds a run's events as columns, see `rewind_cluster.columns`: all of them as stored, or those that match a filter
+or that a range begins with. Rows hold only events of their range, and come in the requested order; the events within a
 row always ascend.
 """
 
@@ -21,9 +21,9 @@ from rewind_cluster.columns import Column, Counts, Events, are_counts, size_of, 
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.wire import Frame, message
 
-WINDOW_BYTES_MAX = 1024 * 1024  # of one subscription: more than a node sends it before it hears of what was consumed
+WINDOW_BYTES_MAX = 1024 * 1024  # flow control: the most unconsumed bytes that a node sends to one subscription
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024  # of one connection's together: as much as a node keeps for a slow one
-SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # a subscription that has nothing to say says so
+SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # heartbeat interval of an idle subscription
 
 
 @message(CLIENT_CODEC, 24)
@@ -47,8 +47,8 @@ class Subscribe:
 class EventsAre:
     """A subscription's next range; the second frame holds its rows, perhaps none.
 
-    It joins the one before, or `Subscribe`. With no rows it is a sign of life, at least one a second, and tells how far
-    the filter has seen. `position` is the context's newest at this replica, which may be behind the leader's.
+    It continues the previous range, or `Subscribe`. Without rows it is a heartbeat, sent at least once a second, that
+    shows how far the filter has scanned. `position` is the context's newest at this replica, which may lag the leader.
     """
 
     subscription: int
@@ -68,7 +68,7 @@ class Consumed:
 
 @message(CLIENT_CODEC, 27)
 class Unsubscribe:
-    """Ends a subscription. What is under way still arrives; nothing answers."""
+    """Ends a subscription. Messages in flight still arrive; there is no reply."""
 
     subscription: int
 
@@ -188,9 +188,9 @@ class MarksAre:
 class EventRow(NamedTuple):
     """Events of one run. `position` and `timestamp` are those of the run's first event and rise by one with each.
 
-    With `offsets` None these are all events of the run, and `streams`, `first_versions` and `counts` tell of its parts.
-    Else an offset for each event, ascending, tells its place in the run; `streams` and `first_versions` then have an
-    item for each event, and `counts` is None.
+    With `offsets` None these are all events of the run, and `streams`, `first_versions` and `counts` describe its
+    parts. Otherwise `offsets` gives each event's offset in the run, ascending; `streams` and `first_versions` then have
+    an item for each event, and `counts` is None.
     """
 
     position: int
@@ -203,7 +203,7 @@ class EventRow(NamedTuple):
 
     @property
     def event_count(self) -> int:
-        """How many events it holds."""
+        """The number of events."""
         return size_of(self.counts, len(self.streams))
 
     def by_event(self) -> tuple[Sequence[int], Sequence[int], Sequence[str], Sequence[int]]:
@@ -230,7 +230,7 @@ class EventRow(NamedTuple):
 
 
 class _PackedRow(msgspec.Struct, array_like=True):
-    """An `EventRow` as it is read. What a later version adds behind is passed over."""
+    """An `EventRow` as it is decoded. Fields that a later version adds are ignored."""
 
     position: int
     timestamp: int

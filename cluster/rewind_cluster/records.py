@@ -1,4 +1,4 @@
-"""The records of an entry's body: what clients' appends become in the log.
+"""Log records: the contents of an entry's body, such as clients' appends.
 
 A body is a run of records, one after the other. A record is a msgpack array `[kind, checksum, payload, events]`:
 `payload` is a msgpack array of its own, packed; `events` is empty except where the record is a run of appends, whose
@@ -34,12 +34,12 @@ NO_SESSION = 0  # a session's ID is the index of an entry
 
 
 class RecordKind(IntEnum):
-    """What a record is. A kind that a replica does not know stops that replica with a clear error."""
+    """The kind of a record. A replica stops with a clear error at an unknown one."""
 
     RUN = 1  # appends of one session
     SESSION = 2  # a session was opened; the entry's index is its ID; holds that of its client, if it named one
-    REFUSAL = 3  # an append was refused for good under its number
-    GROUP = 4  # kept for the state of consumer groups
+    REFUSAL = 3  # an append was permanently refused under its sequence number
+    GROUP = 4  # an operation of a consumer group: see `rewind_cluster.group_records`
     MARK = 5  # an append has set marks; from level 4 on
     CONTEXT = 16  # partition 0: a context was created
     NODE = 17  # partition 0: a node joined, or its names, addresses or level changed
@@ -58,7 +58,7 @@ RUN = int(RecordKind.RUN)  # for the hot path: a plain integer is quicker to loo
 
 
 class Record(msgspec.Struct, frozen=True):
-    """One record of a body. `offset` and `length`: its bytes' place in it. `payload`: its fields, by kind."""
+    """One record of a body. `offset` and `length` locate its bytes in the body. `payload`: its fields, by kind."""
 
     offset: int
     length: int
@@ -70,14 +70,14 @@ class Record(msgspec.Struct, frozen=True):
 class RecordBatch(NamedTuple):
     """Appends of one session, numbered from `first_sequence` on, as columns: see `rewind_cluster.columns`.
 
-    `place` counts the events that stand before it in its entry; `streams` and `first_versions` name each part's stream
+    `place` is the offset of its first event within the entry; `streams` and `first_versions` give each part's stream
     and its first event's version. A named tuple because one is made per batch on every replica: a frozen dataclass
     costs five times as much.
     """
 
     session: int
     first_sequence: int
-    low: int  # the session's low-water mark: every number below it is settled at the client
+    low: int  # the session's low-water mark: the client has the results of all lower sequence numbers
     place: int
     streams: Sequence[str]
     first_versions: Sequence[int]
@@ -86,12 +86,12 @@ class RecordBatch(NamedTuple):
 
     @property
     def append_count(self) -> int:
-        """How many appends it holds."""
+        """The number of appends."""
         return len(self.streams if self.parts is None else self.parts)
 
     @property
     def event_count(self) -> int:
-        """How many events it holds."""
+        """The number of events."""
         return len(self.streams) if self.counts is None else sum(self.counts)
 
     @property
@@ -122,7 +122,8 @@ class Refusal(NamedTuple):
 class Marking(NamedTuple):
     """The session's append `sequence` has set marks of the entry's context.
 
-    Where it has events too, their run stands right before and has the number; this then names `NO_SESSION`.
+    If the append also has events, their run comes right before and carries the sequence number; `session` is then
+    `NO_SESSION`.
     """
 
     session: int
@@ -259,7 +260,7 @@ def unpack_session(payload: Sequence[Any]) -> str:
 def iterate_body(body: bytes | memoryview) -> Iterator[Record]:
     """Yield each record of a body whose entry has been verified.
 
-    The records' own checksums are not looked at: the entry's covers them.
+    The records' own checksums are not verified, because the entry's covers them.
     """
     unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(body)))
     unpacker.feed(body)

@@ -1,6 +1,6 @@
-"""The cluster's settings: their names, what operators may say, and what holds where nobody has said anything.
+"""Cluster settings: their names, valid values and defaults.
 
-Partition 0 holds each as the text that an operator typed, so that a later program may allow more.
+Partition 0 stores each as the text that the operator typed, so that a later version can accept more values.
 """
 
 import re
@@ -20,14 +20,14 @@ DURATION = re.compile(r"([1-9][0-9]{0,5})([smhd])\Z")
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What operators can set.
+    """The values of the cluster settings.
 
-    `replicas`: of each partition, an odd number. `replace_after_us`: after how much silence a node's replicas are
-    placed elsewhere, None for never. `spread`: labels that replicas should differ in, outermost first. `hold_level`:
-    the cluster stays at its level. `balance`: replicas are being spread evenly. A node that comes, goes or changes its
-    labels begins that, and the controller ends it when no move would help. `copy_share`: percent of a node's time that
-    copying and deleting replicas may take while it has work for clients. `clock_lead_us`: how far event timestamps may
-    be ahead of a node's clock before that needs attention.
+    `replicas`: the replication factor, an odd number. `replace_after_us`: how long a node may be unresponsive before
+    its replicas are placed elsewhere, None for never. `spread`: the labels of failure domains, outermost first.
+    `hold_level`: the feature level does not increase. `balance`: a rebalance is in progress. It starts when a node
+    joins, leaves or changes its labels, and the controller ends it when no move would help. `copy_share`: the
+    rebalancing throttle, the percent of a node's time that copying and deleting replicas may take while it serves
+    clients. `clock_lead_us`: how far event timestamps may be ahead of a node's clock before that needs attention.
     """
 
     replicas: int = 3

@@ -1,4 +1,4 @@
-"""How messages become frames: the codec shared by both protocols, clients' and peers'.
+"""The message codec shared by the client protocol and the peer protocol.
 
 A message is one header frame and any number of opaque frames. The header is a msgpack array: the message's code, then
 its fields in the order of its class. A later version can add fields at the end, with a default: longer arrays than
@@ -23,8 +23,8 @@ UINT_MAX = (1 << 64) - 1  # msgpack has no larger number
 TEXT_BYTES_MAX = 4096  # of any text in a header; names have tighter limits of their own
 LIST_ITEMS_MAX = 100_000  # of any list in a header: more than partitions, nodes or contexts of a cluster
 NUMBERS_MAX = 100  # of a list of numbers in a header: there will not be more versions of a protocol
-WALKED_BYTES = 512  # shorter msgpack can ask for no more than a few 100 KB, whatever it says
-READ_BYTES_MAX = 1024 * 1024  # what msgpack makes room for at first
+WALKED_BYTES = 512  # shorter msgpack can allocate at most a few 100 KB, whatever lengths it declares
+READ_BYTES_MAX = 1024 * 1024  # the size of msgpack's initial buffer
 
 Frame = bytes
 Number = Annotated[int, Meta(ge=0)]
@@ -55,7 +55,7 @@ class Codec:
         self._decoder: msgspec.msgpack.Decoder[Any] | None = None
 
     def register(self, code: int, made: type[Any]) -> None:
-        """Take in a class of messages under its code."""
+        """Register a message class under its code."""
         assert code not in self.classes
         self.classes[code] = made
         self._decoder = None
@@ -104,11 +104,11 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
 
 
 def unpack(packed: bytes, **hooks: Callable[..., Any]) -> Any:
-    """Return what a stranger's msgpack holds; raises what msgpack does.
+    """Decode untrusted msgpack; raises msgpack's errors.
 
-    Arrays are made as long as they say they are, before their items are read: a thousand in one another that hold
-    nothing cost a thousand times their bytes. So what is long enough to matter is walked through first, which makes
-    nothing and fails where something is missing. `hooks` are msgpack's.
+    msgpack allocates an array at its declared length before it reads the items, so a thousand nested arrays without
+    items cost a thousand times their bytes. Input that is long enough to matter is therefore scanned first, which
+    allocates nothing and fails if items are missing. `hooks` are passed to msgpack.
     """
     if len(packed) > WALKED_BYTES:
         _walk(packed)

@@ -1,1 +1,1 @@
-"""Who may come in and do what: keys, users, grants and tokens, as nodes and clients agree on them."""
+"""Authentication and authorization data that nodes and clients share: keys, users, grants and tokens."""

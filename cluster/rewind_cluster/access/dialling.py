@@ -1,11 +1,12 @@
-"""Dialling a port that may want a key: which way to try next, and why none leads in. For clients and nodes alike.
+"""Connection attempts to a port that may require a key, and the diagnosis of failed handshakes.
 
-ZeroMQ tells little of a handshake that fails, and its socket then dials for ever or never again (zeromq/libzmq#2227).
-So that socket is closed, and the port is *looked* at: given the beginning of a greeting it answers with the whole of
-its own, which names its mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). Each way that fits the mechanism is tried.
-If none leads in, that is the `HandshakeFailure`, and after a pause it all begins again.
+ZeroMQ reports little about a failed handshake, and its socket then reconnects forever or never (zeromq/libzmq#2227). So
+a client or node closes that socket and probes the port (`look`): sent the start of a greeting, the port replies with
+its full greeting, which names its mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). All credentials (`Way`) that fit
+the mechanism are tried. If none works, the result is a `HandshakeFailure`, and the cycle repeats after a pause.
 
-A look proves nothing, for anybody on the line can forge it. It only chooses among the ways that are allowed anyway.
+A probe proves nothing, because anyone on the network path can forge the reply. It only selects among credentials that
+are allowed anyway.
 """
 
 import socket
@@ -20,11 +21,11 @@ import zmq
 
 from rewind_cluster.access.keys import KeyPair
 
-PAUSE_S = 1.0  # after a rebuff: a handshake costs the node up to a millisecond
-RETRY_S = 0.2  # where nobody has answered, as behind a proxy whose node starts
-LOOK_S = 2.0  # what a look waits for each step
-SLOW_S = 2.5  # a handshake that ends later was not refused: the other end has run out of time
-QUIET_S = 0.4  # a handshake that takes longer goes on, but the port is looked at meanwhile
+PAUSE_S = 1.0  # after a failed handshake: each costs the node up to a millisecond
+RETRY_S = 0.2  # after no reply, as from a proxy whose node is starting
+LOOK_S = 2.0  # timeout of each step of a probe
+SLOW_S = 2.5  # a handshake that fails later was not refused: the other end timed out
+QUIET_S = 0.4  # a handshake that takes longer continues, but the port is probed meanwhile
 # A greeting up to its major version. Its padding ends a line: servers of HTTP and the like wait for that, then answer.
 SIGNATURE = b"\xff" + b"\r\n" * 4 + b"\x7f\x03"
 GREETING_BYTES = 64
@@ -32,7 +33,7 @@ MECHANISM = slice(12, 32)
 
 
 class Curve(NamedTuple):
-    """An encrypted way in: the public key of the port, and the pair of who dials it."""
+    """CURVE credentials: the public key of the port, and the caller's key pair."""
 
     port: str
     own: KeyPair
@@ -42,7 +43,7 @@ Way = Curve | None  # None: plain
 
 
 class Port(Enum):
-    """What a look finds."""
+    """The result of a probe."""
 
     SILENT = auto()
     FOREIGN = auto()
@@ -51,26 +52,26 @@ class Port(Enum):
 
 
 class HandshakeFailure(Enum):
-    """Why no way leads in."""
+    """The reason why no credentials work."""
 
     WANTS_KEY = auto()
-    UNKNOWN_KEY = auto()  # it is the right cluster, which does not know who dials
+    UNKNOWN_KEY = auto()  # the right cluster, but it does not know the caller's key
     OTHER_KEY = auto()
     PLAIN = auto()
     FOREIGN = auto()  # it speaks no ZeroMQ
 
 
 class Approach:
-    """The attempts at one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
+    """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
 
     def __init__(self, place: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
         self._place = place
         self._ways = ways
         self._wake = wake
-        self.way = ways()[0]  # of the attempt that is under way or next; the last good one is tried first
+        self.way = ways()[0]  # of the current or next attempt; the last good one is tried first
         self.rebuff: HandshakeFailure | None = None
-        self._port: Port | None = None  # what the last look found, None without one since the last success
-        self._seen: list[Port] | None = None  # not None while a look is under way, which puts its result here
+        self._port: Port | None = None  # result of the last probe, None without one since the last success
+        self._seen: list[Port] | None = None  # not None while a probe runs, which puts its result here
         self._give_up_s = 0.0
         self._untried: list[Way] = []
         self._connected_s: float | None = None
@@ -86,12 +87,12 @@ class Approach:
             dealer.set(zmq.CURVE_SECRETKEY, bytes.fromhex(self.way.own.secret))
 
     def connected(self) -> None:
-        """Take in that a handshake begins."""
+        """Record that a handshake has started."""
         self._connected_s = time.monotonic()
         self._seen_meanwhile = None
 
     def is_in_vain(self) -> bool:
-        """Return whether the handshake that is under way waits for something that speaks no ZeroMQ."""
+        """Return whether the pending handshake is waiting for a server that does not speak ZeroMQ."""
         if self._connected_s is None or time.monotonic() - self._connected_s < QUIET_S:
             return False
         if self._seen_meanwhile is None:
@@ -99,12 +100,12 @@ class Approach:
         return Port.FOREIGN in self._seen_meanwhile
 
     def succeeded(self) -> None:
-        """Take in that the way has led in."""
+        """Record that the handshake has succeeded."""
         self.rebuff = self._port = self._connected_s = None
         self._untried = []
 
     def failed(self, *, denied: bool) -> None:
-        """Take in that a handshake has failed, and its socket is closed. `denied`: the port has said so."""
+        """Record that a handshake has failed and its socket is closed. `denied`: the port rejected the key."""
         was_slow = self._connected_s is not None and time.monotonic() - self._connected_s >= SLOW_S
         self._connected_s = None
         if denied:
@@ -117,7 +118,7 @@ class Approach:
             self._pause(HandshakeFailure.OTHER_KEY if self._port is Port.ENCRYPTED else None)
 
     def is_due(self) -> bool:
-        """Go on as far as a look allows, and return whether it is time for the next attempt."""
+        """Process the probe's result, if any, and return whether the next attempt is due."""
         if self._seen is None:
             return True
         if not self._seen and time.monotonic() < self._give_up_s:
@@ -144,7 +145,7 @@ class Approach:
         self._give_up_s = time.monotonic() + after_s + 2 * LOOK_S
 
     def _begin_look(self, after_s: float) -> list[Port]:
-        """Return the list into which a thread will put what it sees."""
+        """Start a probe in a thread, and return the list that will receive its result."""
         seen: list[Port] = []
         place, wake = self._place, self._wake
 
@@ -153,7 +154,7 @@ class Approach:
             seen.append(look(place))
             wake()
 
-        with suppress(RuntimeError):  # the system gives no more threads: then nothing is seen
+        with suppress(RuntimeError):  # out of threads: the probe times out
             threading.Thread(target=run, name="rewind-look", daemon=True).start()
         return seen
 
@@ -166,7 +167,7 @@ _WITHOUT_A_WAY = {
 
 
 def look(place: str) -> Port:
-    """Return what answers at `HOST:PORT`."""
+    """Probe `HOST:PORT` and return the kind of server that replies."""
     host, _, port = place.rpartition(":")
     greeting = b""
     give_up_s = time.monotonic() + 2 * LOOK_S

@@ -1,7 +1,6 @@
-"""Grants: what a user may do, and in which contexts. A context is the border; there are no rights by stream.
+"""Grants: a user's permissions, by context. There are no permissions by stream.
 
-A grant is written as it is spoken, `read orders` or `consume orders/mail-*`. A name that ends in `*` stands for all
-that begin like it.
+A grant is written as `read orders` or `consume orders/mail-*`. A trailing `*` matches every name with that prefix.
 """
 
 import re
@@ -12,11 +11,11 @@ from typing import NamedTuple
 from rewind_cluster.errors import InvalidArgumentError
 
 PATTERN = re.compile(r"([A-Za-z0-9._-]{1,64}\*?|\*)\Z")
-SHOWN_MAX = 140  # characters of a wrong grant that an error repeats: no right one is longer
+SHOWN_MAX = 140  # characters of an invalid grant that an error quotes: no valid one is longer
 
 
 class Permission(StrEnum):
-    """What a grant allows."""
+    """The action that a grant allows."""
 
     READ = "read"
     APPEND = "append"
@@ -25,7 +24,7 @@ class Permission(StrEnum):
 
 
 class Grant(NamedTuple):
-    """One right in the contexts that fit a pattern; that to consume only in the groups that fit another."""
+    """One permission in the contexts that match a pattern. For `consume`, the group must match a second one."""
 
     right: Permission
     context: str
@@ -36,7 +35,7 @@ class Grant(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Grant":
-        """Return the grant that is written so, or raise `InvalidArgumentError`."""
+        """Parse a grant, or raise `InvalidArgumentError`."""
         right, _, names = text[:SHOWN_MAX].partition(" ")
         if right not in set(Permission):
             raise InvalidArgumentError(f"there is no right {right!r}; there are {', '.join(Permission)}")
@@ -48,14 +47,14 @@ class Grant(NamedTuple):
         return cls(Permission.CONSUME, check_pattern(context), check_pattern(group))
 
     def includes(self, right: Permission) -> bool:
-        """Return whether it gives a right, somewhere."""
+        """Return whether it gives a permission in any context."""
         return self.right in (right, Permission.ADMINISTER) or (self.right, right) == (
             Permission.CONSUME,
             Permission.READ,
         )
 
     def allows(self, right: Permission, context: str, group: str = "") -> bool:
-        """Return whether it gives a right in a context; `group` counts for consuming."""
+        """Return whether it gives a permission in a context; `group` matters only for `consume`."""
         if not self.includes(right) or not fits(self.context, context):
             return False
         return right is not Permission.CONSUME or self.right is Permission.ADMINISTER or fits(self.group, group)
@@ -65,17 +64,17 @@ EVERYTHING = Grant(Permission.ADMINISTER, "*")  # also users, tokens, nodes and 
 
 
 def check_pattern(text: str) -> str:
-    """Return `text` if it is a name, or the beginning of names and a star, else raise `InvalidArgumentError`."""
+    """Return `text` if it is a name, or a prefix followed by `*`, else raise `InvalidArgumentError`."""
     if not PATTERN.match(text):
         raise InvalidArgumentError(f"{text[:SHOWN_MAX]!r} is no name of A-Z a-z 0-9 . _ -, which may end in *")
     return text
 
 
 def fits(pattern: str, name: str) -> bool:
-    """Return whether a pattern stands for a name."""
+    """Return whether a pattern matches a name."""
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
 
 
 def concern(grants: Iterable[Grant], context: str) -> bool:
-    """Return whether grants give any right in a context: of others their user is not even told that they exist."""
+    """Return whether the grants give any permission in a context. Other contexts are hidden from the user."""
     return any(fits(grant.context, context) for grant in grants)

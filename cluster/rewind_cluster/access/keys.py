@@ -1,4 +1,4 @@
-"""Keys: what follows from a cluster's secret, and how files that hold secrets are read and written.
+"""Key derivation from the cluster secret, and reading and writing of files that hold secrets.
 
 A key is 32 bytes, written as 64 hexadecimal digits. No error and no `repr` repeats a secret, or any part of its file.
 """
@@ -21,7 +21,7 @@ from rewind_cluster.errors import InvalidArgumentError
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
 LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
-SECRETS_MAX = 2  # in a cluster's file: the one in use, and the one that comes or goes
+SECRETS_MAX = 2  # in a cluster key file: the one in use, and the next or previous one during a rotation
 FILE_BYTES_MAX = 64 * 1024  # a client's file with a hundred long addresses has half of it
 OWNER_ONLY = 0o600
 FINGERPRINT_DIGITS = 8
@@ -42,7 +42,7 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class ClusterKey:
-    """One secret of a cluster, and the pairs that follow from it."""
+    """One cluster secret, and the key pairs derived from it."""
 
     secret: str = field(repr=False)
     clients_port: KeyPair  # the same at all nodes, so a client needs one public key
@@ -52,12 +52,12 @@ class ClusterKey:
 
     @classmethod
     def of(cls, secret: str) -> "ClusterKey":
-        """Return what follows from a secret."""
+        """Derive the key pairs from a secret."""
         purposes = (b"clients' port", b"peers' port", b"node", b"administrator")
         return cls(secret, *(KeyPair.of(_derive(secret, purpose).hex()) for purpose in purposes))
 
     def consent(self, client_id: str) -> bytes:
-        """Return what a node that has this secret, and is insecure on purpose, says to one client to prove both."""
+        """Return the proof, for one client, that a node has this secret and is deliberately insecure."""
         return _derive(self.secret, b"insecure", client_id.encode())
 
 
@@ -66,7 +66,7 @@ def _derive(secret: str, purpose: bytes, message: bytes = b"") -> bytes:
 
 
 def new_secret() -> str:
-    """Return a secret that nobody has had."""
+    """Return a new random secret."""
     return token_hex(KEY_BYTES)
 
 
@@ -76,12 +76,12 @@ def fingerprint(public: str) -> str:
 
 
 def is_key(value: object) -> bool:
-    """Return whether something is written as keys are."""
+    """Return whether a value is a key in hexadecimal."""
     return isinstance(value, str) and KEY.match(value) is not None
 
 
 def without_secrets(text: str) -> str:
-    """Return what an error may repeat of a text: people give a secret where its path belongs."""
+    """Redact possible secrets from a text for an error, because users may pass a secret instead of its path."""
     return LIKE_A_SECRET.sub("…", text)
 
 
@@ -94,7 +94,7 @@ def cluster_keys_in(table: dict[str, Any]) -> tuple[ClusterKey, ...]:
 
 
 def parse_secret_text(text: str) -> dict[str, Any]:
-    """Return what the text of a file with secrets holds, or raise `InvalidArgumentError`."""
+    """Parse the text of a secret file, or raise `InvalidArgumentError`."""
     try:
         table = tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
     except (ValueError, RecursionError):
@@ -105,7 +105,7 @@ def parse_secret_text(text: str) -> dict[str, Any]:
 
 
 def read_secret_file(path: Path) -> dict[str, Any]:
-    """Return what a file with secrets holds, however an editor has saved it, or raise `InvalidArgumentError`."""
+    """Parse a secret file, in UTF-8 or UTF-16, or raise `InvalidArgumentError`."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX)
@@ -121,7 +121,7 @@ def is_exposed(path: Path) -> bool:
 
 
 def write_secret_file(path: Path, text: str) -> None:
-    """Write a new file that only its owner may read. Raises `OSError`, also where there is one already."""
+    """Create a file that only its owner can read. Raises `OSError`, also if the file exists."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, OWNER_ONLY)
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:

@@ -1,16 +1,16 @@
-"""What administrators can ask for about users and tokens with `Operate`, as changes of the map.
+"""User and token operations (`Operate` requests), translated into changes of the cluster map.
 
 | verb | arguments |
 |---|---|
 | `user add` | `name`, `key`, `grants` |
 | `user grant`, `user revoke` | `name`, `grants` |
-| `user renew`, `user replace` | `name`, `key`: it holds beside the user's other keys, or in their place |
+| `user renew`, `user replace` | `name`, `key`: added to the user's other keys, or replacing them |
 | `user drop` | `name`, `keys` |
 | `user remove`, `token remove` | `name` |
 | `token add` | `name`, `digest`, `contexts` |
 
-All are texts, lists with commas between their items. Each may be asked for twice, as after a change of leader: what is
-so already changes nothing. What cannot be done raises `InvalidArgumentError`.
+All arguments are strings; lists are comma-separated. Each operation is idempotent, because a client retries after a
+change of leader. An impossible one raises `InvalidArgumentError`.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -45,7 +45,7 @@ WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all 
 
 @dataclass(frozen=True, slots=True)
 class Occasion:
-    """Who asks, from where and when; and what a client's file is to hold if one is written for it."""
+    """The context of a request: its user, host and time, and the values for any client file that it creates."""
 
     access: Access
     by: str
@@ -55,7 +55,7 @@ class Occasion:
     insecure: bool
 
     def deed(self, what: str) -> AuditEntry:
-        """Return what the log says of it."""
+        """Return the audit entry for the request."""
         return AuditEntry(what[:WHAT_MAX], self.by, self.host)
 
 

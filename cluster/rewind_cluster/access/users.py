@@ -1,7 +1,7 @@
-"""Users and tokens as partition 0 holds them, from level 3 on: its records, and the state that they lead to.
+"""Users and tokens in partition 0, from feature level 3 on: their records, and the resulting state.
 
-Nothing here is secret: of a user's key there is the public half, of a token its digest. Each record holds the whole of
-its user or token as it is from then on, and who asked for that.
+Nothing here is secret: only a user's public keys and a token's digest are stored. Each record holds the complete new
+state of its user or token, and who requested the change.
 """
 
 from collections import deque
@@ -15,14 +15,14 @@ from rewind_cluster.access.grants import Grant, fits
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.records import RecordKind
 
-ADMINISTRATOR = "(administrator)"  # who holds the cluster key; no user can have this name
+ADMINISTRATOR = "(administrator)"  # the holder of the cluster key; no user can have this name
 SERVERS_REPORTED_MAX = 9  # of a file; nodes pass them on to each other every second, for every key in use
 ADDRESS_MAX = 260  # characters of one of them: the longest host name, and a port
 DEEDS_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
 
 
 class AuditEntry(NamedTuple):
-    """What was asked for, by which user, from which host."""
+    """An audit log entry: the action, the user who requested it, and that user's host."""
 
     what: str
     by: str
@@ -30,7 +30,7 @@ class AuditEntry(NamedTuple):
 
 
 class ClientFile(msgspec.Struct, frozen=True, array_like=True):
-    """What a client's file holds but its secret. In `Hello` it is the client's word, and proves nothing."""
+    """A client's credentials file without its secret. In `Hello` it is self-reported, and proves nothing."""
 
     user: str
     key: str
@@ -60,7 +60,7 @@ class User(NamedTuple):
 
 
 class Token(NamedTuple):
-    """What lets a browser or Prometheus in over HTTP. One without a digest has been removed."""
+    """A bearer token for a browser or Prometheus. One without a digest has been removed."""
 
     name: str
     digest: bytes
@@ -72,7 +72,7 @@ class Token(NamedTuple):
 
 
 def token_digest(text: str) -> bytes:
-    """Return what the cluster knows a token by. Tokens are drawn at random, so a quick hash is enough."""
+    """Return the digest under which a token is stored. Tokens are random, so a fast hash is enough."""
     return sha256(text.encode(errors="replace")).digest()
 
 
@@ -91,7 +91,7 @@ class TokenChange(NamedTuple):
 
 
 class SecureChange(NamedTuple):
-    """From here on no node dials another without encryption; or, where that is taken back, they may again."""
+    """Encryption between nodes becomes mandatory, or optional again."""
 
     secure: bool
     deed: AuditEntry
@@ -116,7 +116,7 @@ def unpack_access_change(kind: int, payload: Sequence[Any]) -> AccessChange | No
 
 
 class Access:
-    """Who may come in. `index`: of the last record about it. `secure` is None until a record has said it."""
+    """The users and tokens of a cluster. `index`: of their last record. `secure` is None until a record sets it."""
 
     def __init__(self) -> None:
         self.index = 0

@@ -1,8 +1,8 @@
-"""The native module `_fast`, where it was built: compiled twins of the loops that every event passes through.
+"""The optional native module `_fast`: compiled implementations of the loops that every event passes through.
 
-The rule: a function in Python is the reference, and stands where it belongs. Its twin has its name and gives the same
-results, sooner. Limits and classes are handed to the twin, so that each is defined once. Who changes a function with
-one of these decorators changes its twin, in a `.pxi` file here; `tests/fast` holds the two equal.
+The Python function is the reference, and stays in its own module. The native function has the same name and returns the
+same results. Limits and classes are passed to it, so that each is defined once. If you change a function that has one
+of these decorators, change its native implementation in a `.pxi` file here; `tests/fast` checks that they agree.
 """
 
 import sysconfig
@@ -18,19 +18,19 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Pair(NamedTuple):
-    """A function that has a twin, and what the twin is `given` before the arguments of a call."""
+    """A function with a native implementation, and the arguments that the latter is `given` before the caller's."""
 
     reference: Callable[..., Any]
     given: tuple[object, ...]
 
     def twin(self, native: ModuleType) -> Callable[..., Any]:
-        """Return what stands in for the reference."""
+        """Return the native replacement for the reference."""
         compiled = getattr(native, self.reference.__name__.removeprefix("_"))
         return update_wrapper(partial(compiled, *self.given), self.reference)
 
 
 def sources_checksum() -> int:
-    """Return what tells one state of the module's sources from another."""
+    """Return a checksum of the module's sources, to detect a stale build."""
     return crc32(b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.p[xy][ix]"))))
 
 
@@ -51,12 +51,12 @@ PAIRS: dict[str, Pair] = {}  # by name
 
 
 def twinned(*given: object) -> Callable[[F], F]:
-    """Let a function's twin do all of its work."""
+    """Replace a function with its native implementation, if the module is loaded."""
     return lambda reference: _choose(reference, given)
 
 
 def shortcut(*given: object) -> Callable[[F], F]:
-    """Let a function's twin do what is usual. It is given the reference first, for the rest and for all errors."""
+    """Add a native fast path. It receives the reference first, and calls it for other cases and all errors."""
     return lambda reference: _choose(reference, (reference, *given))
 
 

@@ -1,1 +1,1 @@
-"""Where replicas should be, thought ahead: what the controller plans, and what operators ask for and are told."""
+"""Placement planning: the controller's decisions, operators' commands, and forecasts of their effects."""

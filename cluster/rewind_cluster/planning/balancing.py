@@ -1,6 +1,6 @@
-"""The moves that spread replicas and leaders more evenly, and the nodes that balancing waits for.
+"""Rebalancing: the moves that spread replicas and leaders more evenly, and the nodes that it waits for.
 
-Each move lowers a score: what replicas share of domains, then the sum of the squares of replicas by node.
+Each move lowers a score: first the failure domains that replicas share, then the sum of squared replica counts by node.
 """
 
 from collections import Counter
@@ -30,7 +30,7 @@ def better_moves(layout: Layout, targets: Collection[str]) -> Iterator[Move]:
 def lacking_room(layout: Layout) -> list[str]:
     """Return the nodes that are full, or have too little room for a replica that they should get.
 
-    That a node is full, and its room, are told at different times.
+    The two are checked separately, because a node reports being full and its free space at different times.
     """
     room = layout.situation.room
     active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
@@ -78,17 +78,18 @@ def _levellings(layout: Layout, movable: set[int], targets: Collection[str]) -> 
                     yield Move(partition, node, target)
 
 
-# Dealing out who should lead, so that each node leads as many partitions as the next.
+# Leader balancing: each node should lead the same number of partitions.
 #
-# This is a matching of partitions with nodes. It is as even as can be when no chain of hand-overs, each between two
+# This is a matching of partitions with nodes. It is optimal when no chain of leadership transfers, each between two
 # replicas of a partition, leads from one node to another that leads two fewer (Harvey and others, "Semi-matchings for
 # bipartite graphs and load balancing", 2006).
 
 
 def next_hand_overs(places: Mapping[int, Sequence[str]], able: Collection[str]) -> dict[int, str]:
-    """Return the shortest chain that makes leads more even, as new leaders by partition, empty where there is none.
+    """Return the shortest chain of transfers that evens out leaders, as new leaders by partition; empty if none.
 
-    `places`: who may lead each partition, and first who does. `able`: the nodes that may lead more or less.
+    `places`: each partition's candidates, the current leader first. `able`: the nodes that may gain or lose
+    leaderships.
     """
     leads = Counter(dict.fromkeys(able, 0))
     led: dict[str, list[int]] = {node: [] for node in able}

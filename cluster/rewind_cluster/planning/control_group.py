@@ -1,6 +1,6 @@
-"""The members of partition 0's own group: every node has its log, and some of them vote.
+"""The membership of partition 0: every node has a replica, and some of them vote.
 
-It says where all others go, so its own members follow from the map: there is no `PlacementChange` for it.
+Partition 0 stores all other placements, so its own members are derived from the map, without a `PlacementChange`.
 """
 
 from collections.abc import Collection
@@ -27,7 +27,7 @@ def next_control_step(
 ) -> Membership | None:
     """Return the membership that partition 0's leader should propose next, None where nothing is due.
 
-    `ready` as for `next_step`; `silent`: nodes that have not answered for so long that another should vote for them.
+    `ready` as for `next_step`; `silent`: nodes that have been unresponsive long enough to be replaced as voters.
     """
     if membership.joint:
         return end_joint(membership, frozenset(ready), leader)
@@ -48,28 +48,28 @@ def next_control_step(
 
 
 def _replica_id(cluster_map: ClusterMap, node: str) -> ReplicaId:
-    """Return the one ID that a node's replica ever has: a founder's is the founding's, any other is above those.
+    """Return the only ID that a node's replica ever has: from the bootstrap record, or above all of those.
 
-    The node may be that replica already: under a leader whose proposal was lost, or before a removal was taken back.
+    The node may have that replica already, after a leader's proposal was lost or its removal was cancelled.
     """
     founders = {member.node: replica for replica, member in cluster_map.founding.placement(CONTROL).members.items()}
     return founders.get(node) or ReplicaId(NODES_MAX + cluster_map.joined[node])
 
 
 def _is_gone(cluster_map: ClusterMap, node: str) -> bool:
-    """Return whether a node leaves and has no other data that is needed."""
+    """Return whether a node is leaving and holds no needed replica of a data partition."""
     return cluster_map.state(node) is NodeState.LEAVING and cluster_map.is_empty(node)
 
 
 def _wanted_voters(
     membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], silent: Collection[str]
 ) -> frozenset[ReplicaId]:
-    """Return who should vote: nodes that stay and answer, in as many failure domains as possible.
+    """Return the desired voters: responsive nodes that are not leaving, in as many failure domains as possible.
 
     Among equally well spread choices the present voters win, so votes move only for a gain.
 
-    A node that leaves votes for as long as it has data and there is nobody else: it may take days. It counts as one
-    with its successor: else the group would grow for a while, just when a voter is dead.
+    A leaving node keeps its vote while it has data and no other node can take it, which may be days. It counts as one
+    with its successor, or the group would grow temporarily just when a voter is dead.
     """
     there = {
         replica: member.node

@@ -1,7 +1,7 @@
-"""Domains that can fail at once: zones, racks and hosts, as nodes' labels name them.
+"""Failure domains: the zones, racks and hosts that nodes' labels name.
 
-Two nodes share a domain where a label and all that stand before it in `spread` are equal. A node without a label shares
-nothing of that kind: nobody has said where it stands.
+Two nodes share a domain if its label and all earlier labels in `spread` are equal. A node without a label shares no
+domain of that kind, because its location is unknown.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -10,7 +10,7 @@ Sharing = tuple[int, ...]  # by label, outermost first: how many nodes share it;
 
 
 class FailureDomains:
-    """Where nodes stand."""
+    """The failure domains of all nodes."""
 
     def __init__(self, spread: Sequence[str], labels: Mapping[str, Mapping[str, str]]) -> None:
         used = [label for label in spread if any(label in each for each in labels.values())]

@@ -1,4 +1,4 @@
-"""What an operation will do, told before it begins: lines for people, and the same for programs."""
+"""The forecast of an operation's effects, as text for people and as data for programs."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ class ReplicaCopy(NamedTuple):
 
 
 class Forecast:
-    """What will follow from changes that an operator asks for, if nothing else happens."""
+    """The effects of an operator's changes, assuming that nothing else happens."""
 
     def __init__(self, situation: Situation, changes: Sequence[Change]) -> None:
         self._before = Layout(situation)
@@ -34,7 +34,7 @@ class Forecast:
         self._steps = plan(self._after)
 
     def advance(self) -> bool:
-        """Look one step further, and return whether that is not the end: a node takes a step a turn."""
+        """Plan one more step, and return False if there was none left. A node plans one step per loop iteration."""
         return next(self._steps, None) is not None
 
     @property
@@ -62,11 +62,11 @@ class Forecast:
 
     @property
     def waits(self) -> dict[int, str]:
-        """Why partitions cannot move that should."""
+        """The reasons why partitions that should move cannot."""
         return {partition: why for partition, why in obstacles_of(self._after).items() if partition in self._concerned}
 
     def result(self) -> dict[str, Any]:
-        """Return all for programs."""
+        """Return the forecast as data for programs."""
         return {
             "moves": [move._asdict() for move in self.moves],
             "leaders": {str(partition): node for partition, node in self.leaders.items()},
@@ -74,7 +74,7 @@ class Forecast:
         }
 
     def lines(self) -> list[str]:
-        """Return all for people. Neither a time nor a number of replicas is promised while a partition waits."""
+        """Return the forecast as text. It promises no duration or replica count while a partition is blocked."""
         waits = self.waits
         lines = [_told_moves(self.moves, 0 if waits else self._after.situation.pace)] if self.moves else []
         before, after = (
@@ -107,7 +107,7 @@ class Forecast:
 
 
 def begins_balancing(change: Change) -> bool:
-    """Return whether a change asks for balance: by itself, or because a node takes replicas again."""
+    """Return whether a change starts a rebalance: explicitly, or because a node becomes active again."""
     is_back = isinstance(change, StateChange) and change.state is NodeState.ACTIVE
     return is_back or change == SettingChange("balance", "yes")
 
@@ -117,7 +117,7 @@ def _is_about_placement(change: Change) -> bool:
 
 
 def _concerned(before: Layout, after: Layout, changes: Sequence[Change]) -> list[int]:
-    """Return the partitions that changes are about: what others wait for is not told again."""
+    """Return the partitions that the changes affect, so that the obstacles of others are not reported."""
     concerned: set[int] = set()
     for change in changes:
         match change:
@@ -152,7 +152,7 @@ def _told_moves(moves: list[ReplicaCopy], pace: int) -> str:
     return told
 
 
-# What an operator is told beside the data that moves: what else changes, and where nothing does.
+# Remarks for the operator about effects other than data movement, and about operations that change nothing.
 
 
 def remarks_on(verb: str, arguments: Mapping[str, str], changes: Sequence[Change], situation: Situation) -> list[str]:

@@ -1,7 +1,7 @@
-"""Where replicas should be, to be thought ahead: the map's intent, what it asks of each node, and what it allows.
+"""The planner's working model: the intended placement, the load on each node, and the limits on moves.
 
-All is counted from the map, so that a new controller counts what the one before it had under way. Changes can be taken
-in as if they were done: so an operator is shown what would follow.
+Everything is derived from the map, so a new controller accounts for the moves that its predecessor started. Changes can
+be applied as if they had completed, to forecast their effects.
 """
 
 from collections import Counter
@@ -20,15 +20,15 @@ COPIES_OUT_MAX = 2  # a leader reads for its followers and clients, too
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the controller knows.
+    """The controller's view of the cluster.
 
-    `control`: nodes with a replica of partition 0. `silent_us`: for how long nodes have not answered, by ID, counted at
-    the earliest from when this controller began to lead; who answers is not in it. `room`: bytes that a node can take,
-    its reserve left alone; who has not told yet gets nothing. `full`: nodes that take nothing at this moment. `sizes`:
-    bytes of a replica, by partition. `complete` and `lost`: replicas, as `(partition, replica ID)`, that have the log
-    but for the last entries, and that have lost their vote for good. `pace`: bytes a second of a copy, 0 where none has
-    been seen. `unconfirmed`: nodes that are not connected at this moment, or with another level than the map has.
-    `cuts`: pairs of other nodes that answer, but do not hear each other.
+    `control`: nodes with a replica of partition 0. `silent_us`: how long each unresponsive node has been so, by ID,
+    counted at most from when this controller was elected. `room`: a node's free bytes above its reserve; a node that
+    has not reported them gets no replica. `full`: nodes that accept no data now. `sizes`: bytes of a replica, by
+    partition. `complete` and `lost`: replicas, as `(partition, replica ID)`, that have nearly caught up, and that can
+    never vote again. `pace`: the copy rate in bytes per second, 0 if none was observed. `unconfirmed`: nodes that are
+    not connected now, or whose feature level differs from the map's. `cuts`: pairs of other nodes that respond, but
+    cannot reach each other.
     """
 
     map: ClusterMap
@@ -45,7 +45,7 @@ class Situation:
 
 
 class Layout:
-    """The places of all partitions, and what each node has of them."""
+    """The placement of all partitions, and the replicas that each node holds."""
 
     def __init__(self, situation: Situation, changes: Iterable[Change] = ()) -> None:
         cluster_map = situation.map
@@ -110,7 +110,7 @@ class Layout:
             self.copies_out[self.source(partition)] += len(copied)
 
     def _is_under_way(self, partition: int, node: str, replica: ReplicaId) -> bool:
-        """Return whether a copy gets on. One that is over or stuck holds up no other: its group may need that."""
+        """Return whether a copy is progressing. A finished or stuck one blocks no other, which its group may need."""
         situation = self.situation
         over = (partition, replica) in situation.complete or (partition, replica) in situation.lost
         stuck = partition in self.without_majority or not self.answers(node) or node in situation.full
@@ -120,7 +120,7 @@ class Layout:
         return FailureDomains(self.settings.spread, {node.id: node.labels for node in self.nodes.values()})
 
     def take(self, change: Change) -> None:
-        """Take in a change as if all that it asks for were done."""
+        """Apply a change as if it had completed."""
         match change:
             case PlacementChange():
                 self.leads[self.places[change.partition][0]] -= 1
@@ -143,27 +143,27 @@ class Layout:
                     self.fixed.clear()
 
     def finish(self) -> None:
-        """Take all that is under way for done."""
+        """Treat all moves in flight as complete."""
         self.moving.clear()
         self.comers.clear()
         self.copies_in.clear()
         self.copies_out.clear()
 
     def source(self, partition: int) -> str:
-        """Return the node that copies of a partition come from: who should lead it, of those that answer."""
+        """Return the node that a partition is copied from: the first responsive one in order of leader preference."""
         nodes = self.situation.map.settled(partition).replicas
         return next((node for node in nodes if node not in self.situation.silent_us), next(iter(nodes)))
 
     def answers(self, node: str) -> bool:
-        """Return whether a node is there."""
+        """Return whether a node is responsive."""
         return node not in self.situation.silent_us
 
     def is_connected(self, node: str) -> bool:
-        """Return whether a node is surely there: to a new controller all seem to answer at first."""
+        """Return whether a node is confirmed to be up: to a new controller all seem responsive at first."""
         return self.answers(node) and node not in self.situation.unconfirmed
 
     def answering(self, partition: int) -> int:
-        """Return how many of a partition's nodes are there."""
+        """Return how many of a partition's nodes are responsive."""
         return sum(node not in self.situation.silent_us for node in self.places[partition])
 
     def takes(self, node: str, partition: int) -> bool:
@@ -192,9 +192,10 @@ class Layout:
         return targets
 
     def given_up(self) -> set[str]:
-        """Return the nodes that are not waited for any more: silent ones that leave, or that were silent for too long.
+        """Return the unresponsive nodes to replace now: those that are leaving, or have exceeded `replace-after`.
 
-        Of several that should be there none is given up: it may be this node that is cut off, or a whole room.
+        If several active nodes are unresponsive, none of them is replaced, because the cause may be a network
+        partition.
         """
         silent = [node for node in self.situation.silent_us if self.held.get(node)]
         gone = {node for node in silent if self.states[node] is NodeState.LEAVING}
@@ -205,7 +206,7 @@ class Layout:
         return gone
 
     def free_nodes(self) -> list[str]:
-        """Return the nodes that a copy may begin to at this moment."""
+        """Return the nodes that can receive a new copy now."""
         return [
             node
             for node, state in self.states.items()
@@ -213,7 +214,7 @@ class Layout:
         ]
 
     def even_share(self) -> int:
-        """Return how many replicas each node has at most when all that can take some have as many as the next."""
+        """Return the most replicas that an active node has under an even distribution."""
         active = sum(state is NodeState.ACTIVE for state in self.states.values())
         kept = sum(len(self.held[node]) for node, state in self.states.items() if state is NodeState.DRAINED)
         return -(-(sum(map(len, self.places.values())) - kept) // max(active, 1))

@@ -1,4 +1,4 @@
-"""Why a partition that should move cannot, and why the cluster lacks a level, in words for operators."""
+"""Messages for operators: why a partition cannot move, and why the cluster lacks a feature level."""
 
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.cluster_map import ClusterMap
@@ -11,7 +11,7 @@ LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to go
 
 
 def level_obstacle(cluster_map: ClusterMap, level: int) -> str:
-    """Return why the cluster cannot do yet what a level brings, and the way out; "" where it can."""
+    """Return why the cluster lacks a feature level and how to get it; "" if it has that level."""
     if cluster_map.level >= level:
         return ""
     if old := [node.name for node in cluster_map.nodes.values() if node.level < level]:
@@ -22,12 +22,12 @@ def level_obstacle(cluster_map: ClusterMap, level: int) -> str:
 
 
 def obstacles(situation: Situation) -> dict[int, str]:
-    """Return what keeps partitions from moving that should, by partition; who only waits for its turn is not in it."""
+    """Return, by partition, what blocks a move that is due. Moves that are merely queued are left out."""
     return obstacles_of(Layout(situation))
 
 
 def obstacles_of(layout: Layout) -> dict[int, str]:
-    """Return what `obstacles` does, for a layout that was thought ahead."""
+    """Like `obstacles`, but for a layout to which changes may have been applied."""
     found: dict[int, str] = {}
     gone = layout.given_up()
     for node, state in layout.states.items():

@@ -1,4 +1,4 @@
-"""What operators can ask for with `Operate`, as changes of the map.
+"""Placement operations (`Operate` requests), translated into changes of the cluster map.
 
 | verb | arguments |
 |---|---|
@@ -10,8 +10,8 @@
 | `balance` | |
 | `set` | `name`, `value` |
 
-All are texts, as they were typed; nodes are called by name or ID. What cannot be done raises `InvalidArgumentError`,
-which says what is missing. A client retries a request whose answer was lost, so none may fail on its own effect.
+All arguments are strings, as typed; nodes are given by name or ID. An impossible operation raises
+`InvalidArgumentError` with the reason. A client retries a request whose reply was lost, so each must be idempotent.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -54,7 +54,7 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
 
 
 def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
-    """Return the rise of the level that changes need, where they send away the dead nodes that stand in its way."""
+    """Return the feature level increase that the changes need, if they remove the dead nodes that block it."""
     cluster_map = situation.map
     if cluster_map.level >= feature_levels.PLACES or holds_level(changes):
         return []
@@ -71,7 +71,7 @@ def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]
     if old:
         names = listed([node.name for node in old])
         raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first{or_remove}")
-    if not gone:  # a dead node would hold the rise up for ever
+    if not gone:  # otherwise a dead node would block the increase forever
         raise InvalidArgumentError(level_obstacle(cluster_map, feature_levels.PLACES))
     if cluster_map.settings.hold_level:
         raise InvalidArgumentError(LEVEL_HELD)
@@ -104,7 +104,7 @@ def _is_removed(layout: Layout, name: str) -> bool:
 
 
 def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
-    """Return the nodes that had a name before the one that has it, and are not given up yet: they go with that one."""
+    """Return the earlier nodes of this name that are disconnected but not yet leaving: they are removed with it."""
     meant = _node(layout, name)
     earlier = takewhile(lambda node: node is not meant, layout.nodes.values())
     namesakes = (node for node in earlier if node.name == name and layout.states[node.id] in _STAYING)
@@ -112,7 +112,7 @@ def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
 
 
 def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_say: str = "") -> None:
-    """Raise `InvalidArgumentError` where too few nodes would be left; `or_say`: what else could be done."""
+    """Raise `InvalidArgumentError` if too few nodes would be left. `or_say`: an alternative to suggest."""
     left, names = _nodes_left(layout, leaving), listed([node.name for node in leaving])
     if not left:
         raise InvalidArgumentError(f"{names} cannot go: no other node would be left")
@@ -187,7 +187,7 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
 
 
 def _given_back(layout: Layout, node: str) -> Iterator[PlacementChange]:
-    """Yield where partitions were that have begun to move away from a node, unless another one there is gone."""
+    """Yield the previous placement of each partition that is moving off a node, if its other nodes are usable."""
     cluster_map = layout.situation.map
     for partition in cluster_map.moving:
         before = cluster_map.settled(partition).nodes
@@ -241,17 +241,17 @@ def _balance(_layout: Layout) -> list[Change]:
 
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
-    layout.settings.change(name, value)  # raises what is wrong with it
+    layout.settings.change(name, value)  # raises if the value is invalid
     if name == "clock-lead" and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
         raise InvalidArgumentError(obstacle)  # older nodes would stop at a setting that they do not know
     return [SettingChange(name, value)]
 
 
-# What operators call things.
+# Argument parsing and validation.
 
 
 def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
-    """Return the node of a name or an ID. Of two of one name it is that which stays, or with `leaving` the other."""
+    """Return a node by name or ID. Of two with one name, return the one that stays, or with `leaving` the other."""
     nodes = layout.nodes
     if name in nodes:
         return nodes[name]

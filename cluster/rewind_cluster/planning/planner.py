@@ -1,10 +1,10 @@
-"""What the controller changes next so that each partition has its replicas, where they are safe and evenly spread.
+"""The controller's planner: the next changes that give each partition its replicas, safely and evenly spread.
 
-First come partitions that miss a replica, then nodes that leave, then the number of replicas, then an even spread.
-All is computed from intent and from who is silent, with no plan in memory: another controller goes on where one has
-stopped.
+In order of priority: partitions that have lost a replica, nodes being decommissioned, the replication factor, and
+rebalancing. Everything is computed from the map and from which nodes are unresponsive. No plan is kept in memory, so a
+new controller continues where the last one stopped.
 
-Balancing is an event that ends. When no move is left (see `balancing`), leads are dealt out and the event is over.
+A rebalance is finite. When no move is left (see `balancing`), leaders are evened out and it ends.
 """
 
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from rewind_cluster.planning.layout import Layout, Situation
 def next_changes(situation: Situation) -> list[Change]:
     """Return the changes that are due next and that the limits allow, all for one entry; none where there are none.
 
-    To be asked when the map or the situation has changed, once a second at most.
+    Call it when the map or the situation has changed, at most once a second.
     """
     if situation.map.level < feature_levels.PLACES:
         return []
@@ -26,9 +26,9 @@ def next_changes(situation: Situation) -> list[Change]:
 
 
 def plan(layout: Layout) -> Iterator[PlacementChange]:
-    """Yield all places that would follow if nothing else happened, each taken in before the next is looked for.
+    """Yield all placement changes that would follow if nothing else happened, applying each to `layout`.
 
-    Each step may take some milliseconds where there are a thousand partitions: a node takes one a turn.
+    With a thousand partitions a step can take milliseconds, so a node takes one per loop iteration.
     """
     layout.finish()
     planner = _Planner(layout)
@@ -40,14 +40,14 @@ def plan(layout: Layout) -> Iterator[PlacementChange]:
 
 
 class _Planner:
-    """The rules, each of which returns changes, or none: then `_waits` says whether some are due and must wait."""
+    """The planning rules. If a rule returns no changes, `_waits` says whether some are due but must wait."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self._waits = False
 
     def next(self) -> list[Change]:
-        """Return what is due first."""
+        """Return the changes with the highest priority."""
         self._waits = False
         of_nodes = (self._succeed, self._part_namesakes, self._remove)
         for rule in (*of_nodes, self._shrink, self._repair, self._vacate, self._grow, self._balance):
@@ -59,7 +59,7 @@ class _Planner:
     # Nodes.
 
     def _succeed(self) -> list[Change]:
-        """Let a node take the places of a silent one of its name: it has a new disk, or its old one again."""
+        """Replace an unresponsive node with one of the same name, which has a new disk or its old one again."""
         layout = self._layout
         for old in layout.situation.silent_us:
             if layout.states.get(old) not in (NodeState.ACTIVE, NodeState.DRAINED):
@@ -74,7 +74,7 @@ class _Planner:
         return []
 
     def _part_namesakes(self) -> list[Change]:
-        """Send away a node that came under the name of a silent one, if that was back before it was succeeded."""
+        """Decommission a node that took an unresponsive one's name, if that returned before it was replaced."""
         layout = self._layout
         holders: dict[str, str] = {}
         for node in layout.nodes.values():  # in the order in which they came
@@ -85,7 +85,7 @@ class _Planner:
         return []
 
     def _remove(self) -> list[Change]:
-        """Let go for ever of a node that leaves and has nothing left."""
+        """Permanently remove a leaving node that holds no more replicas."""
         layout, situation = self._layout, self._layout.situation
         for node, state in layout.states.items():
             if state is NodeState.LEAVING and node not in situation.control and situation.map.is_empty(node):
@@ -95,7 +95,7 @@ class _Planner:
     # Partitions that lack replicas, or have them where they should not stay.
 
     def _repair(self) -> list[Change]:
-        """Replace replicas that are lost: with their vote, or with their node."""
+        """Replace replicas that can never vote again, or whose node is lost."""
         layout = self._layout
         gone, full = layout.given_up(), layout.situation.full
         for partition, node in sorted(layout.lost):
@@ -109,12 +109,12 @@ class _Planner:
             by_itself = layout.states[node] is not NodeState.LEAVING
             if changes := self._replace(partition, node, same_domains=by_itself):
                 if node in gone and by_itself and not layout.settings.balance:
-                    changes.append(SettingChange("balance", "yes"))  # a node has gone, though nobody said so
+                    changes.append(SettingChange("balance", "yes"))  # a node is gone, though no operator removed it
                 return changes
         return []
 
     def _vacate(self) -> list[Change]:
-        """Place elsewhere what is on a node that leaves."""
+        """Move replicas off nodes that are being decommissioned."""
         layout = self._layout
         free = layout.free_nodes()
         for node, state in layout.states.items():
@@ -143,7 +143,7 @@ class _Planner:
     def _best(self, partition: int, others: list[str], targets: list[str], copies: int = 1) -> str | None:
         """Return the best of the nodes that can take a replica, None where there is none or all must wait."""
         layout = self._layout
-        enough = layout.even_share()  # who has as much is worse than who is busy: it would have to give it away again
+        enough = layout.even_share()  # a node at its share ranks below a busy one: the replica would move again
 
         def worth(target: str) -> tuple[object, ...]:
             count = len(layout.held[target])
@@ -157,7 +157,7 @@ class _Planner:
         return best
 
     def _led_evenly(self, nodes: list[str]) -> list[str]:
-        """Return an order in which the node leads that leads the fewest."""
+        """Return the nodes with the one that leads the fewest partitions first."""
         layout = self._layout
         first = min(nodes, key=lambda node: (layout.states[node] is not NodeState.ACTIVE, layout.leads[node]))
         return [first, *(node for node in nodes if node != first)]
@@ -165,7 +165,7 @@ class _Planner:
     # The number of replicas.
 
     def _shrink(self) -> list[Change]:
-        """Take replicas from a partition that has more than it should."""
+        """Remove replicas from a partition that has more than the replication factor."""
         layout = self._layout
         for partition, nodes in layout.places.items():
             if len(nodes) > layout.settings.replicas and partition not in layout.moving:
@@ -230,4 +230,4 @@ class _Planner:
             ]
         if all(layout.is_connected(node) and node in situation.room for node in active) and not lacking_room(layout):
             return [SettingChange("balance", "no")]
-        return []  # who is silent, new or full may take something yet
+        return []  # an unresponsive, new or full node may still take replicas later

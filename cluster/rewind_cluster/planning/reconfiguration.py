@@ -1,15 +1,14 @@
-"""The way of a group from its members to where its replicas should be, one committed entry after the other.
+"""Reconfiguration: the membership changes that take a Raft group to its placement, one committed entry at a time.
 
-The next step is a function of who is a member, who should be one, and who is ready: so any leader goes on from
-wherever the one before it stopped. A voter is ready when it answers, a learner when it also has the log but for the
-last entries.
+The next step is a function of the members, the placement and which replicas are ready, so any leader can continue where
+the last one stopped. A voter is ready when it responds, a learner when it has also nearly caught up.
 
-Votes change in two steps, through a joint membership. So the group survives on its way whatever it survives both before
-and after. Changing one vote at a time would not: a group that went through two voters, because the third was away,
+Voters change through joint consensus, so during a change the group tolerates every failure that it tolerates both
+before and after. Single-server changes would not: a group that passed through two voters, because the third was down,
 would be lost with one disk.
 
-While one that should vote is not ready, a change begins only where it leaves the group stronger than it is, and takes
-the vote of nobody who answers.
+While a desired voter is not ready, a change starts only if it makes the group more fault tolerant and demotes no
+responsive voter.
 """
 
 from collections.abc import Collection
@@ -27,13 +26,13 @@ Replicas = frozenset[ReplicaId]
 def next_step(
     membership: Membership, placement: Placement, ready: Collection[ReplicaId], leader: ReplicaId
 ) -> Membership | None:
-    """Return the membership that a group's leader should propose next, None where it has arrived or must wait.
+    """Return the membership that a group's leader should propose next, None if it has converged or must wait.
 
-    The first step names the placement, brings learners to its nodes and drops learners that are not wanted any more. A
-    leader should hand over before it proposes a step that takes its own vote.
+    The first step names the placement, adds learners on its nodes and drops unwanted learners. A leader should transfer
+    leadership before it proposes a step that demotes itself.
     """
     if membership.place > placement.index:
-        return None  # this leader has not read so far yet: what it knows is out of date
+        return None  # this leader's map is behind the membership
     wanted = frozenset(placement.replicas.values())
     if membership.joint:
         return _needed(end_joint(membership, frozenset(ready), leader), wanted)
@@ -61,17 +60,17 @@ def has_arrived(membership: Membership, placement: Placement, ready: Collection[
 
 
 def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Membership | None:
-    """Return the joint membership that leads to the best voters there can be, None where these vote already."""
+    """Return the joint membership that leads to the best available voters, None if they are the current ones."""
     voters = frozenset(membership.voters)
     goal = wanted if wanted <= ready else _strongest(voters, wanted, ready)
     return None if goal == voters else membership.towards(goal)
 
 
 def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Membership:
-    """Return what follows a joint membership: its new voters, or its old ones if the new have ceased to be better.
+    """Return the membership that ends joint consensus: the new voters, or the old if the new are no longer better.
 
-    A leader that is among the new voters alone never goes back: it would hand over to one that may hear them all, and
-    would hand over again.
+    A leader that is only among the new voters never reverts. It would have to transfer leadership to a replica that may
+    reach all new voters, and that one would transfer it again.
     """
     old, new = membership.electorates
     goes_on = leader in membership.coming or new <= ready or _spare(new, ready) > _spare(old, ready)
@@ -79,9 +78,9 @@ def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Mem
 
 
 def _strongest(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:
-    """Return the strongest group that can be had of these voters while some who should vote are not ready.
+    """Return the most fault-tolerant voter set that is available while some desired voters are not ready.
 
-    Who is ready keeps its vote. The group gets no larger, and no smaller, than both it is and should be.
+    A ready voter keeps its vote. The size stays between the current and the desired one.
     """
     comers = sorted((wanted - voters) & ready)
     dead = sorted(voters - ready, key=lambda replica: (replica in wanted, replica))

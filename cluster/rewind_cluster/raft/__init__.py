@@ -1,4 +1,4 @@
-"""Consensus: one replica's state machine, pure and deterministic. It knows entries by their bytes, nothing of events.
+"""Raft: one replica's state machine, pure and deterministic. Entries are opaque to it; it knows no events.
 
-`raft.Raft` is what a driver talks to: messages and the time go in, an `outbox.Output` comes out once per turn.
+A driver calls `raft.Raft`: messages and the time go in, and an `outbox.Output` comes out once per loop iteration.
 """

@@ -1,8 +1,8 @@
-"""How a follower takes a leader's entries: the consistency check of Raft (paper, section 5.3).
+"""The follower's side of AppendEntries: Raft's consistency check (paper, section 5.3).
 
-An append is accepted if our log has the entry before it. Entries we have are skipped, whatever the order or number
-in which messages arrive; an entry that differs from ours in term takes ours and all after it away; the rest is
-added. The answer is to be sent when all of it is durable.
+An append is accepted if our log has the entry before it. Entries that we have are skipped, so reordered and duplicated
+messages are harmless; an entry whose term conflicts with ours truncates the log from there; the rest is appended. The
+reply must be sent only when all of it is durable.
 """
 
 from collections.abc import Sequence
@@ -14,10 +14,10 @@ from rewind_cluster.raft.messages import Append, AppendReply
 
 
 def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bool) -> AppendReply:
-    """Take what can be taken of `append` and return the answer, or raise `DamagedError` if the logs contradict.
+    """Append what is acceptable of `append` and return the reply, or raise `DamagedError` if the logs contradict.
 
-    With `full` storage entries without events are still taken: a new leader needs its first one to serve reads, and
-    they are as small as the votes for which space is kept.
+    With `full` storage, entries without events are still accepted: a new leader needs its first one to serve reads, and
+    they are as small as the votes for which space is reserved.
     """
     if log.term_at(append.prev_index) != append.prev_term:
         hint = log.last_index_of_terms_to(append.prev_term, append.prev_index)

@@ -1,4 +1,4 @@
-"""Terms, roles and votes: the half of a replica that decides who leads.
+"""Leader election: a replica's term, role and vote.
 
 The rules it keeps, after Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, and
 Ongaro's thesis of the same year:
@@ -6,12 +6,11 @@ Ongaro's thesis of the same year:
 - at most one vote per term, durable before it is sent; the candidate's own counts only once it is durable (paper,
   5.2);
 - nobody votes for a log behind its own (5.4.1);
-- a follower with a live leader refuses votes, and candidates ask before they raise the term (thesis, 9.6), so that
-  terms do not rise while a leader is there, whoever cannot hear it;
-- a lower term is answered with ours, so that nobody stays stuck above a leader;
-- a replica may be asked for its vote by one that it does not know, and may follow a leader that it does not know:
-  memberships count from their appending on, and it may lack the newest (4.1). Answers of strangers count for
-  nothing.
+- a follower with a live leader refuses votes, and candidates hold a pre-vote before they raise the term (thesis,
+  9.6), so that a replica that cannot hear the leader does not disrupt it;
+- a lower term is answered with ours, so that no replica stays stuck at a term above the leader's;
+- a replica may vote for, and follow, a replica that it does not know: a membership takes effect when it is appended,
+  and this log may lack the newest (4.1). Replies from non-members are ignored.
 """
 
 from enum import Enum
@@ -30,7 +29,7 @@ from rewind_cluster.raft.quorum import VoteResult, count_votes
 
 
 class Role(Enum):
-    """What a replica is at the moment. Whether it votes or learns is the membership's to say."""
+    """A replica's Raft role. The membership decides whether it is a voter or a learner."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -81,17 +80,17 @@ class Elector:
             self._timer.deadline_us = now_us  # A sole voter has nobody to wait for.
 
     def campaign(self, now_us: int) -> None:
-        """Ask the others at once whether they would elect us."""
+        """Start a pre-vote now."""
         if self._leadership is None:
             self._enter(now_us)
             self._pre_campaign()
 
     def quarantine(self) -> None:
-        """Promise nothing more: no votes, no acknowledgements, not even those of this turn. A leader steps down."""
+        """Stop voting and acknowledging, and drop this iteration's messages. A leader steps down."""
         self.has_output = True
         self.quarantined = True
         self._become_follower(self.term)
-        self._outbox.drain()  # to nobody
+        self._outbox.drain()  # discarded
 
     def release(self) -> None:
         """End the quarantine: the log has been repaired and nothing that was acknowledged is missing."""
@@ -159,7 +158,7 @@ class Elector:
             self._campaign(transfer=True)
 
     def _follow(self, sender: ReplicaId, term: int) -> bool:
-        """Take note of the leader of `term` and return whether its message is to be obeyed and answered."""
+        """Record the leader of `term`, and return whether to process and answer its message."""
         if term < self.term:
             if not self.quarantined:
                 self._outbox.send_late(sender, AppendReply(self.term, 0, True, 0, 0, self.storage_full))
@@ -181,8 +180,8 @@ class Elector:
     def _may_campaign(self) -> bool:
         """Return whether we may stand for election.
 
-        A voter that a change takes away is still needed until the change is committed: the others may lack it and be
-        unable to win against its log (thesis, 4.2.2). Its own vote does not count then.
+        A voter that a change removes is still needed until the change is committed: the others may lack the entry and
+        be unable to win against its log (thesis, 4.2.2). Its own vote does not count then.
         """
         if self.quarantined:
             return False

@@ -1,12 +1,12 @@
-"""What a leader knows and owes, from its election to its stepping down.
+"""A leader's volatile state, from its election until it steps down.
 
-Owns the progress of every other replica, the commit arithmetic, rounds of heartbeats, and a transfer under way. It
-is made anew for each term and thrown away with it, so that nothing learnt in one term is believed in another. It
-decides nothing about terms and roles; that is `Raft`'s.
+It holds the progress of every other replica, the commit calculation, heartbeat rounds, and any leadership transfer. It
+is created for each term and discarded with it, so that nothing learnt in one term is trusted in another. Terms and
+roles are left to `Raft`.
 
-Everything owed is sent once a turn, by `messages`: however many proposals and answers a turn brought, each follower
-gets at most a window of appends and one heartbeat. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis,
-chapters 3, 4 and 10.
+`messages` sends everything once per loop iteration: however many proposals and replies arrived, each follower gets at
+most one window of appends and one heartbeat. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4
+and 10.
 """
 
 from operator import attrgetter
@@ -31,7 +31,7 @@ from rewind_cluster.raft.read_index import ReadRounds
 from rewind_cluster.raft.reserve import Reserve
 from rewind_cluster.raft.voter_set import VoterSet
 
-COPY_GAIN = 2  # bytes that a copy is sent at least for each that its log grows by: so it ends, whatever its pace
+COPY_GAIN = 2  # minimum bytes sent to a learner per byte of log growth, so even a throttled catch-up ends
 _FULL = attrgetter("full")
 
 
@@ -64,12 +64,12 @@ class Leadership:
         self._reserve = Reserve(log, self.rounds)
         self.transferee = NOBODY
         self.committed_in_term = False
-        self.copies_wait = False  # the driver's to set: learners are sent no more than they must gain
+        self.copies_wait = False  # set by the driver: throttle learners to the minimum, see `COPY_GAIN`
         self.followers: dict[ReplicaId, Progress] = {}
         self.adopt(membership)
 
     def adopt(self, membership: Membership) -> None:
-        """Follow a new membership: forget who left, probe who came."""
+        """Switch to a new membership: drop removed replicas and probe new ones."""
         kept = self.followers
         self.followers = {}
         for replica, member in membership.members.items():
@@ -91,7 +91,7 @@ class Leadership:
         return due_us if self.transferee == NOBODY else min(due_us, self._transfer_us)
 
     def tick(self, now_us: int) -> None:
-        """Send heartbeats when they are due, look for what was lost, and give up a transfer that took too long."""
+        """Schedule heartbeats when due, detect lost messages, and abort a leadership transfer that has timed out."""
         if self._since_us is None:
             self._since_us = now_us
         if self.transferee != NOBODY and now_us >= self._transfer_us:
@@ -111,19 +111,19 @@ class Leadership:
         return all(each.is_heard(now_us - self._timeout_us) for each in self._electorates)
 
     def knows_who_answers(self, now_us: int) -> bool:
-        """Return whether each voter was heard in this term, or has had an election timeout to be."""
+        """Return whether every voter has responded in this term, or an election timeout has passed."""
         if self._since_us is not None and now_us - self._since_us >= self._timeout_us:
             return True
         return all(progress.heard_us > NEVER_US for progress in self._voters)
 
     def quorum_full(self, *, full: bool) -> bool:
-        """Return whether so many voters' storage is full, ours being so if `full`, that no majority takes events."""
+        """Return whether too many voters have full storage for a majority to accept events. `full`: ours is."""
         if not full and not any(map(_FULL, self._voters)):
             return False
         return True in [each.is_full(leader_full=full) for each in self._electorates]
 
     def append_answered(self, sender: ReplicaId, reply: AppendReply, now_us: int) -> bool:
-        """Take in a follower's answer in our term and return whether it has more than before."""
+        """Handle a follower's reply in our term, and return whether its match index advanced."""
         progress = self.followers[sender]
         progress.heard_us = now_us
         if reply.index > self._log.last_index:
@@ -138,19 +138,19 @@ class Leadership:
         return progress.match > match
 
     def heartbeat_answered(self, sender: ReplicaId, reply: HeartbeatReply, now_us: int) -> None:
-        """Take in that a follower answered a round in our term."""
+        """Handle a follower's heartbeat reply in our term."""
         progress = self.followers[sender]
         progress.heard_us = now_us
         progress.round = max(progress.round, min(reply.round, self.rounds.current))
         if reply.listening and not (progress.listening and reply.round):
-            progress.commit_sent = 0  # it has just begun to listen and waits for an answer, be there news or not
+            progress.commit_sent = 0  # it has just begun to listen, and needs a reply even if nothing is new
         progress.listening = reply.listening
         progress.resume()
         if sender == self.transferee and progress.match == self._log.last_index:
             self._timeout_now_due = True  # Repeated, in case it was lost; it means nothing in a later term.
 
     def dropped(self, replica: ReplicaId) -> None:
-        """Learn that the connection to a follower was lost, with whatever was on its way."""
+        """Handle a lost connection to a follower: messages in flight are lost too."""
         if progress := self.followers.get(replica):
             progress.probe()
             progress.paused = True
@@ -159,7 +159,7 @@ class Leadership:
         self._reserve.dissolve()
 
     def connected(self, replica: ReplicaId) -> None:
-        """Learn that a follower can be reached again: probe it, and let it know that we lead."""
+        """Handle a restored connection to a follower: probe it, and send it a heartbeat."""
         if progress := self.followers.get(replica):
             if progress.state is PROBE:
                 progress.paused = False
@@ -179,7 +179,7 @@ class Leadership:
         return self.rounds.confirm(min([each.answered(self.rounds.current) for each in self._electorates]))
 
     def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
-        """Begin to hand over to a voter, by default the one that has most; return False where that cannot work."""
+        """Start a leadership transfer, by default to the most up-to-date voter; return False if it cannot work."""
         if self.transferee != NOBODY:
             return False
         active = [progress for progress in self._voters if progress.heard_us > now_us - self._timeout_us]
@@ -201,13 +201,13 @@ class Leadership:
         return next(complete, NOBODY)
 
     def committed(self, index: int) -> None:
-        """Learn that what a majority has is committed, and in our term."""
+        """Record that an entry of our term is committed at `index`."""
         self.committed_in_term = True
         if self._reserve.undecided and len(self._electorates) == 1:  # a joint membership is brief: all are asked
             self._reserve.choose(index, self._voters, self._electorates[0].needed)
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
-        """Send each follower what it is owed in this turn; with the last messages all that is known."""
+        """Send each follower its messages for this iteration. With `is_last`, hold nothing back."""
         log, reserve, rounds = self._log, self._reserve, self.rounds
         if is_last:
             reserve.dissolve()
@@ -259,7 +259,7 @@ class Leadership:
         return sent
 
     def has_copy_due(self, commit: int) -> bool:
-        """Return whether a learner could be sent a slice of what is committed."""
+        """Return whether a learner could be sent a slice of committed entries."""
         return any(self._takes_slice(progress, commit) for progress in self.followers.values())
 
     def _takes_slice(self, progress: Progress, commit: int) -> bool:
@@ -267,7 +267,7 @@ class Leadership:
         return copies and not self._options.fills_copy_window(len(progress.inflight), progress.inflight_bytes)
 
     def _send_copy(self, progress: Progress, commit: int) -> bool:
-        """Send a learner one slice unless copies wait, and as many as it takes to outrun the log; say if any."""
+        """Send a learner one slice unless throttled, and enough to outrun the log; return whether any was sent."""
         options, grown, first = self._options, self._log.appended_bytes, progress.next
         progress.outrun_bytes = max(progress.outrun_bytes, grown - options.inflight_bytes_max)  # it may have been away
         granted = not self.copies_wait and self._takes_slice(progress, commit)
@@ -302,7 +302,7 @@ class Leadership:
         self._outbox.send_early(progress.replica, append)
 
     def _append_without_events(self, first: int, commit: int) -> Append:
-        """Return what a full follower takes even so: entries without events, as small as a vote."""
+        """Return an append that a follower accepts even with full storage: entries without events, or none."""
         append, _ = self._append_from(first, 1, commit)
         if any(entry.kind is EntryKind.RECORDS for entry in append.entries):
             append, _ = self._append_from(first, 0, commit)
@@ -313,7 +313,7 @@ class Leadership:
     ) -> tuple[Append, int]:
         """Return the append of the entries from `first` on, of none for 0 bytes, and the bytes of its entries.
 
-        Followers that are equally far share one.
+        Followers at the same index share one.
         """
         made = self._appends.get((first, bytes_max, count_max))
         if made is None:

@@ -23,7 +23,7 @@ CACHE_BYTES_MAX = (
 
 
 class LogStore(Protocol):
-    """What a log needs of the disk. It is written by the driver only, with what `Output` tells it to."""
+    """The read interface to the stored log. Only the driver writes it, as `Output` instructs."""
 
     def last_index(self) -> int:
         """Return the index of the last stored entry, 0 for none, or raise `DamagedError` if that is not certain."""
@@ -149,7 +149,7 @@ class RaftLog:
         return truncated_from, entries
 
     def mark_persisted(self, index: int) -> None:
-        """Learn that the entries up to `index` are durable as they stand."""
+        """Record that the entries up to `index` are durable."""
         assert index <= self._handed_out
         if index > self.persisted:
             self.persisted = index
@@ -157,7 +157,7 @@ class RaftLog:
             self._evict()
 
     def mark_committed(self, index: int) -> None:
-        """Learn that the entries up to `index` are committed."""
+        """Record that the entries up to `index` are committed."""
         assert index <= self.last_index
         if index > self._commit:
             self._commit = index

@@ -1,14 +1,14 @@
-"""Membership: who replicates a partition, who of them votes, and the steps that change it.
+"""Membership: a partition's voters and learners, and the rules for changing them.
 
-Whoever wins or commits under one membership shares a voter with whoever does under the next in the log. So the two
-differ by one voter at most (Ongaro's thesis, section 4.1), or one of them is joint: it needs a majority of the old
-voters and one of the new, and the other one has just the old or just the new (4.3).
+Any quorum of one membership intersects any quorum of the next in the log. Either the two differ by at most one voter
+(Ongaro's thesis, section 4.1), or the change uses joint consensus: one membership needs a majority of the old voters
+and a majority of the new, and the other has just the old or just the new (4.3).
 
-A membership counts from the moment its entry is appended, committed or not, and stops counting when the entry is
-truncated; `MembershipHistory` keeps the one before it for that case. One is enough: a leader proposes a change only
-after the change before it is committed, and what is committed is never truncated.
+A membership takes effect when its entry is appended, committed or not, and is reverted if the entry is truncated;
+`MembershipHistory` keeps the previous one for that case. One is enough: a leader proposes a change only after the
+previous change is committed, and committed entries are never truncated.
 
-A membership names the `PlacementChange` that it obeys, so that no later leader goes back to an older one.
+A membership names the `PlacementChange` that it implements, so that no later leader goes back to an older one.
 """
 
 from collections.abc import Collection, Mapping
@@ -30,7 +30,7 @@ ONLY_OLD, ONLY_NEW = "old", "new"  # stored in place of `voter`: a program that 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One replica's place: the node it is on, and whether it votes or only learns."""
+    """One replica: its node, and whether it is a voter or a learner."""
 
     node: str
     voter: bool
@@ -40,7 +40,7 @@ class Member:
 class Membership:
     """The replicas of a partition. `voters` is derived, in ascending order.
 
-    `place`: the index of the record that said where they should be, 0 for the founding's.
+    `place`: the index of the `PlacementChange` that it implements, 0 for the bootstrap placement.
     `going`, `coming`: in a joint membership, the voters that are only among the old ones, and only among the new.
     """
 
@@ -57,7 +57,7 @@ class Membership:
 
     @property
     def joint(self) -> bool:
-        """Whether the group is between two sets of voters."""
+        """Whether the group is in joint consensus."""
         return bool(self.going or self.coming)
 
     @property
@@ -118,7 +118,7 @@ class Membership:
             raise InvalidArgumentError("a membership change may add or take away one voter, not more")
 
     def pack(self) -> bytes:
-        """Return the body of this membership's entry. Its rows are longer where it obeys a place: from level 2 on."""
+        """Return the body of this membership's entry. From feature level 2 on, rows also hold `place` if it is set."""
         place = [self.place] if self.place else []
         only = dict.fromkeys(self.going, ONLY_OLD) | dict.fromkeys(self.coming, ONLY_NEW)
         packed: bytes = msgpack.packb(

@@ -1,7 +1,7 @@
-"""The messages of consensus, and their form on the wire.
+"""Raft's messages and their wire format.
 
-Owns what replicas say to each other. Messages are immutable; all that arrives is validated in `unpack_envelope`, so
-that the state machine behind it may trust types, ranges and the chain of a batch of entries.
+Messages are immutable. `unpack_envelope` validates everything that arrives, so that the state machine can trust types,
+ranges and the digest chain of a batch of entries.
 
 An envelope travels as one msgpack array `[kind, partition, sender, to, …]`, followed by the message's fields in the
 order of its class; for an `Append` the last field is the number of its entries, each of which follows as a frame of
@@ -22,14 +22,14 @@ from rewind_cluster.wire import UINT_MAX, Number
 
 ReplicaId = NewType("ReplicaId", int)
 NOBODY = ReplicaId(0)
-TERM_MAX = 1 << 62  # no run of elections gets there, and who is told such a term can still count on from it
+TERM_MAX = 1 << 62  # elections never get there, and a replica that receives this term can still increment it
 TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)  # the same of timestamps: each entry's is beyond that of the one before
 Term = Annotated[int, Meta(ge=0, le=TERM_MAX)]
 APPEND_ENTRIES_MAX = 1024  # a mebibyte of entries as small as they get in practice; bounds the frames of one message
 
 
 class Vote(Struct, frozen=True, array_like=True):
-    """A candidate asks for a vote, or (`pre`) whether it would get one. `transfer`: its leader told it to."""
+    """RequestVote, or a pre-vote if `pre`. `transfer`: the leader asked the candidate to campaign."""
 
     term: Term
     last_index: Number
@@ -47,7 +47,7 @@ class VoteReply(Struct, frozen=True, array_like=True):
 
 
 class Append(Struct, frozen=True):
-    """A leader's entries after the one at `prev_index`; none of them asks only whether that one matches."""
+    """AppendEntries: the entries after `prev_index`. Without entries it only checks whether that one matches."""
 
     term: int
     prev_index: int
@@ -57,7 +57,7 @@ class Append(Struct, frozen=True):
 
 
 class AppendReply(Struct, frozen=True, array_like=True):
-    """A follower's answer. `full`: it takes no events for now, because its storage is full; that is no mismatch.
+    """A follower's reply. `full`: its storage is full, so it accepts no events for now; that is no log mismatch.
 
     `index` is the highest index known to match and durable; if `rejected`, the `prev_index` that did not match, with
     the last entry before it that may match as a hint.
@@ -72,7 +72,7 @@ class AppendReply(Struct, frozen=True, array_like=True):
 
 
 class Heartbeat(Struct, frozen=True, array_like=True):
-    """A leader is there. `commit` is at most what the follower has; `round` 0 asks for no answer."""
+    """A leader's heartbeat. `commit` is at most the follower's match index; `round` 0 asks for no reply."""
 
     term: Term
     commit: Number
@@ -82,7 +82,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
 class HeartbeatReply(Struct, frozen=True, array_like=True):
     """The sender follows the leader of `term`, and did so after that leader began `round`.
 
-    `listening`: somebody there waits for what is committed, so it is to be told at once. Round 0 only says that.
+    `listening`: a reader there is waiting for commits, so the leader sends each at once. Round 0 reports only that.
     """
 
     term: Term

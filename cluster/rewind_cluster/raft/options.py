@@ -1,4 +1,4 @@
-"""The times and limits of consensus, each with the reason for its size."""
+"""Raft's timeouts and limits, each with the reason for its size."""
 
 from dataclasses import dataclass
 
@@ -10,12 +10,12 @@ FOREVER_US = 1 << 63  # a time that never comes
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """How patient a replica is, and how much it sends ahead. No safety depends on any of it."""
+    """A replica's timeouts and pipelining limits. Safety depends on none of them."""
 
     election_timeout_ms: int = 1000  # waits are drawn from one to two of it; over any usual pause of a disk or process
-    heartbeat_ms: int = 200  # five of them must be lost before a leader is doubted
-    drop_delay_ms: int = 30  # up to this after the drop of its connection to the leader, so that few candidates meet
-    drop_repeat_ms: int = 50  # then it asks again this often: two tries fit into the tenth of a second for a failover
+    heartbeat_ms: int = 200  # five must be lost before a follower suspects its leader
+    drop_delay_ms: int = 30  # maximum random wait after losing the leader's connection, to avoid split votes
+    drop_repeat_ms: int = 50  # pre-vote retry interval after that: two attempts fit into a failover of 100 ms
     append_bytes_max: int = 1024 * 1024  # of entries per message: about a millisecond to check and to write
     probe_bytes_max: int = (
         4 * 1024
@@ -26,9 +26,9 @@ class RaftOptions:
     inflight_bytes_max: int = 4 * 1024 * 1024  # covers 20 ms of a 1.6 Gbit/s link, and is what the log keeps in memory
 
     def fills_copy_window(self, appends: int, size: int) -> bool:
-        """Return whether so many appends of so many bytes are all that a copy has under way at its own pace.
+        """Return whether this many appends and bytes in flight fill the window of a learner's regular catch-up.
 
-        That is half a window. The other half is for what it must gain on a log that grows.
+        That is half the full window. The other half is reserved for outrunning a growing log.
         """
         return 2 * appends >= self.inflight_appends_max or 2 * size >= self.inflight_bytes_max
 

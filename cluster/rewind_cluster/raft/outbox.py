@@ -1,8 +1,8 @@
-"""What a replica hands to its driver, and the messages gathered for it.
+"""A replica's output to its driver: messages to send and state to persist.
 
-The driver's turn is: `take()`; send `early`; write what the `Output` carries in one transaction and sync it;
-`persisted(mark)`; send `late`; `take()` again. What is in `late` is a promise, and a promise leaves only after the
-disk can keep it.
+In each loop iteration the driver calls `take()`; sends `early`; writes the `Output` in one transaction and syncs it;
+calls `persisted(mark)`; sends `late`; and calls `take()` again. `late` holds votes and acknowledgements, which must not
+be sent before the state behind them is durable.
 """
 
 from msgspec import Struct, field
@@ -14,14 +14,14 @@ from rewind_cluster.raft.messages import NOBODY, AppendReply, Envelope, Heartbea
 
 
 class HardState(Struct, frozen=True):
-    """What a replica must never forget: its term, and whom it voted for in it."""
+    """Raft's persistent state: the current term, and the vote in it."""
 
     term: int
     vote: ReplicaId
 
 
 class PersistenceToken(Struct, frozen=True):
-    """What an `Output` makes durable: the term, the vote in it, and the log up to (`index`, `index_term`)."""
+    """The state that an `Output` makes durable: the term, the vote, and the log up to (`index`, `index_term`)."""
 
     term: int
     vote: ReplicaId
@@ -48,7 +48,7 @@ class Output(Struct):
 
 
 class Outbox:
-    """The messages of one turn. Of the answers to a leader, those that say less than another one are left out."""
+    """The messages of one loop iteration. Replies to the leader that a later one supersedes are dropped."""
 
     def __init__(self, partition: int, replica: ReplicaId) -> None:
         self._partition = partition
@@ -61,15 +61,15 @@ class Outbox:
         self._refusal: AppendReply | None = None
 
     def send_early(self, to: ReplicaId, message: Message) -> None:
-        """Send a message that promises nothing which is not durable yet."""
+        """Queue a message that does not depend on unsynced state."""
         self._early.append(Envelope(self._partition, self._replica, to, message))
 
     def send_late(self, to: ReplicaId, message: Message) -> None:
-        """Send a message after the disk."""
+        """Queue a message to be sent after the sync."""
         self._late.append(Envelope(self._partition, self._replica, to, message))
 
     def answer_heartbeat(self, to: ReplicaId, reply: HeartbeatReply) -> None:
-        """Answer a round of heartbeats, before the disk: it promises nothing but that the term was known here."""
+        """Queue a heartbeat reply. It need not wait for the sync, because it only confirms that the term was known."""
         self._leader = to
         owed = self._heartbeat_reply
         if owed is not None and owed.round > reply.round:
@@ -77,7 +77,7 @@ class Outbox:
         self._heartbeat_reply = reply
 
     def answer_append(self, to: ReplicaId, reply: AppendReply) -> None:
-        """Answer an append, after the disk."""
+        """Queue an append reply, to be sent after the sync."""
         self._leader = to
         if reply.rejected:
             self._refusal = reply

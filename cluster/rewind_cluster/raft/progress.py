@@ -4,8 +4,8 @@ The invariant is `0 <= match < next`. `match` only grows: a replica never loses 
 are those of etcd's raft: after an election, a refusal or a lost connection a follower is probed, one message at a
 time; once it has acknowledged where the logs meet, it is sent a pipeline of messages up to a window.
 
-A message can be lost with nothing sent after it. So a follower that left something unanswered over a whole
-heartbeat interval is held to be `stalled`, and its next answered heartbeat has it asked again.
+The last message sent can be lost unnoticed. So a follower that leaves something unanswered for a whole heartbeat
+interval counts as `stalled`, and is asked again after its next heartbeat reply.
 """
 
 from collections import deque
@@ -42,8 +42,8 @@ class Progress:
     heard_us: int = NEVER_US  # when it last sent us something in our term
     round: int = 0  # the highest round of heartbeats it has answered
     round_sent: int = 0  # the highest round it was asked to answer
-    commit_sent: int = 0  # the highest commit index it was told
-    listening: bool = True  # it is told of each commit at once, else with the next entry or heartbeat
+    commit_sent: int = 0  # the highest commit index it was sent
+    listening: bool = True  # it is sent each commit at once, else with the next entry or heartbeat
     nudged: bool = False  # owed an empty message that shows whether what was sent has arrived
     greeted: bool = False  # owed a heartbeat at once, because its connection has just come up
     stalled: bool = False
@@ -51,21 +51,21 @@ class Progress:
     answered: bool = False  # since the last tick
     inflight: deque[tuple[int, int]] = field(default_factory=deque)  # last index and bytes of each unanswered message
     inflight_bytes: int = 0
-    given_up: int = 0  # the last index of a pipeline that was refused: each of its messages may be, one by one
-    outrun_bytes: int = 0  # how much of the log's growth a copy to it has made up for
+    given_up: int = 0  # the last index of a rejected pipeline, whose other messages may be rejected too
+    outrun_bytes: int = 0  # how much of the log's growth its catch-up has made up for
 
     def window_open(self, options: RaftOptions) -> bool:
-        """Return whether another message may be sent ahead."""
+        """Return whether the in-flight window has room for another message."""
         return len(self.inflight) < options.inflight_appends_max and self.inflight_bytes < options.inflight_bytes_max
 
     def sent(self, last: int, size: int) -> None:
-        """Learn that entries up to `last`, `size` bytes of them, were sent ahead."""
+        """Record that entries up to `last`, `size` bytes in all, are in flight."""
         self.next = last + 1
         self.inflight.append((last, size))
         self.inflight_bytes += size
 
     def accepted(self, index: int, *, full: bool) -> None:
-        """Learn that everything up to `index` matches and is durable there, and whether it takes more."""
+        """Record that the log matches and is durable up to `index`, and whether the replica's storage is full."""
         self.answered = True
         if index < self.match:
             return  # An old answer, overtaken by a later one.
@@ -86,10 +86,10 @@ class Progress:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def refused(self, prev_index: int, guess: int) -> None:
-        """Learn that the entry at `prev_index` did not match; the logs may meet at `guess`."""
+        """Record that the entry at `prev_index` did not match; the logs may agree at `guess`."""
         self.answered = True
         if prev_index <= self.match:
-            return  # An old refusal: what it says has been made good since.
+            return  # A stale rejection: the replica has matched that index since.
         if self.state is ProgressState.REPLICATE:
             if prev_index >= self.given_up:
                 self.given_up = self.next - 1
@@ -101,7 +101,7 @@ class Progress:
         self.paused = False
 
     def probe(self) -> None:
-        """Give up what was sent ahead and find out where the logs meet."""
+        """Abandon the messages in flight, and probe for the last matching index."""
         self.state = ProgressState.PROBE
         self.next = self.match + 1
         self.paused = False
@@ -110,14 +110,14 @@ class Progress:
         self.inflight_bytes = 0
 
     def tick(self) -> None:
-        """Judge, once per heartbeat interval, whether something sent may have been lost."""
+        """Decide, once per heartbeat interval, whether a message may have been lost."""
         waiting = self.paused or bool(self.inflight)
         self.stalled = waiting and self.waiting and not self.answered
         self.waiting = waiting
         self.answered = False
 
     def resume(self) -> None:
-        """Ask a stalled replica again: it is there, for it has just answered a heartbeat."""
+        """Retry a stalled replica, which has just answered a heartbeat."""
         if not self.stalled:
             return
         self.stalled = False
@@ -125,4 +125,4 @@ class Progress:
             self.paused = False
         else:
             self.nudged = True
-            self.given_up = 0  # what came of that has come by now
+            self.given_up = 0  # all rejections of that pipeline have arrived by now

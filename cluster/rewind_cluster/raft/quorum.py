@@ -1,4 +1,4 @@
-"""Majorities: the arithmetic that every promise of the group rests on.
+"""Quorum arithmetic: majorities, the agreed index and vote counting.
 
 Owns nothing and keeps no state. Any two majorities of one set of voters share a voter, and so do majorities of two
 sets that differ by one voter (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1).
@@ -12,7 +12,7 @@ Voter = TypeVar("Voter")
 
 
 class VoteResult(Enum):
-    """What the votes counted so far amount to."""
+    """The result of the votes counted so far."""
 
     PENDING = "pending"
     WON = "won"

@@ -8,8 +8,8 @@ and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014:
 - an acknowledgement leaves only after the disk; nothing of an older term is committed by counting (5.4.2);
 - a commit index is taken over only as far as this log is known to equal the leader's (5.3).
 
-A damaged entry found on the way quarantines the replica: it neither votes, campaigns nor acknowledges until it is
-released. What a leader knows is in `Leadership`; how a follower takes entries, in `acceptance`.
+A corrupt entry quarantines the replica: it neither votes, campaigns nor acknowledges until it is released. The leader's
+state is in `Leadership`, and the follower's consistency check in `acceptance`.
 """
 
 from collections.abc import Callable
@@ -50,7 +50,7 @@ class Raft(Elector):
 
     `commit` is what is known to be committed at the start, that is, applied. `pick(a, b)` returns a random number
     in [a, b].
-    `storage_full` is the driver's to set: entries with events are then refused until it is taken back.
+    The driver sets `storage_full`; while it is set, entries with events are refused.
     Raises `DamagedError` if what it is given contradicts itself.
     """
 
@@ -104,7 +104,7 @@ class Raft(Elector):
         log.mark_committed(commit)
 
     def step(self, envelope: Envelope, now_us: int) -> None:
-        """Take in a message; one for another partition or replica is dropped."""
+        """Handle a message; one for another partition or replica is dropped."""
         if envelope.partition != self.partition or envelope.to != self.replica:
             return
         self._now_us = now_us
@@ -135,7 +135,7 @@ class Raft(Elector):
         return self._timer.deadline_us if self._leadership is None else self._leadership.deadline_us
 
     def peer_dropped(self, replica: ReplicaId, now_us: int) -> None:
-        """Learn that our connection to another replica was lost."""
+        """Handle the loss of our connection to another replica."""
         self._now_us = now_us
         if replica in self.membership.members or replica == self.leader:
             self._unconnected.add(replica)
@@ -146,20 +146,20 @@ class Raft(Elector):
             self._timer.leader_dropped(now_us)
 
     def peer_connected(self, replica: ReplicaId, now_us: int) -> None:
-        """Learn that our connection to another replica is up."""
+        """Handle a new connection to another replica."""
         self._unconnected.discard(replica)
         if self._leadership is not None:
             self._enter(now_us)
             self._leadership.connected(replica)
 
     def forget_former_peers(self) -> None:
-        """Forget lost connections to those that are no members: nobody tells when they are up, and they may return."""
+        """Forget lost connections to non-members: their reconnection is not reported, and they may rejoin."""
         self._unconnected.intersection_update(self.membership.members)
 
     def peer_rerouted(self, replica: ReplicaId, now_us: int) -> None:
-        """Learn that our connection to another replica was lost, with what was on its way, but another one is up.
+        """Handle a connection that was replaced: messages in flight are lost, but the replica is reachable.
 
-        So a leader probes it at once, and nobody doubts a leader.
+        A leader probes it at once, and a follower starts no election.
         """
         if self._leadership is not None:
             self._enter(now_us)
@@ -203,12 +203,12 @@ class Raft(Elector):
         return self._leadership.rounds.request()
 
     def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
-        """Begin to hand over to `to`, or to the best voter; return False where that is not possible now."""
+        """Start a leadership transfer to `to`, or to the best voter; return False if that is not possible now."""
         self._enter(now_us)
         return self._leadership is not None and self._leadership.transfer(to, now_us)
 
     def listen(self, until_us: int, now_us: int) -> None:
-        """Have commits told to this follower at once until then, and with the next entry or heartbeat afterwards."""
+        """Ask the leader to send each commit at once until `until_us`, instead of with the next message."""
         begins = not self.listens(now_us) and now_us < until_us
         self._listen_until_us = until_us
         if begins and self.role is Role.FOLLOWER and self.leader != NOBODY and not self.quarantined:
@@ -218,11 +218,11 @@ class Raft(Elector):
 
     @property
     def asking(self) -> bool:
-        """Whether this follower has begun to listen and its leader has not told it yet what is committed."""
+        """Whether this follower has begun to listen and has not yet received the leader's commit index."""
         return self._asks and self.leader != NOBODY
 
     def listens(self, now_us: int) -> bool:
-        """Return whether somebody here waits for what is committed."""
+        """Return whether a reader on this replica is waiting for commits."""
         return now_us < self._listen_until_us
 
     def take(self) -> Output:
@@ -247,10 +247,10 @@ class Raft(Elector):
         return output
 
     def persisted(self, mark: PersistenceToken) -> None:
-        """Learn that the output of `mark` is durable.
+        """Record that the output with the token `mark` is durable.
 
-        A mark of an earlier term counts for nothing: the output that carried this term has a mark of its own. Within
-        a term no entry is truncated and comes back, so that index and term name one entry.
+        A token of an earlier term is ignored, because the output that carried this term has its own. Within a term no
+        entry is truncated and appended again, so index and term identify one entry.
         """
         if mark.term != self.term:
             return
@@ -268,7 +268,7 @@ class Raft(Elector):
 
     @property
     def transferring(self) -> bool:
-        """Whether we lead and are handing over."""
+        """Whether we lead and a leadership transfer is in progress."""
         return self._leadership is not None and self._leadership.transferee != NOBODY
 
     @property
@@ -277,11 +277,11 @@ class Raft(Elector):
         return self._leadership is not None and self._leadership.committed_in_term
 
     def knows_who_answers(self, now_us: int) -> bool:
-        """Return whether we lead, and for long enough to take a voter that was not heard for one that is silent."""
+        """Return whether we have led long enough to treat a voter that has not responded as unresponsive."""
         return self._leadership is not None and self._leadership.knows_who_answers(now_us)
 
     def progress(self, replica: ReplicaId) -> Progress | None:
-        """Return what the leader knows of another replica; None if we do not lead, or for ourselves and strangers."""
+        """Return the leader's view of another replica; None if we do not lead, or for ourselves and non-members."""
         return None if self._leadership is None else self._leadership.followers.get(replica)
 
     @property
@@ -290,7 +290,7 @@ class Raft(Elector):
         return self._leadership is not None and self._leadership.has_copy_due(self.commit)
 
     def pace_copies(self, *, wait: bool) -> None:
-        """Have each `take` of this term send learners that catch up a slice, or with `wait` only what must be."""
+        """Let each `take` of this term send catching-up learners a slice; `wait` throttles them to the minimum."""
         if self._leadership is not None:
             self._leadership.copies_wait = wait
             self.has_output |= not wait
@@ -338,7 +338,7 @@ class Raft(Elector):
         return self._leadership if term == self.term else None
 
     def _send(self, leadership: Leadership) -> list[tuple[int, int]]:
-        """Send what we owe as a leader, and return the reads that may be served."""
+        """Send the leader's messages, and return the reads that can be served."""
         if leadership.rounds.requested:
             leadership.rounds.begin()
         confirmed = leadership.confirmed_round() if leadership.rounds.pending else None
@@ -360,7 +360,7 @@ class Raft(Elector):
             self._retire(leadership)
 
     def _retire(self, leadership: Leadership) -> None:
-        """Step down after committing that we are no voter any more (Ongaro's thesis, section 4.2.2), naming an heir."""
+        """Step down and transfer leadership after committing our own demotion (Ongaro's thesis, section 4.2.2)."""
         leadership.messages(self.commit, self._now_us, is_last=True)
         heir = leadership.heir()
         if heir != NOBODY:

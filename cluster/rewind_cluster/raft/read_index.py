@@ -1,4 +1,4 @@
-"""Read-index: proof, by a round of heartbeats, that a leader still led after a read had arrived.
+"""ReadIndex: a round of heartbeats proves that the leader still led after a read arrived.
 
 A read is answered from state that includes everything committed when it arrived, and only after a majority has
 answered a round of heartbeats begun since: none of them had a newer leader then, so nothing newer could have been
@@ -30,7 +30,7 @@ class ReadRounds:
         self.pending = True
 
     def confirm(self, answered: int) -> int | None:
-        """Take in the highest round that a majority has answered, and return it if that is news."""
+        """Record the highest round that a majority has answered, and return it if it is newly confirmed."""
         if answered <= self.confirmed:
             return None
         self.confirmed = answered

@@ -115,13 +115,13 @@ class BootstrapRecord:
         except ClusterError:
             raise
         except Exception as error:
-            raise ProtocolError(f"a founding record cannot be read: {error}") from error
+            raise ProtocolError(f"a bootstrap record cannot be read: {error}") from error
         if type(cluster_id) is not str or type(partitions) is not int or type(factor) is not int:
-            raise ProtocolError("a founding record has fields of the wrong kind")
+            raise ProtocolError("a bootstrap record has fields of the wrong kind")
         if len(cluster_id) > FIELD_BYTES_MAX:
-            raise ProtocolError(f"a founding record names a cluster in {len(cluster_id)} characters")
+            raise ProtocolError(f"a bootstrap record names a cluster in {len(cluster_id)} characters")
         if not (1 <= partitions <= PARTITIONS_MAX and factor >= 1 and 1 <= len(nodes) <= NODES_MAX):
-            raise ProtocolError("a founding record is outside the limits")
+            raise ProtocolError("a bootstrap record is outside the limits")
         return founding
 
     def placement(self, partition: int) -> Membership:

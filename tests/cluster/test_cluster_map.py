@@ -1,4 +1,4 @@
-"""What the map says of slots: every way to ask who owns one has the same answer."""
+"""Slot ownership: all lookups in the cluster map agree."""
 
 import pytest
 

@@ -216,12 +216,12 @@ def test_every_flipped_bit_of_a_record_is_noticed() -> None:
         [1, 1, 1, 0, "a", [1], None, None],
     ],
 )
-def test_a_record_whose_columns_do_not_fit_is_damage(payload: list[object]) -> None:
+def test_a_record_whose_columns_do_not_fit_is_corruption(payload: list[object]) -> None:
     with pytest.raises(DamagedError):
         unpack_run(payload)
 
 
-def test_the_records_of_a_body_tell_their_places() -> None:
+def test_the_records_of_a_body_have_their_offsets() -> None:
     runs_stored = [RecordBatch(1, 1, 1, 0, ["a"], [1], None, None), RecordBatch(2, 1, 1, 1, ["b"], [1], None, None)]
     packed = [pack_run(run, NO_EVENTS) for run in runs_stored]
 

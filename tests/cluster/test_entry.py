@@ -12,7 +12,7 @@ FIRST_OF_BODY_CHECKSUM = HEADER.size
 
 
 @pytest.mark.parametrize(("place", "why"), [(LAST_OF_BODY_DIGEST, "digest"), (FIRST_OF_BODY_CHECKSUM, "checksum")])
-def test_a_sound_header_that_speaks_of_another_body_is_damage(place: int, why: str) -> None:
+def test_a_valid_header_of_another_body_is_corruption(place: int, why: str) -> None:
     entry = Entry.build(EntryKind.RECORDS, term=1, index=1, timestamp=1, previous_digest=NO_DIGEST, body=b"events")
     header = bytearray(entry.data[:SEALED_BYTES])
     header[place] ^= 1

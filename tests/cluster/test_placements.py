@@ -1,4 +1,4 @@
-"""What the map makes of the records of level 2: states, places and levels, and that today's data stays as it was."""
+"""Records of level 2 in the cluster map: node states, placements and levels, and compatibility of stored data."""
 
 import msgpack
 import pytest
@@ -28,7 +28,7 @@ def cluster():
 
 
 @pytest.mark.parametrize(("partitions", "replicas", "count"), [(1, 3, 1), (7, 3, 2), (16, 3, 5), (9, 5, 7)])
-def test_without_a_place_each_partition_is_where_the_founding_put_it(partitions, replicas, count):
+def test_without_a_change_each_partition_has_its_bootstrap_placement(partitions, replicas, count):
     founding = BootstrapRecord(
         "cluster", partitions, replicas, tuple(node(f"n{each}", feature_levels.FIRST) for each in range(count))
     )
@@ -107,7 +107,7 @@ def test_a_map_that_is_older_than_a_replica_does_not_have_its_data_deleted(clust
     assert not cluster.map.may_delete(1, "n4", younger)
 
 
-def test_clients_hear_of_a_place_when_it_is_settled_and_only_of_the_newest(cluster):
+def test_clients_see_only_the_newest_placement_and_only_once_it_has_converged(cluster):
     before = cluster.map.replica_nodes(1)
     older = cluster.write(PlacementChange(1, ("n4", "n1", "n2")))
     newer = cluster.write(PlacementChange(1, ("n4", "n1", "n3")))
@@ -146,13 +146,13 @@ def test_a_node_with_data_that_is_needed_is_not_removed(cluster):
 # Levels.
 
 
-def test_founders_of_one_level_begin_with_it():
+def test_a_cluster_starts_at_the_level_of_its_bootstrap_nodes():
     assert ClusterMap(BootstrapRecord("cluster", 1, 3, FOUNDERS)).first_changes() == [
         FeatureLevelChange(feature_levels.PROGRAM)
     ]
 
 
-def test_a_cluster_with_an_old_founder_begins_with_the_first_level_and_goes_on_when_all_are_upgraded():
+def test_a_cluster_bootstrapped_with_an_old_node_stays_at_the_first_level_until_all_are_upgraded():
     cluster = PlacedCluster(*FOUNDERS[:2], node("n3", feature_levels.FIRST))
     before = cluster.map.level, cluster.map.possible_level()
 
@@ -191,7 +191,7 @@ def test_a_level_that_this_program_lacks_stops_it(cluster):
         cluster.map.apply(9, RecordKind.LEVEL, [feature_levels.PROGRAM + 1])
 
 
-def test_a_node_tells_its_level_behind_what_older_nodes_read():
+def test_a_node_reports_its_level_after_the_fields_that_older_nodes_read():
     (record,) = iterate_body(node_record(FOUNDERS[0]))
     fields = record.payload[0]
 
@@ -217,7 +217,7 @@ def test_a_node_tells_its_level_behind_what_older_nodes_read():
         (23, []),
     ],
 )
-def test_a_record_that_does_not_fit_is_damage(cluster, kind, payload):
+def test_a_record_that_does_not_fit_is_corruption(cluster, kind, payload):
     index = cluster.map.index
 
     with pytest.raises(DamagedError):

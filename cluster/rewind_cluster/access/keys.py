@@ -98,7 +98,7 @@ def parse_secret_text(text: str) -> dict[str, Any]:
     try:
         table = tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
     except (ValueError, RecursionError):
-        raise InvalidArgumentError("it is not the TOML that Rewind wrote: copy it anew") from None
+        raise InvalidArgumentError("it is not the TOML that Rewind wrote: copy it again") from None
     if not table:  # without its line ends, the whole file is one comment
         raise InvalidArgumentError("it is empty, or has lost its line ends: copy it again")
     return table

@@ -201,7 +201,7 @@ def _of_nothing(verb: str, name: str, situation: Situation) -> Iterator[str]:
     if verb in ("node remove", "node replace"):
         yield f"nothing is left to do: {name} has been removed"
         return
-    yield f"nothing is taken back: {name} is not drained, and does not leave"
+    yield f"nothing to undo: {name} is neither drained nor leaving"
     if name in situation.map.removed.values():
         yield "another node of this name has been removed for ever"
 
@@ -210,6 +210,6 @@ def _of_replicas(layout: Layout) -> Iterator[str]:
     replicas = layout.settings.replicas
     nodes = len({node.name for node in layout.nodes.values() if layout.states[node.id] is not NodeState.LEAVING})
     if replicas == 1:
-        yield "then a partition is away with its node, and lost with its disk"
+        yield "then a partition is unavailable while its node is down, and is lost if its disk fails"
     elif nodes < replicas:
         yield f"there are nodes for {odd(nodes)} only: start {replicas - nodes} more"

@@ -121,6 +121,6 @@ def _obstacle(layout: Layout, partition: int, node: str) -> str:
         has, needs = shown_bytes(room), shown_bytes(needed)
         return f"{names[largest]} has {has} of room and needs {needs}; free some, or start another node"
     return (
-        f"{names[node]} is silent, and no other node stands where it did; start one there, or say: "
+        f"{names[node]} is unresponsive and no other node is in its failure domain; start one there, or run: "
         f"rewind node remove {names[node]}"
     )

@@ -150,7 +150,7 @@ def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
 def _drain(layout: Layout, node: str) -> list[Change]:
     drained = _node(layout, node)
     if layout.states[drained.id] is NodeState.LEAVING:
-        raise InvalidArgumentError(f"{drained.name} leaves; to keep it say: rewind node undrain {drained.name}")
+        raise InvalidArgumentError(f"{drained.name} is leaving; to keep it, run: rewind node undrain {drained.name}")
     for partition in sorted(layout.held[drained.id]):
         others = [other for other in layout.places[partition] if other != drained.id]
         able = [other for other in others if layout.answers(other) and layout.states[other] is NodeState.ACTIVE]
@@ -180,7 +180,7 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
             return []  # the former node is being kept already: a retry must not turn that around
         if not layout.answers(kept.id):
             raise InvalidArgumentError(
-                f"the {kept.name} of before does not answer, so its replacement stays; start it with its old data first"
+                f"the former {kept.name} does not answer, so its replacement stays; start it with its old data first"
             )
         changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only there in its place
     return [*changes, *_given_back(layout, kept.id)]
@@ -281,7 +281,7 @@ def _check_target(layout: Layout, node: NodeInfo) -> None:
     if layout.states[node.id] is not NodeState.ACTIVE:
         state = layout.states[node.id]
         raise InvalidArgumentError(
-            f"{node.name} is {state} and gets nothing; first say: rewind node undrain {node.name}"
+            f"{node.name} is {state} and gets nothing; first run: rewind node undrain {node.name}"
         )
 
 

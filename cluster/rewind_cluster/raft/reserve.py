@@ -1,14 +1,13 @@
-"""Followers that a leader leaves for later, because a majority does without them.
+"""Thrifty replication: a leader defers sending to the followers that a majority does not need.
 
-An append waits for the quickest followers that make a majority with the leader. The others only stand in their way: for
-the disk, the network and processors, at the leader and where machines are shared. So they are kept in reserve: they get
-the same entries with the next heartbeat, many at once. Moraru, Andersen and Kaminsky, "There Is More Consensus in
-Egalitarian Parliaments" (2013), call leaders thrifty that ask no more replicas than they need.
+An append waits for the fastest followers that form a majority with the leader. The others only compete with them for
+disk, network and CPU, at the leader and on shared machines. So they are kept in reserve: they get the same entries in a
+batch with the next heartbeat. The term is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian
+Parliaments" (2013).
 
-Who is needed shows again with each heartbeat: all are asked for the next entry, and who answers first is needed until
-the next time. Whoever is slow or gone holds up one entry for `PATIENCE_US`; then all are asked at once. The price: only
-a replica with the newest entries can be elected, so where the leader dies an election may take some milliseconds
-longer.
+The choice is renewed with each heartbeat: the next entry goes to all, and the first to reply are used until the next
+heartbeat. A slow or failed follower delays one entry by `PATIENCE_US`; then the leader sends to all. The cost: only a
+replica with the newest entries can be elected, so an election after the leader's death may take milliseconds longer.
 
 A read-index round needs only a majority too, so it skips the reserve, with the same timeout.
 """
@@ -24,12 +23,12 @@ from rewind_cluster.raft.read_index import ReadRounds
 if TYPE_CHECKING:
     from rewind_cluster.raft.messages import ReplicaId
 
-PATIENCE_US = 20_000  # ten times what an append takes; its client's patience is seconds
+PATIENCE_US = 20_000  # ten times what an append takes; a client's timeout is seconds
 HELD_BYTES_MAX = 256 * 1024  # what a new leader may have to send first: some milliseconds, and far less than is cached
 
 
 class Reserve:
-    """The reserve of one leader: `replicas`, of which those that listen are asked even so.
+    """One leader's deferred followers, `replicas`. Those that listen for commits are not deferred.
 
     It only ever delays entries, the newest by a heartbeat's interval at most.
     """
@@ -44,7 +43,7 @@ class Reserve:
         self._full_at = 0  # the log's bytes at which the reserve gets what it lacks
 
     def dissolve(self) -> None:
-        """Ask everybody again, and choose by who answers first."""
+        """Send to all followers again, and choose the reserve by the next replies."""
         self.replicas = frozenset()
         self.undecided = True
         self.deadline_us = FOREVER_US
@@ -57,7 +56,7 @@ class Reserve:
         self.undecided = False
 
     def look(self, commit: int, now_us: int) -> None:
-        """Before a turn's messages, ask everybody if those who were asked are late, or much is held back.
+        """Before sending, dissolve the reserve if the chosen followers are late or too much is held back.
 
         Otherwise make sure that an uncommitted entry or an unconfirmed round has a deadline.
         """

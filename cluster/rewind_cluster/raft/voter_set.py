@@ -1,6 +1,6 @@
-"""A set of voters as its leader sees it: what a majority of them has, has answered, and can do.
+"""A voter set as its leader sees it: the index and heartbeat round that a majority has reached.
 
-A leader has one, or under a joint membership two. Then only that counts which holds of both.
+A leader has one set, or two during joint consensus, when a condition must hold for both.
 """
 
 from collections.abc import Collection, Mapping

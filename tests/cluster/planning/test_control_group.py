@@ -1,4 +1,4 @@
-"""Who has a replica of partition 0, and who of them votes, follows from the map."""
+"""The members and voters of partition 0 are derived from the map."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Intent and fact together: the controller places, groups follow, nodes delete, whatever happens on the way."""
+"""Replica moves under faults: the controller places, Raft groups reconfigure, and nodes delete."""
 
 from itertools import islice
 from random import Random

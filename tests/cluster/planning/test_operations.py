@@ -1,4 +1,4 @@
-"""What operators ask for: what becomes of it, and what they are told."""
+"""Placement operations: their effects, and the messages for operators."""
 
 from dataclasses import replace
 from random import Random
@@ -94,7 +94,7 @@ def test_the_last_node_stays():
     assert refused(PlacedCluster(node("n1")), "node remove", node="n1") == "n1 cannot go: no other node would be left"
 
 
-def test_a_successor_takes_all_places_and_nothing_else_moves(cluster):
+def test_a_successor_takes_over_all_replicas_and_nothing_else_moves(cluster):
     cluster.join(node("n6"))
     before = [cluster.map.placement(partition).nodes for partition in cluster.map.partitions]
 
@@ -166,7 +166,7 @@ def test_a_node_that_is_gone_may_be_removed_again(cluster):
     assert remarks(cluster, "node remove", node="n2") == ["nothing is left to do: n2 has been removed"]
 
 
-def test_undrain_never_gives_the_places_back_to_a_node_that_is_gone(cluster):
+def test_undrain_never_gives_replicas_back_to_a_node_that_is_gone(cluster):
     cluster.join(node("n6", node_id="old"), node("n6", node_id="new"))
     cluster.write(StateChange("old", NodeState.LEAVING, "new"))
     cluster.silent = {"old": 1}
@@ -183,7 +183,7 @@ def remarks(cluster, verb, **arguments):
     return remarks_on(verb, arguments, changes_for(verb, arguments, cluster.situation), cluster.situation)
 
 
-def test_undrain_says_where_there_is_nothing_to_take_back(cluster):
+def test_undrain_reports_when_there_is_nothing_to_undo(cluster):
     cluster.join(node("n2", node_id="new"))
     cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
     in_time = remarks(cluster, "node undrain", node="n2")
@@ -192,7 +192,7 @@ def test_undrain_says_where_there_is_nothing_to_take_back(cluster):
     assert in_time == []
     assert changes_for("node undrain", {"node": "n2"}, cluster.situation) == []
     assert remarks(cluster, "node undrain", node="n2") == [
-        "nothing is taken back: n2 is not drained, and does not leave",
+        "nothing to undo: n2 is neither drained nor leaving",
         "another node of this name has been removed for ever",
     ]
 
@@ -205,14 +205,14 @@ def test_undrain_says_where_there_is_nothing_to_take_back(cluster):
         ("set", {"name": "replicas", "value": "5"}, "the setting replicas will be '5'"),
         ("set", {"name": "replicas", "value": "7"}, "there are nodes for 5 only: start 2 more"),
         ("node remove", {"node": "n1", "replicas": "5"}, "there are nodes for 3 only: start 1 more"),
-        ("node remove", {"node": "n1", "replicas": "1"}, "lost with its disk"),
+        ("node remove", {"node": "n1", "replicas": "1"}, "is lost if its disk fails"),
     ],
 )
-def test_an_operator_is_told_what_changes_beside_data(cluster, verb, arguments, told):
+def test_an_operation_reports_effects_other_than_data_movement(cluster, verb, arguments, told):
     assert remarks(cluster, verb, **arguments)[-1].endswith(told)
 
 
-def test_a_replacement_that_waits_for_a_namesake_tells_how_to_keep_the_former(cluster):
+def test_a_replacement_that_waits_for_a_node_of_the_same_name_explains_how_to_keep_the_former(cluster):
     cluster.join(node("n2", node_id="new"))
     cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
     cluster.silent = {"new": 1}
@@ -375,7 +375,7 @@ def test_a_level_that_is_held_is_not_raised_by_a_removal(cluster):
 # Obstacles.
 
 
-def test_what_cannot_move_says_why():
+def test_a_blocked_move_reports_why():
     cluster = PlacedCluster(node("n1"), node("n2"), node("n3"), partitions=2)
     cluster.silent = {"n2": HOUR_US}
     alone = obstacles(cluster.situation)

@@ -1,4 +1,4 @@
-"""What the controller does about places, from any beginning and whoever comes, goes or is silent."""
+"""The planner's placements, from any initial state and as nodes join, leave or become unresponsive."""
 
 from random import Random
 
@@ -166,7 +166,7 @@ def test_a_silent_node_is_not_replaced_in_another_zone():
     assert cluster.step() == []
 
 
-def test_a_wiped_node_takes_the_places_of_the_one_whose_name_it_has_and_nothing_else_moves():
+def test_a_wiped_node_takes_over_the_replicas_of_its_former_self_and_nothing_else_moves():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5))
     before = {partition: cluster.map.placement(partition).nodes for partition in cluster.map.partitions}
     cluster.silent = {"n2": 1}
@@ -210,7 +210,7 @@ def test_before_level_2_nothing_is_due():
     assert cluster.step() == []
 
 
-def test_a_replica_without_its_vote_begins_anew_on_its_node_once():
+def test_a_replica_that_cannot_vote_is_recreated_on_its_node_once():
     cluster = PlacedCluster(*nodes(1, 2, 3))
     lost = cluster.map.placement(4).replicas["n2"]
     situation = Situation(cluster.map, (), lost=[(4, lost)])
@@ -300,7 +300,7 @@ def test_what_an_operator_has_placed_stays_so_with_another_number_of_replicas(re
     assert cluster.map.is_placed_by_hand(1)
 
 
-def test_a_plan_says_what_will_come():
+def test_a_plan_predicts_the_moves():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5))
     leaves = [StateChange("n2", NodeState.LEAVING), SettingChange("balance", "no")]
     layout = Layout(cluster.situation, leaves)
@@ -313,7 +313,7 @@ def test_a_plan_says_what_will_come():
     assert not layout.held["n2"]
 
 
-def test_replicas_that_the_founding_put_into_one_zone_part_without_a_command():
+def test_replicas_bootstrapped_into_one_zone_are_separated_automatically():
     cluster = PlacedCluster(*(node(f"{zone}{number}", zone=zone) for zone in "abc" for number in (1, 2)))
 
     cluster.run(Random(1))

@@ -110,7 +110,7 @@ def test_a_learner_without_the_log_keeps_all_waiting():
     assert next_step(members("123", "4", 7), placed("124"), ready("123"), LEADER) is None
 
 
-def test_a_place_is_named_in_the_log_even_where_nobody_changes():
+def test_a_placement_is_logged_even_if_no_member_changes():
     assert next_step(members("123"), placed("321"), ready("123"), LEADER) == members("123", "", 7)
     assert not has_arrived(members("123"), placed("321"), ready("123"))
 
@@ -124,7 +124,7 @@ def test_a_learner_that_is_not_wanted_any_more_goes_at_once():
     assert next_step(members("123", "4", 7), placed("125", 8), ready("123"), LEADER) == members("123", "5", 8)
 
 
-def test_a_joint_membership_ends_before_a_newer_place_is_obeyed_and_keeps_whom_that_wants():
+def test_joint_consensus_ends_before_a_newer_placement_starts_and_keeps_its_replicas():
     assert next_step(joint("123", "124"), placed("135", 8), ready("1234"), LEADER) == members("124", "3", 7)
 
 

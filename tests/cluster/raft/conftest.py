@@ -52,7 +52,7 @@ class MemoryStore:
 
 @dataclass
 class Disk(MemoryStore):
-    """What a replica finds again after a crash."""
+    """The state that a replica recovers after a crash."""
 
     membership: Membership
     membership_index: int = 0

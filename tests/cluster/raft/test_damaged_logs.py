@@ -41,7 +41,7 @@ def test_a_leader_that_finds_a_damaged_entry_steps_down_and_serves_nothing_of_it
 
 
 def test_a_leader_whose_history_differs_under_the_same_terms_is_not_followed(make_group: Any) -> None:
-    """The digest chain: equal index and term, other bytes. That is damage, not a conflict."""
+    """The digest chain: equal index and term, other bytes. That is corruption, not a conflict."""
     group = make_group(3)
     group.elect(1)
     entry = group.replacement(1, b"forged")

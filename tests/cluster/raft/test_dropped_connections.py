@@ -1,4 +1,4 @@
-"""What a drop of a connection does: a follower that loses its leader asks at once, in haste, but not for ever."""
+"""Fast failover: a follower that loses its leader's connection starts pre-votes at once, for a limited time."""
 
 from typing import Any
 
@@ -72,7 +72,7 @@ def test_messages_of_a_leader_read_after_its_connection_dropped_do_not_bring_it_
     assert len(group.leaders()) == 1
 
 
-def test_a_leader_that_reconnects_and_is_heard_ends_the_haste(make_group: Any) -> None:
+def test_a_leader_that_reconnects_and_is_heard_ends_the_fast_failover(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
     for replica in (2, 3):
@@ -105,7 +105,7 @@ def test_a_leader_that_falls_silent_after_it_reconnected_is_judged_by_the_timeou
     assert len(asked) <= 1
 
 
-def test_haste_ends_when_no_leader_can_be_elected(make_group: Any) -> None:
+def test_fast_failover_expires_when_no_leader_can_be_elected(make_group: Any) -> None:
     """A lost quorum is not asked for twenty times a second for ever."""
     group = make_group(3)
     group.elect(1)

@@ -357,7 +357,7 @@ def test_a_vote_from_a_replica_outside_the_membership_does_not_count(make_group:
     assert group.raft(1).role is Role.PRE_CANDIDATE
 
 
-def test_a_higher_term_in_a_strangers_answer_deposes_nobody(make_group: Any) -> None:
+def test_a_higher_term_in_a_reply_from_a_non_member_deposes_nobody(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
 

@@ -32,7 +32,7 @@ def test_a_joint_membership_is_stored_so_that_a_program_that_knows_none_stops_at
 
 
 @pytest.mark.parametrize("votes", ["old", "new", "both", ["old"]])
-def test_a_joint_membership_without_old_or_new_voters_is_damage(votes: Any) -> None:
+def test_a_joint_membership_without_old_or_new_voters_is_corruption(votes: Any) -> None:
     with pytest.raises(DamagedError):
         Membership.unpack(msgpack.packb([[1, "node", votes], [2, "node", False]]))
 

@@ -39,7 +39,7 @@ def test_an_older_append_does_not_truncate_what_came_after_it(make_group: Any) -
     assert group.raft(2).log.last_index == 4
 
 
-def test_heartbeats_never_tell_more_than_the_follower_is_known_to_have(make_group: Any) -> None:
+def test_a_heartbeat_never_commits_beyond_the_followers_match_index(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
     group.lost = lambda envelope: envelope.to == 3 and isinstance(envelope.message, Append)

@@ -45,7 +45,7 @@ def test_what_is_packed_is_what_is_unpacked() -> None:
         assert Membership.unpack(group.pack()) == group
 
 
-def test_a_membership_names_its_place_only_where_it_has_one() -> None:
+def test_a_membership_stores_its_placement_only_if_it_has_one() -> None:
     founded, placed = membership("12", "3"), replace(membership("12", "3"), place=9)
 
     assert msgpack.unpackb(founded.pack())[0] == [1, "node-1", True]
@@ -54,7 +54,7 @@ def test_a_membership_names_its_place_only_where_it_has_one() -> None:
     assert placed.add_learner(ReplicaId(4), "node-4").place == 9
 
 
-def test_no_change_goes_back_to_an_older_place() -> None:
+def test_no_change_goes_back_to_an_older_placement() -> None:
     placed = replace(membership("123"), place=9)
 
     with pytest.raises(InvalidArgumentError, match="newer"):
@@ -84,13 +84,13 @@ def test_no_change_goes_back_to_an_older_place() -> None:
         [[1, "node", 1]],
     ],
 )
-def test_a_malformed_membership_is_damage(rows: Any) -> None:
+def test_a_malformed_membership_is_corruption(rows: Any) -> None:
     with pytest.raises(DamagedError):
         Membership.unpack(msgpack.packb(rows))
 
 
 @pytest.mark.parametrize("packed", [b"", b"\xc1", b"\x91", b"\x90\x90"])
-def test_bytes_that_are_no_membership_are_damage(packed: bytes) -> None:
+def test_bytes_that_are_no_membership_are_corruption(packed: bytes) -> None:
     with pytest.raises(DamagedError):
         Membership.unpack(packed)
 
@@ -313,7 +313,7 @@ def test_a_leader_that_is_no_voter_any_more_leads_until_that_is_committed(make_g
     assert group.raft(group.leaders()[0]).membership.voters == (2, 3)
 
 
-def test_a_leader_that_retires_names_an_heir_so_that_there_is_no_gap(make_group: Any) -> None:
+def test_a_removed_leader_transfers_leadership_so_that_there_is_no_gap(make_group: Any) -> None:
     group = make_group(3)
     leader = group.elect(1)
     group.take_sent()

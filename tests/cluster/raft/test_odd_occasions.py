@@ -1,4 +1,4 @@
-"""What should not happen, and what comes too late to matter: nothing follows from it, or damage is told."""
+"""Unexpected and stale input: it is ignored, or reported as corruption."""
 
 from typing import Any
 
@@ -33,7 +33,7 @@ def test_a_leader_obeys_nobody_of_its_own_term(make_group: Any) -> None:
     assert (group.raft(1).commit, group[1].damage) == (commit, None)
 
 
-def test_connections_of_strangers_mean_nothing_to_a_leader(make_group: Any) -> None:
+def test_a_leader_ignores_connections_of_non_members(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
 
@@ -45,7 +45,7 @@ def test_connections_of_strangers_mean_nothing_to_a_leader(make_group: Any) -> N
     assert [group[number].bodies() for number in (1, 2, 3)] == [[b"on"]] * 3
 
 
-def test_a_stored_entry_that_is_not_handed_out_is_damage(make_group: Any) -> None:
+def test_a_stored_entry_that_is_not_handed_out_is_corruption(make_group: Any) -> None:
     store = make_group(3)[1].disk
     entry = Entry.build(EntryKind.NOOP, term=1, index=1, timestamp=1, previous_digest=NO_DIGEST, body=b"")
     store.log.append(entry.data)

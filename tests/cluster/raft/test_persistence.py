@@ -1,4 +1,4 @@
-"""What counts and what may be said before and after the disk: Raft paper, figure 2; Ongaro's thesis, section 10.2.1."""
+"""Persistence before counting and replying: Raft paper, figure 2; Ongaro's thesis, section 10.2.1."""
 
 from typing import Any
 
@@ -70,7 +70,7 @@ def test_a_turns_acknowledgements_are_one(make_group: Any) -> None:
 
 
 def test_acknowledgements_to_a_deposed_leader_are_dropped_with_the_entries(make_group: Any) -> None:
-    """What was acknowledged in the turn may be truncated before it is written."""
+    """Entries accepted in a loop iteration can be truncated before they are written."""
     group = make_group(3)
     group.elect(1)
     entry = group.propose(1)
@@ -147,7 +147,7 @@ def test_within_a_term_a_mark_counts_only_if_index_and_term_still_name_an_entry(
     assert group.raft(1).log.persisted < entry.index
 
 
-def test_an_untouched_group_has_nothing_to_say(make_group: Any) -> None:
+def test_an_untouched_group_has_no_output(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
 

@@ -42,6 +42,6 @@ def test_an_election_is_decided_as_soon_as_no_vote_can_change_it(voters: int) ->
         assert result is expected
 
 
-def test_votes_of_strangers_do_not_count() -> None:
+def test_votes_of_non_voters_do_not_count() -> None:
     assert count_votes([1, 2, 3], {7: True, 8: True, 1: True}) is VoteResult.PENDING
     assert count_votes([1, 2, 3], {7: False, 8: False, 1: False}) is VoteResult.PENDING

@@ -68,7 +68,7 @@ def test_terms_are_found_without_reading_the_whole_log(memory_store: Any) -> Non
     assert len(reads) < 30
 
 
-def test_terms_that_fall_along_the_disk_are_damage(memory_store: Any) -> None:
+def test_terms_that_fall_along_the_disk_are_corruption(memory_store: Any) -> None:
     low, high = chain([1, 1, 1]), chain([5, 5])
     memory_store.log = [high[0].data, high[1].data, low[2].data]
 
@@ -196,7 +196,7 @@ def test_a_slice_of_the_disk_is_verified(memory_store: Any) -> None:
         log.slice(1, 10, 1 << 20)
 
 
-def test_an_entry_in_the_place_of_another_is_damage(memory_store: Any) -> None:
+def test_an_entry_in_the_place_of_another_is_corruption(memory_store: Any) -> None:
     entries = chain([1] * 5)
     memory_store.log = [entry.data for entry in entries]
     log = RaftLog(memory_store)

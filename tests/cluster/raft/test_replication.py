@@ -46,7 +46,7 @@ def test_followers_that_do_not_listen_learn_of_a_commit_with_the_next_entry_or_h
     assert [group.raft(replica).commit for replica in (1, 2, 3)] == [second.index] * 3
 
 
-def test_a_follower_that_begins_to_listen_is_told_at_once_for_as_long_as_it_wants(make_group: Any) -> None:
+def test_a_follower_gets_commits_at_once_for_as_long_as_it_listens(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
     for replica in (2, 3):

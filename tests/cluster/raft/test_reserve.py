@@ -135,7 +135,7 @@ def test_a_read_asks_the_reserve_at_once_when_the_needed_followers_connection_dr
     assert group[1].reads == [(number, group.raft(1).commit)]
 
 
-def test_a_read_round_on_its_way_does_not_tell_a_new_listener_too_little(group: Any) -> None:
+def test_a_read_round_in_flight_does_not_give_a_new_listener_a_stale_commit_index(group: Any) -> None:
     """Its heartbeat names what the follower is known to have, which a follower in reserve would take for all."""
     acknowledged = append(group)
     group.raft(1).read()

@@ -11,7 +11,7 @@ from rewind_cluster.raft.messages import Append, AppendReply, ReplicaId, Timeout
 from rewind_cluster.raft.options import RaftOptions
 
 
-def test_a_transfer_hands_over_at_once_although_the_leader_is_live(make_group: Any) -> None:
+def test_a_transfer_succeeds_at_once_although_the_leader_is_live(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
 
@@ -35,7 +35,7 @@ def test_without_a_name_the_voter_that_has_most_takes_over(make_group: Any) -> N
     assert group.leaders() == [3]
 
 
-def test_a_transfer_waits_until_the_heir_has_everything(make_group: Any) -> None:
+def test_a_transfer_waits_until_the_target_has_caught_up(make_group: Any) -> None:
     """Thesis, 3.10, step 2."""
     group = make_group(3)
     group.elect(1)
@@ -53,7 +53,7 @@ def test_a_transfer_waits_until_the_heir_has_everything(make_group: Any) -> None
     assert group[3].bodies() == [b"last"]
 
 
-def test_the_heir_is_asked_only_once_it_has_everything(make_group: Any) -> None:
+def test_the_transfer_target_is_asked_only_once_it_has_caught_up(make_group: Any) -> None:
     group = make_group(3, options=RaftOptions(append_bytes_max=1, inflight_appends_max=1))
     group.elect(1)
     for _ in range(5):
@@ -166,7 +166,7 @@ def test_one_transfer_at_a_time(make_group: Any) -> None:
     assert not group.raft(1).transfer(ReplicaId(2), group.now_us)
 
 
-def test_the_heir_waits_for_its_disk_before_it_asks_for_votes(make_group: Any) -> None:
+def test_the_transfer_target_waits_for_its_disk_before_it_asks_for_votes(make_group: Any) -> None:
     group = make_group(3)
     group.elect(1)
     group[3].holds_disk = True

@@ -11,7 +11,7 @@ from rewind_cluster import names
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.group_messages import ATTEMPTS_MAX, DELAY_MAX_US, check_group_name
 from rewind_cluster.names import (
     STREAM_BYTES_MAX,
@@ -57,7 +57,7 @@ check_mark = with_client_errors(names.check_mark_name)
 check_marks = with_client_errors(names.check_marks)
 
 
-@shortcut(STREAM_BYTES_MAX)
+@native_fast_path(STREAM_BYTES_MAX)
 def check_stream(stream: object) -> str:
     """Return the name of a stream."""
     if type(stream) is str and stream.isascii() and stream.isprintable() and 0 < len(stream) <= STREAM_BYTES_MAX:

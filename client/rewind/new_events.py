@@ -8,7 +8,7 @@ from uuid import UUID
 import msgpack
 
 from rewind_cluster.columns import ID_BYTES, Events
-from rewind_cluster.fast import twinned
+from rewind_cluster.fast import native_implementation
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -43,7 +43,7 @@ class NewEvent:
         _set_fields(self, type, data, id, metadata)
 
 
-@twinned()
+@native_implementation()
 def _set_fields(event: NewEvent, kind: object, data: object, event_id: object, metadata: object) -> None:
     _set_type(event, kind)
     _set_data(event, data)

@@ -19,7 +19,7 @@ from rewind.arguments import bounded, check_type
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event, NewEvent
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
-from rewind_cluster.fast import shortcut, twinned
+from rewind_cluster.fast import native_fast_path, native_implementation
 from rewind_cluster.names import (
     APPEND_BYTES_MAX,
     APPEND_EVENTS_MAX,
@@ -76,7 +76,7 @@ OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # its size, I
 check_known_type = lru_cache(TYPES_CACHED_MAX)(check_type)
 
 
-@shortcut(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
+@native_fast_path(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
 def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEvent | None:
     """Return an append's one event, and about how many bytes it has; None if there is not exactly one.
 
@@ -170,7 +170,7 @@ def _not_an_event(given: object) -> InvalidArgument:
     return InvalidArgument(f"{shown(given)} is not a NewEvent, nor a list of them; nothing was sent")
 
 
-@shortcut(TYPE_BYTES_MAX, DATA_BYTES_MAX)
+@native_fast_path(TYPE_BYTES_MAX, DATA_BYTES_MAX)
 def _types_and_datas(events: tuple[NewEvent, ...]) -> tuple[list[str], list[bytes], int]:
     """Return two columns of events, checked, and about how many bytes they have."""
     types = [event.type for event in events]
@@ -198,7 +198,7 @@ def _id_column(given: list[Any], ids: RandomIds) -> bytes:
     return b"".join([ids.take() if each is None else _id_bytes(each) for each in given])
 
 
-@twinned()
+@native_implementation()
 def _are_all(column: list[Any], kind: type) -> bool:
     return set(map(type, column)) == {kind}
 

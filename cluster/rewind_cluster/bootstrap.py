@@ -111,7 +111,7 @@ class BootstrapRecord:
         """Return the record in `packed`, or raise `ProtocolError`."""
         try:
             cluster_id, partitions, factor, nodes = unpack(packed)[:4]
-            founding = cls(cluster_id, partitions, factor, tuple(NodeInfo.unpack(node) for node in nodes))
+            bootstrap_record = cls(cluster_id, partitions, factor, tuple(NodeInfo.unpack(node) for node in nodes))
         except ClusterError:
             raise
         except Exception as error:
@@ -122,7 +122,7 @@ class BootstrapRecord:
             raise ProtocolError(f"a bootstrap record names a cluster in {len(cluster_id)} characters")
         if not (1 <= partitions <= PARTITIONS_MAX and factor >= 1 and 1 <= len(nodes) <= NODES_MAX):
             raise ProtocolError("a bootstrap record is outside the limits")
-        return founding
+        return bootstrap_record
 
     def placement(self, partition: int) -> Membership:
         """Return the first membership of a partition: replica k is that of the k-th node.

@@ -61,14 +61,16 @@ class Since(NamedTuple):
 class ClusterMap:
     """The cluster metadata after applying partition 0's log up to `index`."""
 
-    def __init__(self, founding: BootstrapRecord) -> None:
-        self.founding = founding
-        count = founding.partitions
+    def __init__(self, bootstrap_record: BootstrapRecord) -> None:
+        self.bootstrap_record = bootstrap_record
+        count = bootstrap_record.partitions
         self._first_slots = [-(-place * SLOTS // count) for place in range(count + 1)]  # of each partition, and the end
         self.index = 0
         self.timestamp = 0  # of the entry that is being applied
-        self.nodes = {node.id: node for node in founding.nodes}
-        self.known_addresses = {node.address for node in founding.nodes}  # for clients, of present and former nodes
+        self.nodes = {node.id: node for node in bootstrap_record.nodes}
+        self.known_addresses = {
+            node.address for node in bootstrap_record.nodes
+        }  # for clients, of present and former nodes
         self.joined: dict[str, int] = {}  # the index of the first record about a node
         default = ContextInfo(1, DEFAULT_CONTEXT, None)
         self.contexts = {default.number: default}
@@ -76,24 +78,26 @@ class ClusterMap:
         self.last_context = default.number  # the highest number that was given
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # the names of permanently removed nodes, by ID
-        replicas = odd(founding.replication_factor)
+        replicas = odd(bootstrap_record.replication_factor)
         # Bootstrap placement ignores labels, so rebalancing must separate replicas that share a failure domain.
-        may_share = len(founding.nodes) > replicas and any(node.labels for node in founding.nodes)
+        may_share = len(bootstrap_record.nodes) > replicas and any(node.labels for node in bootstrap_record.nodes)
         self.settings = Settings(replicas=replicas, balance=may_share)
         self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
-        self._places = {partition: PartitionPlacement(founding.places(partition)) for partition in self.partitions}
+        self._places = {
+            partition: PartitionPlacement(bootstrap_record.places(partition)) for partition in self.partitions
+        }
 
     @property
     def cluster_id(self) -> str:
         """The cluster's ID."""
-        return self.founding.cluster_id
+        return self.bootstrap_record.cluster_id
 
     @property
     def partitions(self) -> range:
         """The numbers of the data partitions."""
-        return range(1, self.founding.partitions + 1)
+        return range(1, self.bootstrap_record.partitions + 1)
 
     def apply(self, index: int, kind: int, payload: Sequence[Any]) -> None:
         """Apply one record of partition 0's log; an unknown kind raises `DamagedError`."""
@@ -162,10 +166,10 @@ class ClusterMap:
         if change.node in self.removed:
             return
         if change.state is NodeState.REMOVED:
-            heir = self.successor(change.node)
+            transfer_target = self.successor(change.node)
             for node, state in self._states.items():
                 if state.successor == change.node:
-                    self._states[node] = state._replace(successor=heir)
+                    self._states[node] = state._replace(successor=transfer_target)
             self._states.pop(change.node, None)
             self._since.pop(change.node, None)
             self.removed[change.node] = self.nodes.pop(change.node).name
@@ -227,7 +231,7 @@ class ClusterMap:
 
         The list is always empty for a cluster that was bootstrapped by nodes of level 1.
         """
-        level = min(self.possible_level(), *(node.level for node in self.founding.nodes))
+        level = min(self.possible_level(), *(node.level for node in self.bootstrap_record.nodes))
         return [FeatureLevelChange(level)] if level > self.level else []
 
     def state(self, node_id: str) -> NodeState:
@@ -278,7 +282,7 @@ class ClusterMap:
         """The partitions whose placement has not converged yet."""
         return [partition for partition, places in self._places.items() if places.moving]
 
-    def is_placed_by_hand(self, partition: int) -> bool:
+    def is_pinned(self, partition: int) -> bool:
         """Return whether a partition is pinned: an operator placed it, and no rebalance has started since."""
         return self._places[partition].by_hand
 
@@ -303,7 +307,7 @@ class ClusterMap:
 
     def partition_of_slot(self, slot: int) -> int:
         """Return the partition that owns a slot."""
-        return slot * self.founding.partitions // SLOTS + 1
+        return slot * self.bootstrap_record.partitions // SLOTS + 1
 
     def owns_all(self, partition: int, checksums: Sequence[int]) -> bool:
         """Return whether a partition owns the slots of streams without tags, given the checksums of their names."""

@@ -22,7 +22,7 @@ from msgspec.structs import astuple
 
 from rewind_cluster import wire
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError, TooLargeError
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX, check_type_text
 
 ID_BYTES = 16
@@ -155,7 +155,7 @@ def check_events(packed: bytes, count: int) -> Events:
     return events
 
 
-@shortcut(ID_BYTES, TYPE_BYTES_MAX, DATA_BYTES_MAX)
+@native_fast_path(ID_BYTES, TYPE_BYTES_MAX, DATA_BYTES_MAX)
 def checked_ids(packed: bytes, count: int) -> bytes:
     """Return the IDs of the events that a client sent, or raise what `check_events` does."""
     return check_events(packed, count).ids

@@ -56,7 +56,7 @@ LISTED_MAX = 500  # parked events in one answer
 GROUP_HEARTBEAT_US = 1_000_000  # a member sends `AttendGroup` and `SettleGroup` at least this often
 GROUP_LEASE_US = 5_000_000  # a claim whose member was silent for so long may be taken over; five heartbeats
 MEMBER_EXPIRY_US = 5_000_000  # a coordinator drops a member that sent no heartbeat for this long
-COORDINATOR_PATIENCE_US = 3_000_000  # a new coordinator waits this long for all members before rebalancing
+COORDINATOR_GRACE_US = 3_000_000  # a new coordinator waits this long for all members before rebalancing
 
 
 @message(CLIENT_CODEC, 60)

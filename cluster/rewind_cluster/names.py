@@ -11,7 +11,7 @@ from functools import lru_cache
 from zlib import crc32
 
 from rewind_cluster.errors import InvalidArgumentError, TooLargeError
-from rewind_cluster.fast import twinned
+from rewind_cluster.fast import native_implementation
 
 CONTEXT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
@@ -94,7 +94,7 @@ def check_marks(marks: object) -> dict[str, int]:
     return {str.__str__(name): value for name, value in marks.items()}
 
 
-@twinned(STREAM_BYTES_MAX)
+@native_implementation(STREAM_BYTES_MAX)
 def are_plain_names(names: Sequence[str]) -> bool:
     """Return whether all are valid stream names without a hash tag. A fast check: False is inconclusive."""
     joined = "".join(names)
@@ -136,13 +136,13 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
     return text
 
 
-@twinned()
+@native_implementation()
 def checksums_of(names: Sequence[str]) -> list[int]:
     """Return the CRC-32 of each name."""
     return list(map(crc32, map(str.encode, names)))
 
 
-@twinned(SLOTS)
+@native_implementation(SLOTS)
 def are_in_slots(checksums: Sequence[int], start: int, stop: int) -> bool:
     """Return whether streams without tags have slots from `start` to before `stop`, by their names' checksums."""
     slots = [checksum % SLOTS for checksum in checksums]

@@ -1,4 +1,4 @@
-"""The peer protocol: every message between nodes, its code and fields. `cluster/README.md` explains them.
+"""The peer protocol: every message between nodes, its code and fields. `cluster/PROTOCOL.md` explains them.
 
 Each node dials every other and sends over its own connection; only handshakes are answered on the same connection.
 `clock` is always the newest timestamp that the sender has seen. `wall_us` is its wall clock, in microseconds since the
@@ -31,7 +31,7 @@ class PeerHello:
     seeds: list[Any]
     partitions: int
     replication_factor: int
-    founding: bytes | None
+    bootstrap_record: bytes | None
     clock: int
     wall_us: int = 0
     member_us: int | None = None
@@ -50,7 +50,7 @@ class PeerWelcome:
     seeds: list[Any]
     partitions: int
     replication_factor: int
-    founding: bytes | None
+    bootstrap_record: bytes | None
     clock: int
     wall_us: int = 0
     member_us: int | None = None

@@ -19,7 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from rewind_cluster.columns import Counts, are_counts
 from rewind_cluster.errors import DamagedError, InvalidArgumentError
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
@@ -184,7 +184,7 @@ def unpack_record(record: bytes | memoryview) -> Record:
         raise DamagedError(f"a record cannot be read: {error}") from error
 
 
-@shortcut(RecordBatch, STREAM_BYTES_MAX, VERSION_MAX)
+@native_fast_path(RecordBatch, STREAM_BYTES_MAX, VERSION_MAX)
 def unpack_run(payload: Sequence[Any]) -> RecordBatch:
     """Return appends from their record's payload, or raise `DamagedError`."""
     if type(payload) is RecordBatch:
@@ -256,7 +256,7 @@ def unpack_session(payload: Sequence[Any]) -> str:
     return payload[0]
 
 
-@shortcut(Record)
+@native_fast_path(Record)
 def iterate_body(body: bytes | memoryview) -> Iterator[Record]:
     """Yield each record of a body whose entry has been verified.
 

@@ -15,14 +15,14 @@ from typing import Any
 
 import click
 from maintenance.catching_up import BATCH, CaughtUp, Sizes, miss_and_catch_up
-from own_cluster import MEGABYTE, check_room, running
-from programs import ended_in_one_line, say
+from own_cluster import MEGABYTE, check_disk_space, running
+from programs import exit_on_error, say
 from rich.console import Console
 from rich.text import Text
 from stores.rewind_servers import RewindServers
 from tables import this_machine
 
-from rewind.bench.machine import MachineLoad, look_at_machine
+from rewind.bench.machine import MachineLoad, sample_machine_load
 from rewind.bench.report import shown
 from rewind.cli.output import result_console, result_table
 from rewind_cluster.names import APPEND_BYTES_MAX, PARTITIONS_MAX
@@ -72,9 +72,9 @@ KEPT = {True: "yes", False: "no", None: "it was too short to tell"}
 def main(missed_bytes: int, event_bytes: int, rate: float, around: float, partitions: int, as_json: bool) -> None:
     """Stop a node, let it miss data, and measure how it catches up."""
     sizes = Sizes(missed_bytes, event_bytes, rate, around)
-    with ended_in_one_line("catch_up"):
-        check_room(Path(tempfile.gettempdir()), sizes.disk_bytes, "lower --bytes")
-        load = look_at_machine([])
+    with exit_on_error("catch_up"):
+        check_disk_space(Path(tempfile.gettempdir()), sizes.disk_bytes, "lower --bytes")
+        load = sample_machine_load([])
         say(f"machine: {load}")
         with running("catch-up", partitions) as cluster:
             found = miss_and_catch_up(cluster, sizes)

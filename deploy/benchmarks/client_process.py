@@ -13,11 +13,11 @@ from typing import Any
 from stores.system import Client
 
 from rewind.bench.command_workload import Commands
-from rewind.bench.driver import Account, ConnectionPool, Driver, Operation, calm_collector, paced_loop
+from rewind.bench.driver import Account, ConnectionPool, Driver, Operation, paced_loop, reduce_gc_frequency
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import AppendTask, CommandTask, FillTask, ReadTask, TaskResult, parse_task
-from rewind.bench.worker_channel import Lines, first_line, serve, tell_outcome, tell_ready
+from rewind.bench.worker_channel import Lines, first_line, send_outcome, send_ready, serve
 
 LOAD_MAX_S = 3600.0  # of a load that ends with a count, or a read: a store that is stuck must not hold up the others
 ANSWER_TIMEOUT_S = 60.0  # for the last answers
@@ -26,7 +26,7 @@ ANSWER_TIMEOUT_S = 60.0  # for the last answers
 def main() -> None:
     """Run until standard input ends."""
     greeting = json.loads(first_line())
-    calm_collector()
+    reduce_gc_frequency()
     with asyncio.Runner(loop_factory=paced_loop if greeting["paced"] else None) as runner:
         runner.run(serve(partial(_work, greeting)))
 
@@ -49,19 +49,19 @@ async def _work(greeting: dict[str, Any], lines: Lines) -> None:
 
 async def _serve_tasks(clients: Sequence[Client], lines: Lines) -> None:
     commands = Commands(clients)
-    tell_ready()
+    send_ready()
     while True:
         task = parse_task(await lines.get())
         if isinstance(task, FillTask):
             await asyncio.wait_for(commands.fill(task.events), ANSWER_TIMEOUT_S)
-            tell_ready()
+            send_ready()
         elif isinstance(task, ReadTask):
-            tell_outcome(await _read(clients[0], task))
+            send_outcome(await _read(clients[0], task))
         elif isinstance(task, AppendTask | CommandTask):
             cpu_s = time.process_time()
             async with asyncio.timeout(min(task.pace.seconds, LOAD_MAX_S) + ANSWER_TIMEOUT_S):
                 account = await (_append(clients, task) if isinstance(task, AppendTask) else commands.run(task.pace))
-            tell_outcome(account.outcome(cpu_s))
+            send_outcome(account.outcome(cpu_s))
 
 
 async def _append(clients: Sequence[Client], task: AppendTask) -> Account:

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import click
 from comparison_tables import OURS, Results, draw, tables_of
-from programs import ended_in_one_line, rotated, say
+from programs import exit_on_error, rotated, say
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers
@@ -24,7 +24,7 @@ from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, publish
 from workloads import WORKLOADS, Figures, Sizes, measure
 
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.errors import RewindError
 
 STORES: dict[str, type[Servers]] = {
@@ -75,8 +75,8 @@ def main(
     if baseline is not None:
         makers[BaselineServers.name] = partial(BaselineServers, str(baseline.absolute()))
     makers |= {name: STORES[name] for name in stores}
-    with ended_in_one_line("compare"):
-        load = look_at_machine([])
+    with exit_on_error("compare"):
+        load = sample_machine_load([])
         say(f"machine: {load}")
         results = compare(Sizes(seconds, warm_up, events, event_bytes), rounds, makers, workloads)
         sizes = f"{rounds} rounds, {seconds:g} s a workload, events of {event_bytes} bytes, {events:,} of them read"

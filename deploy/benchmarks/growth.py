@@ -14,15 +14,15 @@ from pathlib import Path
 from statistics import median
 
 import click
-from own_cluster import MEGABYTE, check_room, cpu_s_of, running, status_of
-from programs import ended_in_one_line, say
+from own_cluster import MEGABYTE, check_disk_space, cpu_s_of, running, status_of
+from programs import exit_on_error, say
 from tables import OUTPUT, Table, conditions, publish
 from workloads import BATCHES, ONE, SINGLES, Workload, clients_of, tasks_of
 
 from rewind import NewEvent, connect
 from rewind.bench.figures import MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, soon
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage, local_nodes, usage_of
 from rewind.bench.plan import ENDLESS_S
 from rewind.bench.report import shown
@@ -106,10 +106,10 @@ class Found:
 @OUTPUT
 def main(streams: int, gigabytes: float, seconds: float, rounds: int, partitions: int, output: Path | None) -> None:
     """Grow a cluster, and print the cost of an append at each size."""
-    with ended_in_one_line("growth"):
+    with exit_on_error("growth"):
         node_bytes = max(streams * STREAM_BYTES, gigabytes * GIGABYTE) * SLACK
-        check_room(Path(tempfile.gettempdir()), node_bytes, "lower --streams or --gigabytes")
-        load = look_at_machine([])
+        check_disk_space(Path(tempfile.gettempdir()), node_bytes, "lower --streams or --gigabytes")
+        load = sample_machine_load([])
         say(f"machine: {load}")
         with running("growth", partitions) as cluster:
             found = grow(cluster, streams, gigabytes, seconds, rounds, partitions)

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import click
 from own_cluster import running
-from programs import ended_in_one_line
+from programs import exit_on_error
 
 import rewind
 from rewind import NewEvent, Store
@@ -78,7 +78,7 @@ def contended_stream(servers: str, idempotent: int, plain: int, seconds: int) ->
 @click.option("--seconds", default=3, type=click.IntRange(1), show_default=True, help="For each contended stream.")
 def main(seconds: int) -> None:
     """Measure what idempotent appends cost."""
-    with ended_in_one_line("idempotent_appends"), running("idempotent_appends", 4) as cluster:
+    with exit_on_error("idempotent_appends"), running("idempotent_appends", 4) as cluster:
         for length in LENGTHS:
             click.echo(long_stream(cluster.servers, length))
         for idempotent, plain in WRITERS:

@@ -19,7 +19,7 @@ MEGABYTE = 1_000_000
 COMMIT_SECONDS = "rewind_store_commit_seconds"  # the histogram of each node's `/metrics`
 
 
-def check_room(directory: Path, node_bytes: float, advice: str) -> None:
+def check_disk_space(directory: Path, node_bytes: float, advice: str) -> None:
     """Raise if the disk cannot hold `node_bytes` for each node. Call this before starting any."""
     disk = DiskReserve(directory)
     needed = NODES * node_bytes + disk.reserve_bytes()

@@ -23,14 +23,14 @@ import click
 from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import StoredEvent, Tracking
 from eventsourcing.system import Follower
-from programs import ended_in_one_line, rotated, say
+from programs import exit_on_error, rotated, say
 from stores.postgresql_servers import BINARIES, PostgresqlServers
 from stores.rewind_servers import RewindServers
 from stores.server_processes import output_of, program
 from tables import OUTPUT, Table, cell, conditions, publish
 
 from rewind.bench.fleet import BenchError
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 
 OURS = "Rewind"
 THREADS = 16
@@ -175,8 +175,8 @@ def tables_of(found: Mapping[str, list[dict[str, float]]], others: Sequence[str]
 def main(rounds: int, seconds: float, no_postgresql: bool, output: Path | None) -> None:
     """Measure persistence modules of the library eventsourcing, and print the results."""
     others = {"SQLite": start_sqlite} | ({} if no_postgresql else {"PostgreSQL": start_postgresql})
-    with ended_in_one_line("persistence_modules"), ExitStack() as stack:
-        notes = [f"eventsourcing {version('eventsourcing')}", f"Before the run: {look_at_machine([]).summary}"]
+    with exit_on_error("persistence_modules"), ExitStack() as stack:
+        notes = [f"eventsourcing {version('eventsourcing')}", f"Before the run: {sample_machine_load([]).summary}"]
         envs = {}
         for name, start in (others | {OURS: start_rewind}).items():
             directory = stack.enter_context(TemporaryDirectory(prefix="rewind-modules-"))

@@ -12,7 +12,7 @@ import click
 
 from rewind.errors import RewindError
 from rewind_node.base.exits import NodeExit
-from rewind_node.local.local_cluster import ended_like_by_ctrl_c
+from rewind_node.local.local_cluster import interrupt_on_termination
 
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130
@@ -21,10 +21,10 @@ T = TypeVar("T")
 
 
 @contextmanager
-def ended_in_one_line(program: str) -> Iterator[None]:
+def exit_on_error(program: str) -> Iterator[None]:
     """Exit with a one-line message on an error, Ctrl-C or SIGTERM within the block."""
     try:
-        with ended_like_by_ctrl_c():
+        with interrupt_on_termination():
             yield
     except (RewindError, NodeExit, OSError) as error:
         click.echo(f"{program}: {error}".replace("\n", " "), err=True)

@@ -18,11 +18,11 @@ from maintenance.catching_up import BYTES_ON_DISK
 from maintenance.draining import drain_in_turn
 from maintenance.replacing import Replaced, Sizes, fill, replace_beside, replace_idle
 from maintenance.spreading import Spread, spread
-from own_cluster import MEGABYTE, check_room, running
-from programs import ended_in_one_line, say
+from own_cluster import MEGABYTE, check_disk_space, running
+from programs import exit_on_error, say
 from tables import OUTPUT, Table, conditions, publish
 
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.bench.report import shown
 from rewind_cluster.names import PARTITIONS_MAX
 
@@ -110,10 +110,12 @@ def main(
     """Replace nodes of a cluster, add others, and print how long that takes."""
     sizes = Sizes(round(gigabytes * GIGABYTE), EVENT_BYTES, rate, around)
     joining = Sizes(sizes.held_bytes, EVENT_BYTES, spread_rate, around)
-    with ended_in_one_line("replace"):
-        check_room(Path(tempfile.gettempdir()), sizes.held_bytes * BYTES_ON_DISK * NEWCOMERS_SHARE, "lower --gigabytes")
-        check_room(Path(tempfile.gettempdir()), (large or 0) * GIGABYTE * BYTES_ON_DISK, "lower --large")
-        load = look_at_machine([])
+    with exit_on_error("replace"):
+        check_disk_space(
+            Path(tempfile.gettempdir()), sizes.held_bytes * BYTES_ON_DISK * NEWCOMERS_SHARE, "lower --gigabytes"
+        )
+        check_disk_space(Path(tempfile.gettempdir()), (large or 0) * GIGABYTE * BYTES_ON_DISK, "lower --large")
+        load = sample_machine_load([])
         say(f"machine: {load}")
         began_s = time.monotonic()
         with running("replace", partitions) as cluster:

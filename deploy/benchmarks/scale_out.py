@@ -19,14 +19,14 @@ import click
 import psutil
 from cpu_quotas import PERIOD_US, QUOTA_US_MIN, CpuQuotas, cpu_hierarchy
 from own_cluster import NODES, cpu_s_of, running, status_of
-from programs import ended_in_one_line, numbers, rotated, say
+from programs import exit_on_error, numbers, rotated, say
 from stores.rewind_servers import PARTITIONS
 from tables import OUTPUT, Table, cell, conditions, publish
 from workloads import SINGLES, Workload, clients_of, tasks_of
 
 from rewind.bench.figures import MeasuredRun
 from rewind.bench.fleet import BenchError, Fleet
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage
 from rewind_node.local.local_cluster import LocalCluster
 
@@ -160,8 +160,8 @@ def main(
     output: Path | None,
 ) -> None:
     """Compare clusters of several sizes with one of three nodes, each node under the same CPU quota."""
-    with ended_in_one_line("scale_out"), CpuQuotas(cgroup or cpu_hierarchy(Path("/proc/mounts").read_text())) as quotas:
-        load = look_at_machine([])
+    with exit_on_error("scale_out"), CpuQuotas(cgroup or cpu_hierarchy(Path("/proc/mounts").read_text())) as quotas:
+        load = sample_machine_load([])
         say(f"machine: {load}")
         if max(nodes) * quota >= load.cores:
             say("warning: the quotas leave no CPU for the clients, so the machine limits the result; lower --quota")

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import click
 from own_cluster import cpu_s_of, running
-from programs import ended_in_one_line, numbers, rotated, say
+from programs import exit_on_error, numbers, rotated, say
 from tables import OUTPUT, cell, conditions, publish
 from workloads import RATES, SETTLE_S, SINGLES, Workload, clients_of, tasks_of
 
 from rewind.bench.figures import MeasuredRun, figures_of
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.bench.nodes import Usage
 from rewind.engine.pending_calls import APPENDS_MAX
 from rewind_cluster.names import PARTITIONS_MAX
@@ -52,8 +52,8 @@ def main(
     output: Path | None,
 ) -> None:
     """Measure throughput, latency and idle CPU by the number of partitions."""
-    with ended_in_one_line("scaling"):
-        load = look_at_machine([])
+    with exit_on_error("scaling"):
+        load = sample_machine_load([])
         found: dict[int, list[dict[str, float]]] = {count: [] for count in partitions}
         for number in range(rounds):
             for count in rotated(partitions, number):

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import click
 from own_cluster import cpu_s_of, running
-from programs import ended_in_one_line
+from programs import exit_on_error
 
 import rewind
 from rewind import NOW, AsyncStore, AsyncSubscription, NewEvent
@@ -84,7 +84,7 @@ async def measure(cluster: LocalCluster, kind: str, streams: list[str], rate: in
 def main(subscriptions: int, rate: int, seconds: int) -> None:
     """Measure what subscriptions cost."""
     streams = [f"order-{number:04}" for number in range(subscriptions)]
-    with ended_in_one_line("subscriptions"), running("subscriptions", PARTITIONS) as cluster:
+    with exit_on_error("subscriptions"), running("subscriptions", PARTITIONS) as cluster:
         for kind in KINDS:
             click.echo(asyncio.run(measure(cluster, kind, streams, rate, seconds)))
 

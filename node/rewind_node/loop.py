@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Protocol
 
-from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.lookup_scheduler import LookupScheduler
 from rewind_node.connections.frames import Frames, OnClientMessage, OnMessage
 from rewind_node.core.node import Node
 from rewind_node.storage.data_directory import DataDirectory
@@ -69,7 +69,7 @@ class Stopping:
         if self._stop_us is None:
             node.drain()
             self._stop_us = now_us + DRAIN_TIME_MAX_US
-        elif node.leads == 0 or not node.handing_over:
+        elif node.leads == 0 or not node.is_transferring_leadership:
             self._stop_us = min(self._stop_us, now_us + DRAIN_LINGER_US)
         return now_us >= self._stop_us
 
@@ -90,7 +90,7 @@ def run(
     directory: DataDirectory,
     descriptors: DescriptorReserve,
     stopping: Stopping,
-    lookups: LookupDesk,
+    lookups: LookupScheduler,
     publish: Callable[[bool], None],
 ) -> None:
     """Run a node until a shutdown is requested; `publish` publishes a snapshot, with or without the status."""
@@ -105,7 +105,7 @@ def run(
         if now_us >= space_us:
             node.set_storage_full(directory.reserve.is_breached(), directory.reserve.is_exhausted())
             node.state.room = max(0, directory.reserve.free_bytes() - directory.reserve.reserve_bytes())
-            node.set_crowded(descriptors.look(transport.admit_clients))
+            node.set_out_of_descriptors(descriptors.look(transport.admit_clients))
             space_us = now_us + SPACE_INTERVAL_US
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)
 
@@ -165,8 +165,8 @@ def turn(
         node.state.metrics.commit_seconds.observe(commit_us / 1e6)
     turn_us = clock() - now_us
     node.state.metrics.turn_seconds.observe(turn_us / 1e6)
-    if node.chores.under_way:
-        node.chores.turn_took(turn_us)
+    if node.throttle.under_way:
+        node.throttle.turn_took(turn_us)
 
 
 def _send_peers(node: Node, transport: Carrier) -> None:

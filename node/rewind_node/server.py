@@ -20,21 +20,21 @@ import structlog
 from rewind_cluster import fast, feature_levels
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.lookup_scheduler import LookupScheduler
 from rewind_node.admin.process import AdminProcess, snapshot
 from rewind_node.base.log_writer import lines_lost
 from rewind_node.base.version import VERSION
 from rewind_node.config.addresses import split
 from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_options
 from rewind_node.config.watched_files import WatchedFiles
-from rewind_node.core.node import FOUNDING_KEY, Node
+from rewind_node.core.node import BOOTSTRAP_RECORD_KEY, Node
 from rewind_node.health.group_report import measure_groups
 from rewind_node.health.self_check import SelfCheck
 from rewind_node.keys.key_file import KeyFile
 from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import Stopping, monotonic_us, run, wall_us
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.peers.clone_detection import lift_note
+from rewind_node.peers.clone_detection import clear_clone_mark
 from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.store import Store
@@ -65,7 +65,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
     directory = DataDirectory.open(options.data_dir)
     transport = admin = None
     try:
-        is_new = directory.store.node_value(FOUNDING_KEY) is None
+        is_new = directory.store.node_value(BOOTSTRAP_RECORD_KEY) is None
         keys = key_file.keys if key_file else ()
         keyring = Keyring.load(directory.store, keys, insecure=options.insecure, is_new=is_new)
         transport = Transport(options.listen, options.peer_listen, descriptors.queue_max, keyring)
@@ -88,14 +88,14 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         gc.collect()
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
-        published, lookups = admin, LookupDesk(node.state, admin.channel, monotonic_us)
+        published, lookups = admin, LookupScheduler(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
 
         def now_and_then(with_status: bool) -> None:
             if key_file is not None:
                 key_file.refresh()
                 keyring.keys, keyring.new, keyring.revision = key_file.contents
-                keyring.file_trouble = key_file.trouble
+                keyring.file_error = key_file.trouble
             self_check.run()
             _publish(published, node, directory, with_status=with_status)
 
@@ -118,7 +118,7 @@ def _make_node(
     options: NodeOptions, directory: DataDirectory, keyring: Keyring, log: structlog.typing.FilteringBoundLogger
 ) -> Node:
     if options.original:
-        lift_note(directory.store)
+        clear_clone_mark(directory.store)
     me = NodeInfo(
         _node_id(directory.store),
         options.name,

@@ -59,10 +59,10 @@ class State:
     version: str  # of this program
 
     keyring: Keyring = field(default_factory=Keyring)
-    sightings: KeyUsage = field(default_factory=KeyUsage)
+    key_usage: KeyUsage = field(default_factory=KeyUsage)
     peers: Peers = field(default_factory=Peers)
     leaders: Leaders = field(default_factory=Leaders)
-    founding: BootstrapRecord | None = None
+    bootstrap_record: BootstrapRecord | None = None
     cluster_id: str = ""  # from the bootstrap record
     map: ClusterMap | None = None
     control: ControlPartition | None = None
@@ -72,7 +72,7 @@ class State:
 
     sync: InSyncReplicas = field(default_factory=InSyncReplicas)
     history: History = field(default_factory=History)
-    silences: FailureDetector = field(default_factory=FailureDetector)
+    failure_detector: FailureDetector = field(default_factory=FailureDetector)
     sizes: Sizes = field(default_factory=Sizes)
     pace: TransferRate = field(default_factory=TransferRate)
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
@@ -87,7 +87,7 @@ class State:
     draining: bool = False
     storage_full: bool = False
     storage_exhausted: bool = False
-    crowded: bool = False  # clients have used up their file descriptors
+    out_of_descriptors: bool = False  # clients have used up their file descriptors
 
     def touch(self, replica: Replica) -> Replica:
         """Let a replica take part in this turn."""
@@ -106,12 +106,12 @@ class State:
 
     def membership(self, partition: int) -> Membership:
         """Return a partition's members as far as this node knows."""
-        assert self.founding is not None
+        assert self.bootstrap_record is not None
         replica = self.replicas.get(partition)
         if replica is not None and replica.raft.membership.members:
             return replica.raft.membership
         if partition == CONTROL or self.map is None:
-            return self.founding.placement(partition)
+            return self.bootstrap_record.placement(partition)
         settled = self.map.settled(partition).replicas
         return Membership({replica: Member(node, voter=True) for node, replica in settled.items()})
 

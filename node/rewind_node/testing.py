@@ -22,15 +22,15 @@ from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendBatch, AppendsDone
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.group_messages import COORDINATOR_PATIENCE_US
+from rewind_cluster.group_messages import COORDINATOR_GRACE_US
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.version import VERSION
 from rewind_node.config.options import DEFAULTS, Plan
-from rewind_node.connections.frames import ANYBODY, Caller, Frames, OnClientMessage, OnMessage
+from rewind_node.connections.frames import ANONYMOUS, Caller, Frames, OnClientMessage, OnMessage
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
-from rewind_node.storage.data_directory import bring_to_format
+from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
@@ -40,7 +40,7 @@ __all__ = ["MemoryCluster"]
 PARTITIONS = cast("int", DEFAULTS["partitions"])
 ANY_PORT = "127.0.0.1:0"
 POLL_US = 10_000  # the longest delay in noticing that the cluster is closed, or a failure is over
-BOOTSTRAP_US = COORDINATOR_PATIENCE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
+BOOTSTRAP_US = COORDINATOR_GRACE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
 
 
 class _Failure(Enum):
@@ -127,7 +127,7 @@ class MemoryCluster:
 def _bootstrap(transport: Transport, partitions: int) -> Node:
     """Return a node that leads a new cluster. Its first seconds are fast-forwarded on clocks that were set back."""
     engine = MemoryEngine()
-    bring_to_format(engine)
+    init_or_check_format(engine)
     store = Store(engine)
     address, peer_address = transport.addresses()
     me = NodeInfo(uuid4().hex, "memory", address, peer_address, ANY_PORT, {}, feature_levels.PROGRAM)
@@ -146,7 +146,7 @@ def _bootstrap(transport: Transport, partitions: int) -> Node:
         wall_us=time_us - BOOTSTRAP_US,
         version=VERSION,
     )
-    node.accept_founding(BootstrapRecord(uuid4().hex, partitions, 1, (me,)).pack())
+    node.accept_bootstrap_record(BootstrapRecord(uuid4().hex, partitions, 1, (me,)).pack())
     for ago_us in range(BOOTSTRAP_US, 0, -MAINTENANCE_INTERVAL_US):
         turn(node, transport, set(), store, now_us - ago_us, time_us - ago_us, monotonic_us)
     return node
@@ -162,7 +162,7 @@ class _FailingTransport(Transport):
         self._answers: list[tuple[bytes, Frames]] = []
 
     def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
-        def take(route: bytes, frames: Frames, _caller: Caller = ANYBODY) -> None:
+        def take(route: bytes, frames: Frames, _caller: Caller = ANONYMOUS) -> None:
             message: Any = _decoded(frames) if self.failure else None
             if self.failure is _Failure.HELD_APPENDS and isinstance(message, AppendBatch):
                 self._appends.append((route, frames))

@@ -4,8 +4,8 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from chaos.journal import Journal, Told, read_journals
-from histories.group_history import ACK, GroupSaid, Handed
+from chaos.journal import Journal, Journaled, read_journals
+from histories.group_history import ACK, GroupRequestDone, RecordedDelivery
 from histories.history import Mark, Outcome, ScannedEvent
 
 from rewind_cluster.group_records import Claim
@@ -14,7 +14,7 @@ PARTS = [["order-1", 0, [["ab" * 16, "digest"]]]]
 EVENT = ("order-1", 1, 7, 70, "ab" * 16, "digest")
 
 
-def read(path: Path) -> Told:
+def read(path: Path) -> Journaled:
     return read_journals([path])
 
 
@@ -75,19 +75,19 @@ def test_a_verdict_counts_unless_the_library_rejected_it(tmp_path: Path) -> None
     (member,) = read(tmp_path / "j").history.members
 
     assert member.handed == (
-        Handed(4, 7, "ab" * 16, "digest", 1, False, 110, ACK, 120, counts=True),
-        Handed(4, 8, "ab" * 16, "digest", 1, False, 110, ACK, 130, counts=False),
-        Handed(4, 9, "ab" * 16, "digest", 1, False, 110),
+        RecordedDelivery(4, 7, "ab" * 16, "digest", 1, False, 110, ACK, 120, counts=True),
+        RecordedDelivery(4, 8, "ab" * 16, "digest", 1, False, 110, ACK, 130, counts=False),
+        RecordedDelivery(4, 9, "ab" * 16, "digest", 1, False, 110),
     )
 
 
 def test_a_group_request_is_read_back_with_or_without_its_reply(tmp_path: Path) -> None:
     claim = Claim(1, "mailer", b"m" * 16, 0, 3, 0)
-    said = GroupSaid(5, 0, 1, 2, 100, None, claim)
+    said = GroupRequestDone(5, 0, 1, 2, 100, None, claim)
     journal = Journal(tmp_path / "j")
     journal.said(5, 0, said)
     journal.said(5, 1, said)
-    journal.answered(5, 1, GroupSaid(5, 1, 1, 2, 100, 140, claim, taken=True, epoch=9, attempts=((7, 1),)))
+    journal.answered(5, 1, GroupRequestDone(5, 1, 1, 2, 100, 140, claim, taken=True, epoch=9, attempts=((7, 1),)))
 
     first, second = read(tmp_path / "j").history.said
 
@@ -96,7 +96,7 @@ def test_a_group_request_is_read_back_with_or_without_its_reply(tmp_path: Path) 
 
 
 def test_the_refusal_of_a_group_request_is_read_back(tmp_path: Path) -> None:
-    said = GroupSaid(5, 0, 1, 2, 100, None, Claim(1, "mailer", b"m" * 16, 0, 3, 0))
+    said = GroupRequestDone(5, 0, 1, 2, 100, None, Claim(1, "mailer", b"m" * 16, 0, 3, 0))
     journal = Journal(tmp_path / "j")
     journal.said(5, 0, said)
     journal.answered(5, 0, replace(said, ended_us=140, refused=True))

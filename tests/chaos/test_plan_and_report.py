@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 from chaos import report
-from chaos.faults.kinds import Fault, Kind, Means
-from chaos.journal import Told
-from chaos.nodes import hopeless_in
+from chaos.faults.kinds import Capability, Fault, Kind
+from chaos.journal import Journaled
+from chaos.nodes import unrepairable_in
 from chaos.plan import ALL_KINDS, KINDS, available, draw, draw_each, scripted
 from chaos.plants import BUGS
 from chaos.verdict import Finding, Verdict
@@ -18,14 +18,14 @@ S = 1_000_000
 PARTS = (Part("order-1", 0, (EventContent("ab", "digest"),)),)
 
 
-def told_of(acknowledged_s: dict[int, Sequence[float]]) -> Told:
+def told_of(acknowledged_s: dict[int, Sequence[float]]) -> Journaled:
     """Return a history with appends acknowledged at these times, by partition."""
     history = History()
     for partition, times in acknowledged_s.items():
         for number, at_s in enumerate(times):
             begun, ended = int(at_s * S) - 1000, int(at_s * S)
             history.add(AppendDone(1, number, 1, partition, begun, ended, PARTS, Outcome.OK, (Place(1, 1, 1),)))
-    return Told(history)
+    return Journaled(history)
 
 
 def fault(begun_s: float, healed_s: float, kind: Kind = KINDS[0]) -> Fault:
@@ -51,10 +51,10 @@ def test_a_long_plan_has_every_kind_and_a_short_one_has_each_once() -> None:
 
 
 def test_what_a_machine_lacks_leaves_out_the_faults_that_need_it_and_no_others() -> None:
-    kinds = available(KINDS, {Means.NAMESPACES: "not root"})
+    kinds = available(KINDS, {Capability.NAMESPACES: "not root"})
 
     left_out = {kind.name for kind in KINDS} - {kind.name for kind in kinds}
-    assert left_out == {kind.name for kind in KINDS if kind.needs is Means.NAMESPACES}
+    assert left_out == {kind.name for kind in KINDS if kind.needs is Capability.NAMESPACES}
     assert "isolation" in left_out
     assert "kill -9 of all" not in left_out
 
@@ -97,7 +97,7 @@ def test_runs_add_up() -> None:
     rows = report.rows_of([fault(10, 12)], told, verdict.findings, partitions=1)
     run = report.run_as_json(1, [fault(10, 12)], verdict, rows, 60.0)
 
-    summary = report.summary([run, run | {"seed": 2, "served_after_s": 0.75}], {Means.STRACE: "not installed"})
+    summary = report.summary([run, run | {"seed": 2, "served_after_s": 0.75}], {Capability.STRACE: "not installed"})
     lines = list(report.table(summary))
 
     assert (summary["runs"], summary["seeds"], summary["faults"], summary["findings"]) == (2, [1, 2], 2, 2)
@@ -132,9 +132,9 @@ def test_a_replica_that_must_be_replaced_is_known_by_its_nodes_complaint(why: st
     given_up = f"partition 1: the replica here is under quarantine: {why}, so it must be replaced under a new ID"
     leaderless = "partition 2 has no leader that this node knows of"
 
-    assert hopeless_in(f"appends are refused; free some; {under_repair}; {given_up}; {leaderless}") == {1}
-    assert hopeless_in(under_repair) == set()
-    assert hopeless_in("") == set()
+    assert unrepairable_in(f"appends are refused; free some; {under_repair}; {given_up}; {leaderless}") == {1}
+    assert unrepairable_in(under_repair) == set()
+    assert unrepairable_in("") == set()
 
 
 def test_the_report_has_a_promise_for_each_violation_that_the_checker_can_find() -> None:

@@ -16,7 +16,7 @@ def test_data_that_cannot_be_read_is_a_finding_unless_it_was_damaged_on_purpose(
     def fail(_: Any) -> None:
         raise StorageFailedError("its dump ended with 7")
 
-    monkeypatch.setattr(verdict, "read_holding", fail)
+    monkeypatch.setattr(verdict, "read_stored_data", fail)
     node = SimpleNamespace(name="n1")
     cluster = SimpleNamespace(alive=[node], partitions=0, replicas=0)
     world: Any = SimpleNamespace(cluster=cluster, damaged=[node] if damaged else [], steady=True)

@@ -7,7 +7,7 @@ import random
 from types import ModuleType
 from typing import Any
 
-from slow_line import SlowLine
+from slow_link import SlowLink
 
 from rewind.core import request_types
 from rewind.core.append import Append
@@ -74,7 +74,7 @@ class Lab:
         self.routes: dict[str, bytes] = {}  # of the addresses that are connected
         self.lossy: set[str] = set()  # addresses whose answers get lost
         self.at = {node.address: node for node in self.cluster.nodes}  # the node that each address leads to
-        self.lines: dict[str, SlowLine] = {}
+        self.lines: dict[str, SlowLink] = {}
         self.ended: list[Call] = []
         self._incarnation = 0
 
@@ -167,7 +167,7 @@ class Lab:
 
     def slow_down(self, bytes_per_s: int) -> None:
         """Delay messages by their size from now on, and simulate kernel traffic statistics."""
-        self.lines = {address: SlowLine(bytes_per_s, self.now_us) for address in self.at}
+        self.lines = {address: SlowLink(bytes_per_s, self.now_us) for address in self.at}
         self.core.watch(self._traffic)
 
     def _traffic(self, address: str) -> Traffic | None:

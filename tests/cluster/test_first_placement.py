@@ -17,33 +17,35 @@ def record(node_levels: list[int], partitions: int = 16, replicas: int = 3) -> B
     return BootstrapRecord.create(NEW_ID, partitions, replicas, tuple(nodes))
 
 
-def placements(founding: BootstrapRecord) -> list[tuple[str, ...]]:
-    return [founding.places(partition).nodes for partition in range(1, founding.partitions + 1)]
+def placements(bootstrap_record: BootstrapRecord) -> list[tuple[str, ...]]:
+    return [bootstrap_record.places(partition).nodes for partition in range(1, bootstrap_record.partitions + 1)]
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 4, 5])
 def test_replicas_and_leaders_are_even_from_the_bootstrap_on(replicas: int) -> None:
     for count in range(replicas, 16):
         for partitions in (1, 4, 7, 16, 48):
-            founding = record([feature_levels.V0_3] * count, partitions, replicas)
+            bootstrap_record = record([feature_levels.V0_3] * count, partitions, replicas)
 
-            held = Counter(node for nodes in placements(founding) for node in nodes)
-            led = Counter(nodes[0] for nodes in placements(founding))
+            held = Counter(node for nodes in placements(bootstrap_record) for node in nodes)
+            led = Counter(nodes[0] for nodes in placements(bootstrap_record))
 
-            for counts in ([each[node.id] for node in founding.nodes] for each in (held, led)):
+            for counts in ([each[node.id] for node in bootstrap_record.nodes] for each in (held, led)):
                 assert max(counts) - min(counts) <= 1, (count, partitions)
 
 
 @pytest.mark.parametrize("old", [feature_levels.FIRST, feature_levels.MARKS])
 def test_with_one_older_seed_the_placement_is_the_one_that_older_nodes_derive(old: int) -> None:
-    founding = record([feature_levels.V0_3] * 4 + [old], partitions=3)
+    bootstrap_record = record([feature_levels.V0_3] * 4 + [old], partitions=3)
 
-    assert placements(founding) == [("n1", "n2", "n0"), ("n3", "n1", "n2"), ("n2", "n3", "n4")]
+    assert placements(bootstrap_record) == [("n1", "n2", "n0"), ("n3", "n1", "n2"), ("n2", "n3", "n4")]
 
 
 def test_a_record_keeps_its_placement_when_an_older_node_passes_it_on_without_levels() -> None:
-    founding = record([feature_levels.V0_3] * 12)
+    bootstrap_record = record([feature_levels.V0_3] * 12)
 
-    passed_on = replace(founding, nodes=tuple(replace(node, level=feature_levels.FIRST) for node in founding.nodes))
+    passed_on = replace(
+        bootstrap_record, nodes=tuple(replace(node, level=feature_levels.FIRST) for node in bootstrap_record.nodes)
+    )
 
-    assert placements(BootstrapRecord.unpack(passed_on.pack())) == placements(founding)
+    assert placements(BootstrapRecord.unpack(passed_on.pack())) == placements(bootstrap_record)

@@ -29,19 +29,19 @@ def cluster():
 
 @pytest.mark.parametrize(("partitions", "replicas", "count"), [(1, 3, 1), (7, 3, 2), (16, 3, 5), (9, 5, 7)])
 def test_without_a_change_each_partition_has_its_bootstrap_placement(partitions, replicas, count):
-    founding = BootstrapRecord(
+    bootstrap_record = BootstrapRecord(
         "cluster", partitions, replicas, tuple(node(f"n{each}", feature_levels.FIRST) for each in range(count))
     )
 
-    cluster_map = ClusterMap(founding)
+    cluster_map = ClusterMap(bootstrap_record)
 
     for partition in cluster_map.partitions:
-        founded = founding.placement(partition).members
+        founded = bootstrap_record.placement(partition).members
         placement = cluster_map.placement(partition)
         assert {replica: each for each, replica in placement.replicas.items()} == {
             replica: member.node for replica, member in founded.items()
         }
-        assert placement.nodes[0] == founding.first_leader(partition)
+        assert placement.nodes[0] == bootstrap_record.first_leader(partition)
         assert cluster_map.replica_nodes(partition) == [member.node for member in founded.values()]
         assert cluster_map.settled(partition) == placement
     assert (cluster_map.level, cluster_map.moving) == (feature_levels.FIRST, [])

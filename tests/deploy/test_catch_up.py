@@ -7,7 +7,7 @@ import pytest
 from catch_up import as_object, is_rate_kept, show
 from maintenance.catching_up import CaughtUp, Sizes
 from maintenance.steady_load import Slice, figures_between
-from own_cluster import check_room
+from own_cluster import check_disk_space
 from rich.console import Console
 
 from rewind.bench.fleet import BenchError
@@ -102,7 +102,7 @@ def test_the_output_shows_figures_of_each_phase_and_whether_the_rate_was_kept() 
 
 
 def test_data_that_does_not_fit_on_the_disk_is_refused_with_what_to_do(tmp_path: Path) -> None:
-    check_room(tmp_path, SIZES.disk_bytes, "lower --bytes")
+    check_disk_space(tmp_path, SIZES.disk_bytes, "lower --bytes")
 
     with pytest.raises(BenchError, match="lower --bytes, or set TMPDIR"):
-        check_room(tmp_path, Sizes(1 << 60, 256, 100.0, 2.0).disk_bytes, "lower --bytes")
+        check_disk_space(tmp_path, Sizes(1 << 60, 256, 100.0, 2.0).disk_bytes, "lower --bytes")

@@ -52,7 +52,7 @@ def test_a_server_that_exits_at_once_is_reported_with_its_last_log_line(tmp_path
 
 
 def test_a_server_that_does_not_end_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("stores.server_processes.STOP_PATIENCE_S", 0.2)
+    monkeypatch.setattr("stores.server_processes.STOP_TIMEOUT_S", 0.2)
     processes = Processes()
     log = tmp_path / "log"
     processes.start([sys.executable, "-c", STUBBORN], log)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from fuzzing.borrowed import store as machines
-from fuzzing.material import NUMBERS, UINT_MAX, VALUES, search
 from fuzzing.stored import ANY_BODIES, COLUMN, GROUP_RECORDS
+from fuzzing.strategies import NUMBERS, UINT_MAX, VALUES, search
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -11,7 +11,7 @@ import msgpack
 import pytest
 from fuzzing.borrowed import fake_cluster
 from fuzzing.borrowed import lab as laboratory
-from fuzzing.material import (
+from fuzzing.strategies import (
     NUMBERS,
     RAW_VALUES,
     TEXTS,

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fuzzing.material import LONG, LONG_FACTOR
+from fuzzing.strategies import LONG, LONG_FACTOR
 
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.dump import dump

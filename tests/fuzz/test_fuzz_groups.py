@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from fuzzing.material import UINT_MAX, VALUES, search
 from fuzzing.stored import group_payloads
+from fuzzing.strategies import UINT_MAX, VALUES, search
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from fuzzing.material import (
+from fuzzing.strategies import (
     EMPTIES,
     FRAME_OVERHEAD_BYTES,
     NUMBERS,
@@ -18,7 +18,7 @@ from fuzzing.material import (
     messages,
     mutations,
     nested,
-    nested_lies,
+    nested_false_lengths,
     peak_bytes,
     raw_array,
     refusal,
@@ -371,7 +371,11 @@ DECODERS = [CLIENT_CODEC.decode, PEER_CODEC.decode, unpack_head, unpack_chunk]
 @pytest.mark.parametrize("decode", DECODERS)
 @pytest.mark.parametrize("size", [500, 5000, 500_000])
 def test_arrays_with_a_false_huge_length_use_little_memory(decode: Any, size: int) -> None:
-    frames = [nested_lies(size), b"\x93" + nested_lies(size), *(header + bytes(size) for header in HUGE_HEADERS)]
+    frames = [
+        nested_false_lengths(size),
+        b"\x93" + nested_false_lengths(size),
+        *(header + bytes(size) for header in HUGE_HEADERS),
+    ]
 
     def attempt() -> None:
         for frame in frames:

@@ -11,7 +11,8 @@ import msgpack
 import pytest
 import structlog
 from fuzzing.borrowed import core
-from fuzzing.material import (
+from fuzzing.stored import ANY_BODIES
+from fuzzing.strategies import (
     EMPTIES,
     FRAME_OVERHEAD_BYTES,
     NUMBERS,
@@ -21,12 +22,11 @@ from fuzzing.material import (
     messages,
     mutations,
     nested,
-    nested_lies,
+    nested_false_lengths,
     peak_bytes,
     raw_array,
     search,
 )
-from fuzzing.stored import ANY_BODIES
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -246,7 +246,7 @@ def test_values_nested_deeper_than_they_can_be_shown_are_refused() -> None:
 
 def test_metadata_with_a_false_huge_length_is_refused_cheaply() -> None:
     cluster, client = started()
-    lies = [nested_lies(5000)] * 1000
+    lies = [nested_false_lengths(5000)] * 1000
     columns = (b"i" * 16 * len(lies), ["T"] * len(lies), [b""] * len(lies), lies)
 
     answer = append_raw(cluster, client, msgpack.packb(columns), len(lies))

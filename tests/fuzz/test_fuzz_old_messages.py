@@ -7,7 +7,7 @@ import pytest
 import structlog
 from appends_by_hand import AppendPart, AppendRequest, answers_by_number
 from fuzzing.borrowed import core
-from fuzzing.material import LONG
+from fuzzing.strategies import LONG
 
 from rewind_cluster.client_messages import AppendsDone, Code, Hello
 from rewind_cluster.peer_messages import PEER_CODEC, PeerHello

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 import structlog
 import zmq
-from fuzzing.material import NUMBERS, RAW_VALUES, SCALARS, TEXTS, VALUES, mutations, nested, refusal, search
+from fuzzing.strategies import NUMBERS, RAW_VALUES, SCALARS, TEXTS, VALUES, mutations, nested, refusal, search
 from http_by_hand import application, snapshot
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ from segments_by_hand import put_segment, run_of, segments_of
 
 from rewind_cluster.bootstrap import ADDRESS
 from rewind_cluster.errors import DamagedError
-from rewind_node.admin.http import take_snapshots
+from rewind_node.admin.http import read_snapshots
 from rewind_node.admin.process import LENGTH
 from rewind_node.admin.routes import State
 from rewind_node.base.exits import UsageError
@@ -223,7 +223,7 @@ def feed(written: bytes) -> State:
         reader = asyncio.StreamReader()
         reader.feed_data(written)
         reader.feed_eof()
-        await take_snapshots(state, reader)
+        await read_snapshots(state, reader)
         return state
 
     return asyncio.run(take())

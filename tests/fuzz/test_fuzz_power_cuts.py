@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fuzzing.material import LONG, LONG_FACTOR
+from fuzzing.strategies import LONG, LONG_FACTOR
 
 from rewind_node.storage.journal import SECTOR_BYTES, Journal
 from rewind_node.storage.lmdb_engine import LmdbEngine

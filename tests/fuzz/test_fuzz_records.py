@@ -4,7 +4,8 @@ from typing import Any
 
 import msgpack
 import pytest
-from fuzzing.material import (
+from fuzzing.stored import BODIES, ODD_RECORDS, PAYLOADS, RECORDS, REFUSALS, RUNS
+from fuzzing.strategies import (
     EMPTIES,
     FRAME_OVERHEAD_BYTES,
     NUMBERS,
@@ -15,13 +16,12 @@ from fuzzing.material import (
     full_of,
     mutations,
     nested,
-    nested_lies,
+    nested_false_lengths,
     peak_bytes,
     raw_array,
     refusal,
     search,
 )
-from fuzzing.stored import BODIES, ODD_RECORDS, PAYLOADS, RECORDS, REFUSALS, RUNS
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -316,7 +316,7 @@ def test_any_stored_events_are_read_or_are_corrupt(packed: bytes) -> None:
 
 @pytest.mark.parametrize("size", [500, 5000, 60_000])
 def test_events_with_a_false_huge_length_use_little_memory(size: int) -> None:
-    lies = nested_lies(size)
+    lies = nested_false_lengths(size)
     in_metadata = (b"i" * 16 * 20, ["T"] * 20, [b""] * 20, [lies] * 20)
 
     def attempt() -> None:
@@ -408,11 +408,11 @@ BOOTSTRAP_RECORDS = st.builds(
 
 @search(150)
 @given(BOOTSTRAP_RECORDS)
-def test_a_bootstrap_record_round_trips_and_assigns_an_odd_number_of_voters(founding: BootstrapRecord) -> None:
-    assert BootstrapRecord.unpack(founding.pack()) == founding
+def test_a_bootstrap_record_round_trips_and_assigns_an_odd_number_of_voters(bootstrap_record: BootstrapRecord) -> None:
+    assert BootstrapRecord.unpack(bootstrap_record.pack()) == bootstrap_record
 
-    if len({node.id for node in founding.nodes}) == len(founding.nodes):
-        assert len(founding.placement(1).voters) % 2 == 1
+    if len({node.id for node in bootstrap_record.nodes}) == len(bootstrap_record.nodes):
+        assert len(bootstrap_record.placement(1).voters) % 2 == 1
 
 
 @st.composite
@@ -437,13 +437,13 @@ def odd_bootstrap_records(draw: st.DrawFn) -> bytes:
 )
 def test_any_bootstrap_record_is_valid_or_is_a_protocol_error(packed: bytes) -> None:
     try:
-        founding = check_record(packed)
+        bootstrap_record = check_record(packed)
     except ProtocolError:
         return
 
-    assert BootstrapRecord.unpack(founding.pack()) == founding
-    assert founding.placement(1).voters
-    assert founding.first_leader(0)
+    assert BootstrapRecord.unpack(bootstrap_record.pack()) == bootstrap_record
+    assert bootstrap_record.placement(1).voters
+    assert bootstrap_record.first_leader(0)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from fuzzing.borrowed import store
-from fuzzing.material import search
+from fuzzing.strategies import search
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (

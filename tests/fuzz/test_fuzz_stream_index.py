@@ -4,7 +4,7 @@ import tracemalloc
 from collections import defaultdict
 
 import pytest
-from fuzzing.material import search
+from fuzzing.strategies import search
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -129,14 +129,14 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
 ) -> None:
     monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 400)
     monkeypatch.setattr(segment_tree, "MERGED_AT_ONCE", 3)
-    monkeypatch.setattr(segments, "ROWS_AT_HAND", 5)
+    monkeypatch.setattr(segments, "MERGE_BUFFER_ROWS", 5)
     monkeypatch.setattr(stream_index, "ROWS_AT_ONCE", 7)
 
     run_state_machine_as_test(IndexModel, settings=settings(search(60), stateful_step_count=STEPS))
 
 
 def compact(index: StreamIndex) -> None:
-    while index.segments.untidy:
+    while index.segments.needs_compaction:
         index.segments.tidy(100)
 
 

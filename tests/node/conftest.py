@@ -35,7 +35,7 @@ from rewind_cluster.names import slot
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.config.options import Plan
-from rewind_node.connections.frames import ANYBODY, BULK_SUFFIX, Frames
+from rewind_node.connections.frames import ANONYMOUS, BULK_SUFFIX, Frames
 from rewind_node.core.node import Node
 from rewind_node.keys.keyring import Keyring
 from rewind_node.loop import turn
@@ -345,7 +345,7 @@ class TestClient:
         self.name = name
         self.received: list[tuple[Host, Any, list[bytes]]] = []
         self.requests = 0
-        self.caller = ANYBODY
+        self.caller = ANONYMOUS
         self.file: bytes | None = None
         self.sessions: dict[int, int] = {}
         self.sequences: dict[int, int] = {}

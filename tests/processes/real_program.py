@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, complaint_of
+from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
 from rewind_node.local.parent_death import dying_with_this_process
 
 WAIT_MAX_S = 90.0
@@ -64,7 +64,7 @@ class RealProgram:
         return self.log_file.read_text(errors="replace")
 
     @property
-    def farewell(self) -> list[str]:
+    def exit_lines(self) -> list[str]:
         """Its exit messages, as opposed to log lines."""
         return [line for line in self.said.splitlines() if line.startswith("rewind-node:")]
 
@@ -72,7 +72,7 @@ class RealProgram:
     def complaint(self) -> str | None:
         """Why it is not ready, None if it is."""
         address = self._flags[list(self._flags).index("--http-listen") + 1]
-        return complaint_of(LocalNode("", int(address.rpartition(":")[2]) - 2, Path(), self._process))
+        return readiness_problem(LocalNode("", int(address.rpartition(":")[2]) - 2, Path(), self._process))
 
     def wait_until(self, words: str | None) -> None:
         """Wait until its complaint contains these words; None: until it has none."""

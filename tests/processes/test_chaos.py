@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 from chaos import report
-from chaos.machines import Scratch, Shape, missing_means
+from chaos.machines import Scratch, Shape, missing_capabilities
 from chaos.plan import KINDS, available, draw_each, scripted
 from chaos.run import play
 
@@ -24,7 +24,7 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
     tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Scratch(tmp_path_factory.getbasetemp()) as scratch:
-        missing = missing_means(scratch)
+        missing = missing_capabilities(scratch)
         faults = draw_each(SEED, available(KINDS, missing))
         verdict, _ = play(SEED, faults, SHAPE, scratch / "run", missing, click.echo)
 
@@ -45,7 +45,9 @@ def test_no_node_says_that_all_is_well_while_one_is_unreachable_behind_or_withou
     shape = Shape(clients=2, pause_ms=120, zones="abc")
 
     with Scratch(tmp_path) as scratch:
-        verdict, _ = play(SEED, scripted(SEED, course), shape, scratch / "run", missing_means(scratch), click.echo)
+        verdict, _ = play(
+            SEED, scripted(SEED, course), shape, scratch / "run", missing_capabilities(scratch), click.echo
+        )
 
     assert [f"{finding.kind}: {finding.text}" for finding in verdict.findings] == []
     assert verdict.health_checked_s > 0, "the cluster was weak for longer than the delay"

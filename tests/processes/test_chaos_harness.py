@@ -12,7 +12,7 @@ import pytest
 from chaos.clocks import Clock, compile_shim
 from chaos.commands import run
 from chaos.disks import LoopDisk, MemoryDisk
-from chaos.machines import Scratch, Shape, missing_means
+from chaos.machines import Scratch, Shape, missing_capabilities
 from chaos.network import Network
 from chaos.plan import scripted
 from chaos.plants import PLANTS
@@ -246,7 +246,7 @@ def test_the_next_run_removes_the_leftovers_of_a_killed_one(tmp_path: Path) -> N
 def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for timeout in ("ARRIVE_S", "GROUPS_S"):  # consumers wait in vain for what is lost
         monkeypatch.setattr(f"chaos.verdict.{timeout}", 1.0)
-    missing = missing_means(scratch)
+    missing = missing_capabilities(scratch)
     bug = PLANTS[BUG]
     shown = {"lost acknowledgement", "fencing", "phantom", "false refusal"}
 

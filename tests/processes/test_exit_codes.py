@@ -9,7 +9,7 @@ from real_program import RealProgram, flags_of
 
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import HOST
-from rewind_node.storage.data_directory import FORMAT_VERSION, SHARD, bring_to_format
+from rewind_node.storage.data_directory import FORMAT_VERSION, SHARD, init_or_check_format
 from rewind_node.storage.lmdb_engine import LmdbEngine
 
 pytestmark = pytest.mark.processes
@@ -35,9 +35,9 @@ def assert_exits(program: RealProgram, code: int, words: str) -> None:
     found = program.wait()
 
     assert found == code, program.said
-    assert len(program.farewell) == 1, program.said
-    assert words in program.farewell[0]
-    assert program.said.splitlines()[-1] == program.farewell[0]
+    assert len(program.exit_lines) == 1, program.said
+    assert words in program.exit_lines[0]
+    assert program.said.splitlines()[-1] == program.exit_lines[0]
     assert "Traceback" not in program.said
 
 
@@ -103,7 +103,7 @@ def test_data_of_another_cluster_exits_with_5_and_is_kept(start_program: Start, 
 def test_data_of_a_newer_version_exits_with_6(start_program: Start, base: int, tmp_path: Path) -> None:
     (tmp_path / "data" / SHARD).mkdir(parents=True)
     engine = LmdbEngine.open(tmp_path / "data" / SHARD)
-    bring_to_format(engine, FORMAT_VERSION + 1)
+    init_or_check_format(engine, FORMAT_VERSION + 1)
     engine.close()
 
     program = start_program(*flags_of(base, tmp_path / "data"))

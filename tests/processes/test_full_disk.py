@@ -15,7 +15,7 @@ from recorded import Record, RecordedStore
 
 import rewind
 from rewind import NewEvent
-from rewind_node.local.local_cluster import LocalNode, complaint_of
+from rewind_node.local.local_cluster import LocalNode, readiness_problem
 from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN
 
 pytestmark = pytest.mark.processes
@@ -30,7 +30,9 @@ class Filler:
         """Leave only `left_bytes` free, and wait until the nodes have noticed."""
         self.write(nodes, left_bytes)
         for node in nodes:
-            eventually(lambda node=node: "disk space" in (complaint_of(node) or ""), f"{node.name} sees its disk full")
+            eventually(
+                lambda node=node: "disk space" in (readiness_problem(node) or ""), f"{node.name} sees its disk full"
+            )
 
     @staticmethod
     def write(nodes: Iterable[LocalNode], left_bytes: int = LEFT_BYTES) -> None:
@@ -45,7 +47,7 @@ class Filler:
         for node in nodes:
             (node.directory / "filler").unlink()
         for node in nodes:
-            eventually(lambda node=node: complaint_of(node) is None, f"{node.name} serves again")
+            eventually(lambda node=node: readiness_problem(node) is None, f"{node.name} serves again")
 
 
 @pytest.fixture

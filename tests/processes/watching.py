@@ -25,7 +25,7 @@ Place = tuple[int, UUID]  # position and ID
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class WatchSpec:
     """What a watcher subscribes to, and how."""
 
     context: str
@@ -41,7 +41,7 @@ class Wish:
 class Watcher:
     """A subscriber on its own thread, and the events that it received. It can be slow until `hurry` is set."""
 
-    def __init__(self, url: str, wish: Wish, hurry: threading.Event) -> None:
+    def __init__(self, url: str, wish: WatchSpec, hurry: threading.Event) -> None:
         self.wish = wish
         self.given: dict[int, list[Place]] = defaultdict(list)  # by partition, in order
         self.times: dict[UUID, float] = {}
@@ -152,7 +152,9 @@ class Load:
 
 
 @contextmanager
-def watching(url: str, wishes: list[tuple[type[Watcher], Wish]], hurry: threading.Event) -> Iterator[list[Watcher]]:
+def watching(
+    url: str, wishes: list[tuple[type[Watcher], WatchSpec]], hurry: threading.Event
+) -> Iterator[list[Watcher]]:
     """Run watchers while the context lasts."""
     watchers = [kind(url, wish, hurry) for kind, wish in wishes]
     for watcher in watchers:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from histories.history import ANY, AppendDone, EventContent, Outcome, Part, Refusal
-from histories.planting import CLIENT, LATE_US, PARTITION, STRANGER, Case, Plant, Plants
+from histories.planting import CLIENT, LATE_US, PARTITION, UNKNOWN_EVENT, Case, Plant, Plants
 from histories.violations import Kind
 
 SEEDS = range(5)
@@ -19,7 +19,7 @@ PLANTS = Plants()
 def an_acknowledged_append_that_is_nowhere(case: Case) -> None:
     context, stream, _ = case.outdated()
     place = case.written().places[0]
-    case.add_append(context, (Part(stream, ANY, (STRANGER,)),), Outcome.OK, places=(place,))
+    case.add_append(context, (Part(stream, ANY, (UNKNOWN_EVENT,)),), Outcome.OK, places=(place,))
 
 
 @PLANTS.breaks(Kind.LOST_ACKNOWLEDGEMENT)
@@ -101,13 +101,13 @@ def two_numbers_of_one_append_of_which_one_is_stored_twice(case: Case) -> None:
 @PLANTS.breaks(Kind.PHANTOM)
 def an_append_that_nobody_made(case: Case) -> None:
     context, stream, _ = case.outdated()
-    case.store(context, Part(stream, ANY, (STRANGER,)))
+    case.store(context, Part(stream, ANY, (UNKNOWN_EVENT,)))
 
 
 @PLANTS.breaks(Kind.PHANTOM)
 def contents_that_nobody_appended(case: Case) -> None:
     append = case.written()
-    case.rewrite_part(*case.find(append), digests=(STRANGER.digest,) * len(append.parts[0].events))
+    case.rewrite_part(*case.find(append), digests=(UNKNOWN_EVENT.digest,) * len(append.parts[0].events))
 
 
 @PLANTS.breaks(Kind.TORN_BATCH)
@@ -184,14 +184,14 @@ def an_append_that_overtakes_the_last_attempt_at_another(case: Case) -> None:
 def a_version_that_never_was(case: Case) -> None:
     context, stream, _ = case.outdated()
     version = len(case.events(context, stream)) + 7
-    case.add_append(context, (Part(stream, 1, (STRANGER,)),), Outcome.REFUSED, refusal=Refusal(stream, 1, version))
+    case.add_append(context, (Part(stream, 1, (UNKNOWN_EVENT,)),), Outcome.REFUSED, refusal=Refusal(stream, 1, version))
 
 
 @PLANTS.breaks(Kind.FALSE_REFUSAL)
 def a_version_that_was_long_ago(case: Case) -> None:
     context, stream, version = case.outdated()
     refusal = Refusal(stream, 1000, version)
-    case.add_append(context, (Part(stream, 1000, (STRANGER,)),), Outcome.REFUSED, refusal=refusal)
+    case.add_append(context, (Part(stream, 1000, (UNKNOWN_EVENT,)),), Outcome.REFUSED, refusal=refusal)
 
 
 @PLANTS.breaks(Kind.FALSE_REFUSAL)
@@ -199,14 +199,14 @@ def a_refusal_for_the_version_that_was_expected(case: Case) -> None:
     context, stream, _ = case.outdated()
     head = len(case.events(context, stream))
     refusal = Refusal(stream, head, head)
-    case.add_append(context, (Part(stream, head, (STRANGER,)),), Outcome.REFUSED, refusal=refusal)
+    case.add_append(context, (Part(stream, head, (UNKNOWN_EVENT,)),), Outcome.REFUSED, refusal=refusal)
 
 
 @PLANTS.breaks(Kind.FALSE_REFUSAL)
 def a_refusal_of_one_who_took_any_version(case: Case) -> None:
     context, stream, _ = case.outdated()
     refusal = Refusal(stream, ANY, len(case.events(context, stream)))
-    case.add_append(context, (Part(stream, ANY, (STRANGER,)),), Outcome.REFUSED, refusal=refusal)
+    case.add_append(context, (Part(stream, ANY, (UNKNOWN_EVENT,)),), Outcome.REFUSED, refusal=refusal)
 
 
 @PLANTS.breaks(Kind.FALSE_REFUSAL)

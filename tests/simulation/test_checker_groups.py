@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from histories.group_history import ACK, NACK, PARK, GroupSaid, Handed, MemberDone
+from histories.group_history import ACK, NACK, PARK, GroupRequestDone, MemberDone, RecordedDelivery
 from histories.group_model import GroupModel
 from histories.grouping import Groups
 from histories.history import History
@@ -35,10 +35,14 @@ def settle(epoch: int, *settled: tuple[int, int], **told: Any) -> Settle:
     return Settle(CONTEXT, GROUP, epoch, list(settled), **fields)
 
 
-def handed(epoch: int, position: int, attempt: int, at_us: int, verdict: str = "", *, replayed: bool = False) -> Handed:
+def handed(
+    epoch: int, position: int, attempt: int, at_us: int, verdict: str = "", *, replayed: bool = False
+) -> RecordedDelivery:
     """Return a delivery; the verdict comes 10 us later."""
-    told_us = at_us + 10 if verdict else 0
-    return Handed(epoch, position, f"{position:032}", "d", attempt, replayed, at_us, verdict, told_us, bool(verdict))
+    verdict_us = at_us + 10 if verdict else 0
+    return RecordedDelivery(
+        epoch, position, f"{position:032}", "d", attempt, replayed, at_us, verdict, verdict_us, bool(verdict)
+    )
 
 
 @dataclass
@@ -48,7 +52,7 @@ class Case:
     log: list[Operation]
     first: MemberDone
     second: MemberDone
-    said: list[GroupSaid]
+    said: list[GroupRequestDone]
     spoil_state: bool = False
 
     def check(self, *, steady: bool = True) -> set[Kind]:
@@ -85,12 +89,12 @@ def _append(position: int, stream: str) -> StoredAppend:
     return StoredAppend(stream, version, position, position * 10, (f"{position:032}",), ("d",), 1, position, ("T",))
 
 
-def _said(begun_us: int, said: Any, **fields: Any) -> GroupSaid:
+def _said(begun_us: int, said: Any, **fields: Any) -> GroupRequestDone:
     told = {"taken": True} | fields
-    return GroupSaid(1, begun_us, CONTEXT, PARTITION, begun_us, begun_us + 5, said, **told)
+    return GroupRequestDone(1, begun_us, CONTEXT, PARTITION, begun_us, begun_us + 5, said, **told)
 
 
-def _member(number: int, member: bytes, deliveries: Sequence[Handed]) -> MemberDone:
+def _member(number: int, member: bytes, deliveries: Sequence[RecordedDelivery]) -> MemberDone:
     who = number, 1, CONTEXT, PARTITION, 0, 1_000
     return MemberDone(*who, GROUP, member.hex(), 0, MAX_ATTEMPTS, tuple(deliveries))
 
@@ -175,7 +179,7 @@ def an_event_that_is_settled_and_was_not_acknowledged(case: Case) -> None:
 
 @breaks(Kind.UNEARNED)
 def an_event_that_is_acknowledged_only_after_it_was_settled(case: Case) -> None:
-    case.hand("first", 0, told_us=201)
+    case.hand("first", 0, verdict_us=201)
 
 
 @breaks(Kind.UNEARNED)

@@ -2,7 +2,7 @@
 
 import pytest
 from histories.history import ANY, AppendDone, EventContent, Outcome, Part, ReadDone
-from histories.planting import CLIENT, LATE_US, PARTITION, STRANGER, Case, Plant, Plants
+from histories.planting import CLIENT, LATE_US, PARTITION, UNKNOWN_EVENT, Case, Plant, Plants
 from histories.violations import Kind
 
 SEEDS = range(5)
@@ -51,7 +51,7 @@ def a_token_that_is_newer_than_what_was_read(case: Case) -> None:
 
 @PLANTS.breaks(Kind.STALE_READ)
 def a_fresh_read_that_misses_what_a_read_of_any_replica_has_shown(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)),)
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)),)
     (stored,) = case.store(1, *parts)
     who = CLIENT, 1, 1, PARTITION
     case.history.add(AppendDone(*who, LATE_US, None, parts, Outcome.UNKNOWN))
@@ -61,7 +61,7 @@ def a_fresh_read_that_misses_what_a_read_of_any_replica_has_shown(case: Case) ->
 
 @PLANTS.breaks(Kind.STALE_READ)
 def a_fresh_read_that_misses_a_position_that_was_named(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)),)
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)),)
     (stored,) = case.store(1, *parts)
     who = CLIENT, 1, 1, PARTITION
     case.history.add(AppendDone(*who, LATE_US, None, parts, Outcome.UNKNOWN))
@@ -71,7 +71,7 @@ def a_fresh_read_that_misses_a_position_that_was_named(case: Case) -> None:
 
 @PLANTS.breaks(Kind.FUTURE_READ)
 def an_append_that_was_read_before_it_began(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)),)
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)),)
     (stored,) = case.store(1, *parts)
     case.add_read(1, "p0-s1", version=stored.first_version)
     case.history.add(AppendDone(CLIENT, 2, 1, PARTITION, LATE_US + 9, None, parts, Outcome.UNKNOWN))
@@ -87,7 +87,7 @@ def a_version_beyond_the_log(case: Case) -> None:
 def an_event_that_is_read_and_stored_nowhere(case: Case) -> None:
     context, stream, _ = case.outdated()
     events = case.events(context, stream)
-    events[1] = events[1]._replace(id=STRANGER.id)
+    events[1] = events[1]._replace(id=UNKNOWN_EVENT.id)
     case.add_read(context, stream, events=tuple(events))
 
 
@@ -95,7 +95,7 @@ def an_event_that_is_read_and_stored_nowhere(case: Case) -> None:
 def an_event_that_is_read_with_other_contents(case: Case) -> None:
     context, stream, _ = case.outdated()
     events = case.events(context, stream)
-    events[1] = events[1]._replace(digest=STRANGER.digest)
+    events[1] = events[1]._replace(digest=UNKNOWN_EVENT.digest)
     case.add_read(context, stream, events=tuple(events))
 
 
@@ -149,7 +149,7 @@ def a_version_within_a_batch(case: Case) -> None:
 
 @PLANTS.breaks(Kind.STALE_READ)
 def one_stream_of_a_batch_without_the_other(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)), Part("p0-s2", ANY, (EventContent("e" * 32, STRANGER.digest),)))
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)), Part("p0-s2", ANY, (EventContent("e" * 32, UNKNOWN_EVENT.digest),)))
     first, second = case.store(1, *parts)
     who = CLIENT, 1, 1, PARTITION
     case.history.add(AppendDone(*who, LATE_US, None, parts, Outcome.UNKNOWN))

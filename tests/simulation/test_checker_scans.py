@@ -19,7 +19,7 @@ from histories.history import (
 )
 from histories.logs import StoredAppend, StoredEntry, StoredLog
 from histories.model import TYPES, matches, type_of
-from histories.planting import CLIENT, LATE_US, PARTITION, STRANGER, Case, Plant, Plants
+from histories.planting import CLIENT, LATE_US, PARTITION, UNKNOWN_EVENT, Case, Plant, Plants
 from histories.violations import Kind
 
 SEEDS = range(3)
@@ -128,14 +128,14 @@ def more_events_than_the_limit(case: Case) -> None:
 @PLANTS.breaks(Kind.PHANTOM)
 def an_event_that_is_not_stored(case: Case) -> None:
     events, through = sound(case)
-    events[3] = events[3]._replace(id=STRANGER.id)
+    events[3] = events[3]._replace(id=UNKNOWN_EVENT.id)
     case.add_scan(10, events, marks=mark(events, through))
 
 
 @PLANTS.breaks(Kind.PHANTOM)
 def an_event_with_other_contents(case: Case) -> None:
     events, through = sound(case)
-    events[3] = events[3]._replace(digest=STRANGER.digest)
+    events[3] = events[3]._replace(digest=UNKNOWN_EVENT.digest)
     case.add_scan(10, events, marks=mark(events, through))
 
 
@@ -223,7 +223,7 @@ def a_subscription_from_now_that_begins_in_the_past(case: Case) -> None:
 
 @PLANTS.breaks(Kind.STALE_READ)
 def a_read_that_misses_what_a_subscription_has_shown(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)),)
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)),)
     (stored,) = case.store(1, *parts)
     event = case.context_events()[-1]
     who = CLIENT, 1, 1, PARTITION
@@ -236,7 +236,7 @@ def a_read_that_misses_what_a_subscription_has_shown(case: Case) -> None:
 
 @PLANTS.breaks(Kind.FUTURE_READ)
 def an_append_that_was_shown_before_it_began(case: Case) -> None:
-    parts = (Part("p0-s1", ANY, (STRANGER,)),)
+    parts = (Part("p0-s1", ANY, (UNKNOWN_EVENT,)),)
     case.store(1, *parts)
     event = case.context_events()[-1]
     case.add_scan(event.position - 1, (event,), marks=mark([event], event.position))

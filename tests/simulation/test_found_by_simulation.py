@@ -35,7 +35,7 @@ def test_a_node_that_joins_while_partition_0_loses_its_leader_gets_its_learner(m
     world.until(lambda: late.node.state.control is not None)  # it has begun to be a learner that nobody committed
     leader.crash()
     world.wait(3_000_000)
-    world.network.mend_all()
+    world.network.heal_all_cuts()
     leader.start()
 
     world.until(lambda: late.node.state.control.applied >= world.replica(world.leads(0), 0).raft.commit > 2)
@@ -54,8 +54,8 @@ def test_a_damaged_replica_is_repaired_from_a_leader_that_joined_after_the_boots
     step(world, "promote")
     leader = world.leads(PARTITION)
     replica = world.replica(leader, PARTITION)
-    heir = world.replica(newcomer, PARTITION).raft.replica
-    assert replica.raft.transfer(heir, leader.monotonic_us)
+    transfer_target = world.replica(newcomer, PARTITION).raft.replica
+    assert replica.raft.transfer(transfer_target, leader.monotonic_us)
     leader.node.state.touch(replica)
     leader.wake()
     world.until(lambda: world.leader(PARTITION) is newcomer)

@@ -8,8 +8,8 @@ from planted.catalogue import PLANTS
 from planted.hunt import COUNTED, hunt
 from planted.plant import Change, Plant, PlantError, planted
 from simulator import short_runs
-from simulator.forsaken import forsaken_leaders
 from simulator.run import run
+from simulator.two_leaders import two_leaders_plan
 
 SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
 SHORT_SEEDS_MAX = 40
@@ -91,7 +91,7 @@ def test_a_planted_bug_is_found_on_short_runs(name: str) -> None:
 
 @pytest.mark.parametrize("name", FORSAKEN)
 def test_a_planted_bug_of_leaders_is_found_where_there_are_two(name: str) -> None:
-    plan = forsaken_leaders()
+    plan = two_leaders_plan()
 
     with planted(PLANTS[name]):
         findings = run(plan).findings

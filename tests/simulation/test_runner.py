@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from simulator import findings
 from simulator.flavours import FLAVOURS, draw_plan
-from simulator.forsaken import forsaken_leaders
 from simulator.plan import Plan, from_json
 from simulator.run import run
 from simulator.shrink import shrink
 from simulator.story import story
+from simulator.two_leaders import two_leaders_plan
 
 from rewind.core.subscriptions import Feeds
 from rewind_cluster.raft import voter_set
@@ -122,7 +122,7 @@ def test_the_branches_that_the_core_never_took_are_listed():
 
 
 def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
-    plan = forsaken_leaders()
+    plan = two_leaders_plan()
     assert not run(plan).findings
     add_read = Replica.add_read
     monkeypatch.setattr(Replica, "add_read", lambda *arguments, **_: add_read(*arguments, fresh=False))
@@ -135,7 +135,7 @@ def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
 
 def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_shrinks(monkeypatch):
     monkeypatch.setattr(voter_set, "agreed_index", max)
-    plan = forsaken_leaders()
+    plan = two_leaders_plan()
     tries = iter(range(25))
 
     def fails(candidate: Plan) -> bool:

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from simulator.convergence import unsettled
 from simulator.faults.elastic import newest_map, order, settle_down, upgrade_host
 from simulator.faults.kinds import apply, heal_all
-from simulator.faults.promises import UNNOTICED_US
+from simulator.faults.tolerance import UNNOTICED_US
 from simulator.health import Health, attention, is_ready
-from simulator.hurry import hurried
 from simulator.invariants import Invariants
 from simulator.plan import Fault
-from simulator.settling import unsettled
+from simulator.short_timeouts import hurried
 
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState
@@ -314,7 +314,7 @@ def test_a_replica_that_was_placed_by_hand_loses_its_vote(stage: Any) -> None:
     it.lose_vote(target, 1)
 
     it.until(lambda: it.map.settled(1).replicas[target.node_id] != old)
-    assert it.map.is_placed_by_hand(1)
+    assert it.map.is_pinned(1)
 
 
 def test_a_successor_takes_over_a_replica_of_a_partition_whose_leader_was_chosen_by_hand(stage: Any) -> None:
@@ -326,7 +326,7 @@ def test_a_successor_takes_over_a_replica_of_a_partition_whose_leader_was_chosen
     it.order("node replace", node=going, successor=successor)
 
     it.until(lambda: successor.node_id in it.map.settled(1).replicas)
-    assert it.map.is_placed_by_hand(1)
+    assert it.map.is_pinned(1)
 
 
 @pytest.mark.parametrize("new_leader", [False, True])
@@ -365,7 +365,9 @@ def test_a_new_controller_balances_before_it_has_missed_a_lost_disk(stage: Any) 
     it.lead(CONTROL, successor)
 
     assert it.map.settings.balance
-    assert not successor.node.state.silences.of(it.map.nodes.keys() - {successor.node_id}, successor.monotonic_us)
+    assert not successor.node.state.failure_detector.of(
+        it.map.nodes.keys() - {successor.node_id}, successor.monotonic_us
+    )
 
 
 # The votes of partition 0.

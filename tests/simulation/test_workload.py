@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from histories.history import Outcome as Answer
-from simulator.clients.fates import fate_of
+from simulator.clients.delivery_results import fate_of
 from simulator.clients.group_operations import GROUP_KINDS
 from simulator.clients.operations import BEGINNINGS, KINDS
 from simulator.flavours import FLAVOURS, draw_plan, flavour_of

@@ -37,7 +37,7 @@ def test_a_cluster_bootstraps_and_takes_appends(founded: Any) -> None:
     results = [founded.append(stream).result for stream in ("a", "b", "a")]
 
     assert [result.version for result in results] == [1, 1, 2]
-    assert {host.node.state.cluster_id for host in founded.hosts} == {founded.founding.cluster_id}
+    assert {host.node.state.cluster_id for host in founded.hosts} == {founded.bootstrap_record.cluster_id}
 
 
 def test_a_seed_takes_the_same_course_again(make_world: Any) -> None:

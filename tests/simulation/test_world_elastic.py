@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from simulator.convergence import unsettled
 from simulator.faults.elastic import ELASTIC_KINDS, FIRST_SEED, order
 from simulator.faults.kinds import apply
 from simulator.flavours import draw_plan
-from simulator.hurry import hurried
 from simulator.invariants import Invariants
 from simulator.plan import Fault
-from simulator.settling import unsettled
+from simulator.short_timeouts import hurried
 
 from rewind_cluster.control_records import NodeState
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from simulator.faults.kinds import FAULT_KINDS, apply, draw_faults, heal_all
-from simulator.faults.promises import is_lost, is_missing, may_lose, may_miss
+from simulator.faults.tolerance import is_lost, is_missing, may_lose, may_miss
 from simulator.plan import Fault
 
 from rewind.errors import RewindError
@@ -254,7 +254,7 @@ def test_a_client_is_cut_off_in_either_direction_or_both(founded: Any) -> None:
     for choice in range(20):
         strike(founded, "cut-client", 1, choice=choice)
         seen.add((founded.network.is_cut(client, host), founded.network.is_cut(host, client)))
-        founded.network.mend_all()
+        founded.network.heal_all_cuts()
 
     assert seen == {(True, False), (False, True), (True, True)}
 
@@ -456,8 +456,8 @@ def test_memberships_change_by_every_kind_of_step(make_world: Any) -> None:
     for step in ("add", "promote", "demote", "remove"):
         assert world.told("membership", f"step={step} ", "outcome=proposed"), step
     assert world.append("a").result is not None
-    founding = [world.founding.placement(partition) for partition in (1, 2)]
-    assert [_membership(world, partition) for partition in (1, 2)] != founding
+    bootstrap_record = [world.bootstrap_record.placement(partition) for partition in (1, 2)]
+    assert [_membership(world, partition) for partition in (1, 2)] != bootstrap_record
 
 
 def test_a_replica_that_was_added_gets_the_whole_log_and_votes(make_world: Any) -> None:

@@ -153,9 +153,9 @@ def test_a_node_that_is_stopped_transfers_leadership_first_and_is_started_again(
     leader.stop(2_000_000)
     founded.until(lambda: not leader.up)
 
-    heir = founded.leads(1)
-    assert heir is not leader
-    assert founded.replica(heir, 1).raft.term == term + 1
+    transfer_target = founded.leads(1)
+    assert transfer_target is not leader
+    assert founded.replica(transfer_target, 1).raft.term == term + 1
     founded.until(lambda: leader.up)
 
 
@@ -176,7 +176,7 @@ def test_a_wiped_node_under_its_old_name_waits(founded: Any) -> None:
     host = founded.hosts[2]
     host.wipe()
     host.start()
-    founded.until(lambda: host.node is not None and host.node.state.founding is not None)
+    founded.until(lambda: host.node is not None and host.node.state.bootstrap_record is not None)
     founded.wait(3_000_000)
 
     assert host.lost

@@ -218,7 +218,7 @@ def test_a_connection_through_a_cut_is_refused_and_made_afterwards(bystanders: A
     dial = world.network.dial(one, other.peer_address)
     world.wait(3_000_000)
     assert dial.connection is None
-    world.network.mend_all()
+    world.network.heal_all_cuts()
     world.wait(1_500_000)
 
     assert dial.connection is not None

@@ -19,14 +19,14 @@ from typing import Any
 
 import click
 from chaos import report
-from chaos.faults.kinds import Means
-from chaos.machines import NotServingError, Scratch, Shape, missing_means
-from chaos.plan import ALL_KINDS, available, draw, draw_each, scripted, there_and_back
+from chaos.faults.kinds import Capability
+from chaos.machines import NotServingError, Scratch, Shape, missing_capabilities
+from chaos.plan import ALL_KINDS, available, draw, draw_each, rolling_upgrade, scripted
 from chaos.plants import PLANTS
 from chaos.run import play
 from chaos.verdict import Verdict
 
-from rewind_node.local.local_cluster import ended_like_by_ctrl_c
+from rewind_node.local.local_cluster import interrupt_on_termination
 
 RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdict takes another minute
 LARGER_EVERY = 5
@@ -84,10 +84,10 @@ def main(
         _list()
         return
     _check(wanted, rolling, another)
-    with ended_like_by_ctrl_c(), Scratch(Path(tempfile.gettempdir())) as scratch:
-        missing = missing_means(scratch)
+    with interrupt_on_termination(), Scratch(Path(tempfile.gettempdir())) as scratch:
+        missing = missing_capabilities(scratch)
         if another is not None:
-            missing[Means.MOVES] = "nodes of another version may not support it"
+            missing[Capability.MOVES] = "nodes of another version may not support it"
         for means, why in missing.items():
             click.echo(f"not available here: {means}: {why}", err=True)
         kinds = [kind for kind in available(ALL_KINDS, missing) if not wanted or kind.name in wanted]
@@ -100,12 +100,12 @@ def main(
             if bug is not None:
                 faults = scripted(seed, bug.course)
             elif rolling:
-                faults = there_and_back(seed)
+                faults = rolling_upgrade(seed)
             else:
                 faults = draw_each(seed, kinds) if each else draw(seed, run_seconds, kinds)
             place = scratch / f"seed-{seed}"
             size = int(nodes or (5 if seed % LARGER_EVERY == 0 else 3))
-            spares = int(any(fault.kind.needs is Means.MOVES for fault in faults))
+            spares = int(any(fault.kind.needs is Capability.MOVES for fault in faults))
             zones = "" if seed % 2 else ZONES
             shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of, zones=zones)
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
@@ -138,7 +138,7 @@ def _run(
     faults: list[Any],
     shape: Shape,
     directory: Path,
-    missing: dict[Means, str],
+    missing: dict[Capability, str],
     bug: str,
     keep: Path | None,
 ) -> dict[str, Any]:

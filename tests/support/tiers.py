@@ -16,7 +16,7 @@ QUICK_FILES = (  # although they start real nodes, or lie in a slow folder
     "processes/guides/test_docstring_examples.py",
     "simulation/test_checker.py",
     "simulation/test_found_by_simulation.py",
-    "simulation/test_miniatures.py",
+    "simulation/test_small_runs.py",
 )
 SEEDS_FILE = "simulation/test_seeds.py"
 QUICK_SEED_CASES = 5  # the first parameters of each test in that file

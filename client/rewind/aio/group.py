@@ -26,7 +26,7 @@ from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 
-WITHOUT_WAITING_US = 100_000  # the longest that a busy consumer runs before it yields to other tasks
+YIELD_INTERVAL_US = 100_000  # the longest that a busy consumer runs before it yields to other tasks
 
 
 class Verdict(Awaitable[bool]):
@@ -197,18 +197,20 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 leave = partial(thread.tell, partial(groups.abandon, self._deliveries))
                 self._deliveries.changed = _LoopNotifier(self._changed, leave).ring
                 self._deliveries.holder = weakref.ref(self, lambda _: leave())
-                thread.watch_over(self._deliveries, partial(groups.join, self._joining.membership(), self._deliveries))
+                thread.register_consumer(
+                    self._deliveries, partial(groups.join, self._joining.membership(), self._deliveries)
+                )
                 self._joined = True  # last: what has failed is begun again
 
     def __anext__(self) -> Coroutine[Any, Any, AsyncDelivery]:
         return self._next(_this_task())  # here, because `asyncio.wait_for` may run the coroutine in a task of its own
 
     async def _next(self, taker: int | None) -> AsyncDelivery:
-        self._engine.check_here()
+        self._engine.check_loop()
         if not self._joined:
             await self._begin()
         self._in_a_row += 1
-        if self._in_a_row >= EVENTS_IN_A_ROW or now_us() - self._waited_us >= WITHOUT_WAITING_US:
+        if self._in_a_row >= EVENTS_IN_A_ROW or now_us() - self._waited_us >= YIELD_INTERVAL_US:
             await asyncio.sleep(0)
             self._has_waited()
         while not self._deliveries.ended:
@@ -237,7 +239,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         []
         """
         wait_us = check_poll(max_events, timeout, self._timeout_us)
-        self._engine.check_here()
+        self._engine.check_loop()
         self._deliveries.check_open()
         await asyncio.sleep(0)
         if not self._joined:

@@ -37,7 +37,7 @@ class AsyncEventReader(AsyncIterator[Event]):
                 self._ask()
             if (reply := self._next) is None:
                 raise StopAsyncIteration
-            self._engine.check_here()
+            self._engine.check_loop()
             try:
                 self._events.extend(self._read.accept(await reply.result()))
             finally:
@@ -75,7 +75,7 @@ class AsyncContextReader(AsyncIterator[Event]):
             self._ask()
             if not self._asked or self._read.full:
                 raise StopAsyncIteration
-            self._engine.check_here()
+            self._engine.check_loop()
             await self._accept_next()
             self._ask()
         return event

@@ -167,7 +167,7 @@ class AsyncStore:
 
     async def _wait_for_submitted(self, timeout_us: int) -> None:
         if self._ownership.submitted:
-            self._engine.check_here()
+            self._engine.check_loop()
             with suppress(TimeoutError):
                 async with time_limit(timeout_us):
                     await asyncio.wait(self._ownership.submitted)
@@ -224,7 +224,7 @@ class AsyncStore:
         append = self._calls.append(stream, events, expected, timeout)
         try:
             if not engine.room.enter(append):
-                await engine.wait_for_room(append)
+                await engine.wait_for_capacity(append)
             future = engine.append(append)
         except RewindError as error:
             self._calls.failed(append, error)
@@ -255,7 +255,7 @@ class AsyncStore:
         engine = self._engine
         try:
             if not engine.room.enter(append):
-                await engine.wait_for_room(append)
+                await engine.wait_for_capacity(append)
             return await engine.append(append)
         except RewindError as error:
             self._calls.failed(append, error)

@@ -82,7 +82,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         tail = self._beginning.tail()
         inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
         tail.consumer = waiting = _AsyncBuffer(inbox)
-        engine.watch_over(waiting, partial(feeds.add, tail))
+        engine.register_consumer(waiting, partial(feeds.add, tail))
         if tail.error is not None:  # the store has too many subscriptions
             raise tail.error
         self._tail, self._waiting = tail, waiting
@@ -91,7 +91,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         self._waiting.holder = weakref.ref(self, lambda _: engine.tell_soon(leave))
 
     async def __anext__(self) -> Event:
-        self._engine.check_here()
+        self._engine.check_loop()
         waiting = self._waiting or await self._begin()
         if waiting is None:
             raise StopAsyncIteration
@@ -117,7 +117,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         []
         """
         wait_us = check_poll(max_events, timeout, self._timeout_us)
-        self._engine.check_here()
+        self._engine.check_loop()
         if self._closed:
             raise Closed("the subscription is closed; subscribe again")
         deadline_us = now_us() + wait_us
@@ -133,7 +133,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         """End the iteration, in whichever task it waits. Closing again has no effect."""
         if not self._engine.is_ours:
             return
-        self._engine.check_here()
+        self._engine.check_loop()
         self._closed = True
         if self._waiting is not None and self._tail is not None:
             self._waiting.end(None)

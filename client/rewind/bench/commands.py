@@ -14,7 +14,7 @@ from rewind.bench import chart, report, workloads
 from rewind.bench.failover import SIGNALS, FailoverPlan
 from rewind.bench.failover import failover as lose_leaders
 from rewind.bench.figures import Findings, MeasuredRun, findings_of
-from rewind.bench.machine import look_at_machine
+from rewind.bench.machine import sample_machine_load
 from rewind.bench.plan import (
     CLIENTS_MAX,
     CONTEXT,
@@ -231,7 +231,7 @@ def _carry_out(
     servers = options.servers or ",".join(options.target.addresses)
     with workloads.opened(Where(servers, options.context, options.timeout_s, options.credentials), runs, _say) as bench:
         _say(f"events go into the context {options.context or CONTEXT!r} and stay there: events cannot be deleted")
-        load = look_at_machine({node.process for node in bench.nodes})
+        load = sample_machine_load({node.process for node in bench.nodes})
         _say(f"machine: {load.summary}")
         for other in load.busiest:
             _say(f"  {other}")

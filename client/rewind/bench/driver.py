@@ -26,7 +26,7 @@ Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]  # its kind, its e
 Connection = TypeVar("Connection")
 
 
-def calm_collector() -> None:
+def reduce_gc_frequency() -> None:
     """Make the garbage collector run rarely, as suits a program with many operations in flight."""
     gc.set_threshold(*GC_THRESHOLDS)
 

@@ -56,7 +56,7 @@ class MachineLoad:
         return self.summary + (f": {others}" if others else "")
 
 
-def look_at_machine(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
+def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
     """Watch every process for a moment. This one, those to be measured, and the children of all do not count."""
     before = _cpu_by_process()
     time.sleep(sample_s)

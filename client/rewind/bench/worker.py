@@ -14,7 +14,7 @@ from functools import partial
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.bench.appending import append, append_one_by_one, mix
 from rewind.bench.command_workload import Commands, RewindStreams
-from rewind.bench.driver import Account, calm_collector, paced_loop
+from rewind.bench.driver import Account, paced_loop, reduce_gc_frequency
 from rewind.bench.machine import anonymous_bytes
 from rewind.bench.reading import read
 from rewind.bench.subscribing import Heads, Listener, subscribe, subscribe_blocking
@@ -29,7 +29,7 @@ from rewind.bench.tasks import (
     TaskResult,
     parse_task,
 )
-from rewind.bench.worker_channel import Lines, first_line, serve, tell_outcome, tell_ready
+from rewind.bench.worker_channel import Lines, first_line, send_outcome, send_ready, serve
 from rewind.blocking.store import Store
 from rewind.urls import Target
 
@@ -39,7 +39,7 @@ SELECT_CONNECTIONS_MAX = 8  # `select` takes only descriptors below 1,024, and a
 def main() -> None:
     """Run until standard input ends."""
     client = ClientSpec(**json.loads(first_line()))
-    calm_collector()
+    reduce_gc_frequency()
     is_paced = client.paced and client.connections <= SELECT_CONNECTIONS_MAX
     with asyncio.Runner(loop_factory=paced_loop if is_paced else asyncio.SelectorEventLoop) as runner:
         runner.run(serve(partial(_work, client)))
@@ -50,17 +50,17 @@ async def _work(client: ClientSpec, lines: Lines) -> None:
     async with AsyncExitStack() as stack:
         stores = [await stack.enter_async_context(Connecting(target)) for _ in range(client.connections)]
         commands = Commands([RewindStreams(store) for store in stores])
-        tell_ready()
+        send_ready()
         while True:
             task = parse_task(await lines.get())
             if isinstance(task, FillTask):
                 await commands.fill(task.events)
-                tell_ready()
+                send_ready()
             elif isinstance(task, CommandTask):
                 cpu_s = time.process_time()
-                tell_outcome((await commands.run(task.pace)).outcome(cpu_s))
+                send_outcome((await commands.run(task.pace)).outcome(cpu_s))
             else:
-                tell_outcome(await _do(task, stores, target, lines))
+                send_outcome(await _do(task, stores, target, lines))
 
 
 async def _do(
@@ -92,9 +92,9 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
         return {int(partition): head for partition, head in json.loads(await lines.get()).items()}
 
     if task.shell == "asyncio":
-        listener: Listener = await subscribe(store, tell_ready, stop_at, from_leaders=task.from_leaders)
+        listener: Listener = await subscribe(store, send_ready, stop_at, from_leaders=task.from_leaders)
     else:
-        listener = await subscribe_blocking(target, tell_ready, stop_at, from_leaders=task.from_leaders)
+        listener = await subscribe_blocking(target, send_ready, stop_at, from_leaders=task.from_leaders)
     held = anonymous_bytes()
     return TaskResult(
         began_s=began_s,

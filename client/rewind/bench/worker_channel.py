@@ -17,7 +17,7 @@ from dataclasses import asdict
 from rewind.bench.tasks import TaskResult
 from rewind.errors import RewindError
 
-END_PATIENCE_S = 3.0  # for closing a store; the parent waits a little longer
+EXIT_TIMEOUT_S = 3.0  # for closing a store; the parent waits a little longer
 EXIT_HELD_UP = 1
 Lines = asyncio.Queue[str]
 
@@ -48,7 +48,7 @@ def _listen(loop: asyncio.AbstractEventLoop, lines: Lines, ended: asyncio.Event)
     for line in sys.stdin:
         loop.call_soon_threadsafe(lines.put_nowait, line)
     loop.call_soon_threadsafe(ended.set)
-    time.sleep(END_PATIENCE_S)
+    time.sleep(EXIT_TIMEOUT_S)
     os._exit(EXIT_HELD_UP)  # a call that blocks holds the event loop up, and nobody waits for its answer any more
 
 
@@ -59,12 +59,12 @@ async def _guarded(work: Callable[[Lines], Awaitable[None]], lines: Lines) -> No
         _send({"error": f"{type(error).__name__}: {error}"})
 
 
-def tell_ready() -> None:
+def send_ready() -> None:
     """Report that this process is ready for the next line."""
     _send({"said": "ready"})
 
 
-def tell_outcome(outcome: TaskResult) -> None:
+def send_outcome(outcome: TaskResult) -> None:
     """Report a task's result."""
     _send({"outcome": asdict(outcome)})
 

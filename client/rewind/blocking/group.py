@@ -88,7 +88,7 @@ class Group(Iterator[Delivery]):
             engine.check_process,
             lambda known: engine.is_current or changed.wait_for(known, min(VERDICT_WAIT_US, timeout_us) / 1e6),
         )
-        engine.watch_over(self._deliveries, partial(engine.core.groups.join, who, self._deliveries))
+        engine.register_consumer(self._deliveries, partial(engine.core.groups.join, who, self._deliveries))
         weakref.finalize(self, engine.tell, partial(engine.core.groups.abandon, self._deliveries)).atexit = False
         if not engine.is_current:  # so that `group_status` finds the group once this returns
             with changed:

@@ -30,7 +30,7 @@ class Subscription(Iterator[Event]):
         inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
         self._waiting = _BlockingBuffer(inbox)
         tail.consumer = self._waiting
-        engine.watch_over(self._waiting, partial(feeds.add, tail))
+        engine.register_consumer(self._waiting, partial(feeds.add, tail))
         # Also on garbage collection, because a caller that leaves its loop with `break` may never close it.
         self._leave = weakref.finalize(self, engine.tell, partial(feeds.remove, tail))
         self._leave.atexit = False

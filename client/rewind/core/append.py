@@ -17,7 +17,7 @@ from rewind.tokens import Origin
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import ANY_VERSION
 from rewind_cluster.columns import Counts, Events, pack_events
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 
 RUN_BYTES_TARGET = 64 * 1024  # a larger run is closed, because a node decodes a whole run to read one event
 NAMES_SHOWN_MAX = 3  # streams and marks in an error text; an append may have thousands
@@ -148,7 +148,7 @@ def first_few(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-@shortcut(AppendResult)
+@native_fast_path(AppendResult)
 def results_of(
     versions: list[int], position: Any, timestamp: Any, counts: Counts, partition: int, origin: Origin
 ) -> list[AppendResult]:
@@ -161,7 +161,7 @@ def results_of(
     return [*map(_RESULT, zip(versions, position, partitions, timestamp, origins, strict=True))]
 
 
-@shortcut(AppendRun, pack_events, RUN_BYTES_TARGET)
+@native_fast_path(AppendRun, pack_events, RUN_BYTES_TARGET)
 def runs_of(appends: Sequence[Append]) -> list[AppendRun]:
     """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`.
 

@@ -64,7 +64,9 @@ class Connection:
         self.level = feature_levels.FIRST  # the feature level that the node supports
         self.refusal = ""
         self.obstacle = ""  # why connecting fails, if known
-        self.rebuff: tuple[type[RewindError], str] | None = None  # error class and text of a failed handshake
+        self.handshake_failure: tuple[type[RewindError], str] | None = (
+            None  # error class and text of a failed handshake
+        )
         self.suspect = False  # ignore its messages until a `Welcome` authenticates the node
         self.outbox: list[tuple[Frame, ...]] = []
         self.requests: dict[int, Request] = {}
@@ -88,8 +90,8 @@ class Connection:
     @property
     def trouble(self) -> str:
         """Why the connection is not ready, for error messages."""
-        if self.rebuff is not None:
-            return self.rebuff[1]
+        if self.handshake_failure is not None:
+            return self.handshake_failure[1]
         obstacle = self.obstacle if self.phase is Phase.DOWN else ""
         return f"{self.address}: {obstacle or self.refusal or self.phase.value}"
 
@@ -124,7 +126,7 @@ class Connection:
     def welcomed(self, welcome: Welcome, now_us: int) -> None:
         """Record that the node has accepted the handshake."""
         self.phase = Phase.READY
-        self.rebuff = None
+        self.handshake_failure = None
         self.refusal = ""
         self.node_id = welcome.node_id
         self.name = welcome.name
@@ -142,7 +144,7 @@ class Connection:
 
     def dropped(self) -> None:
         """Record that the socket has disconnected."""
-        self.rebuff = None
+        self.handshake_failure = None
         self.phase = Phase.DOWN
         self.outbox.clear()
         self.asked_us = 0

@@ -196,15 +196,15 @@ class Connections:
 
     # ── handshake failures ──────────────────────────────────────────────────────────────────────────────────────────
 
-    def rebuffed(self, connection: Connection, rebuff: HandshakeFailure | None) -> bool:
+    def handshake_failed(self, connection: Connection, handshake_failure: HandshakeFailure | None) -> bool:
         """Record why a handshake has failed (None if unknown), and return whether the reason has changed."""
-        before, connection.rebuff = connection.rebuff, None
-        if rebuff is not None:
-            error = Unavailable if rebuff is HandshakeFailure.FOREIGN else AccessDenied
-            connection.rebuff = error, self._keychain.explain(connection.address, rebuff)
-            if connection.rebuff != before and self.cluster_id and self.shut_out() is None:
+        before, connection.handshake_failure = connection.handshake_failure, None
+        if handshake_failure is not None:
+            error = Unavailable if handshake_failure is HandshakeFailure.FOREIGN else AccessDenied
+            connection.handshake_failure = error, self._keychain.explain(connection.address, handshake_failure)
+            if connection.handshake_failure != before and self.cluster_id and self.rejection_by_all() is None:
                 logger.warning("%s; going on with the other nodes", connection.trouble)
-        return connection.rebuff != before
+        return connection.handshake_failure != before
 
     def believes(self, connection: Connection, message: object, now_us: int) -> bool:
         """Return whether to accept a message from a node that is not yet authenticated."""
@@ -212,12 +212,12 @@ class Connections:
             connection.suspect = not self._keychain.is_consent(message.consent, self._client_id)
             if connection.suspect:
                 connection.refused("", now_us)
-                self.rebuffed(connection, HandshakeFailure.PLAIN)
+                self.handshake_failed(connection, HandshakeFailure.PLAIN)
         return not connection.suspect or isinstance(message, Refused)
 
-    def shut_out(self) -> tuple[type[RewindError], str] | None:
+    def rejection_by_all(self) -> tuple[type[RewindError], str] | None:
         """Return the error for all calls, if every address rejects this client and a retry would not help."""
-        rebuffs = [each.rebuff for each in self if each.rebuff is not None]
+        rebuffs = [each.handshake_failure for each in self if each.handshake_failure is not None]
         if len(rebuffs) < len(self.by_address):
             return None
         # Something else at a node's address, such as a proxy's error page, may be gone in a moment.

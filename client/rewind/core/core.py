@@ -43,7 +43,7 @@ from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
 LOOK_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
-CALM_LOOK_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
+CALM_POLL_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
 DEADLINE_GRAIN_US = 5_000  # minimum interval of deadline checks, because each scans all calls in flight
 # Messages that can change more than the request that they answer.
 NEWS = frozenset(
@@ -85,7 +85,7 @@ class Core:
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
         )
         self._idempotent = IdempotentAppends(self.append, self.request)
-        self._under_way = 0
+        self._in_flight = 0
         self._has_new_requests = False  # since requests were last dispatched
         self._look_us = 0
         self._deadline_us: int | None = None  # no call in flight has an earlier deadline
@@ -109,7 +109,7 @@ class Core:
         if append.idempotent and not self._idempotent.is_step(append):
             self._idempotent.add(append, now_us)
             return
-        self._under_way += 1
+        self._in_flight += 1
         writers = self._writers
         writer = writers.by_place.get((append.origin.context, append.partition)) or writers.begin(append)
         writer.waiting.append(append)
@@ -121,7 +121,7 @@ class Core:
         if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
             self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
-        self._under_way += 1
+        self._in_flight += 1
         self._requests.waiting.append(request)
         self._has_new_requests = True
 
@@ -130,7 +130,7 @@ class Core:
         if call.result is None:
             call.deadline_us = self._deadline_us = self.wake_us = now_us
         elif isinstance(call, Append) and not call.idempotent:
-            self._writers.by_place[call.origin.context, call.partition].doubts.remember(call, now_us)
+            self._writers.by_place[call.origin.context, call.partition].in_doubt_appends.remember(call, now_us)
 
     @property
     def writing(self) -> bool:
@@ -140,7 +140,7 @@ class Core:
     @property
     def all_answered(self) -> bool:
         """Whether calls have completed and no other is in flight, so that delaying `take` would gain nothing."""
-        return 0 < self._under_way == len(self._work.completed)
+        return 0 < self._in_flight == len(self._work.completed)
 
     def missing(self) -> dict[tuple[int, int], int]:
         """Return how many more appends make `take` due early, by context and partition; one for those not listed."""
@@ -163,7 +163,7 @@ class Core:
         """Handle the connection of the socket to `address`."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
-            connection.rebuff, connection.suspect = None, self.keychain.wants_consent(address)
+            connection.handshake_failure, connection.suspect = None, self.keychain.wants_consent(address)
             self._connections.greet(connection, now_us)
 
     def disconnected(self, address: str, now_us: int) -> None:
@@ -179,10 +179,10 @@ class Core:
         if connection is not None:
             connection.obstacle = why
 
-    def rebuffed(self, address: str, rebuff: HandshakeFailure | None) -> bool:
+    def handshake_failed(self, address: str, handshake_failure: HandshakeFailure | None) -> bool:
         """Record why handshakes at `address` fail (None if unknown), and return whether `take` is due."""
         connection = self._connections.by_address.get(address)
-        is_news = connection is not None and self._connections.rebuffed(connection, rebuff)
+        is_news = connection is not None and self._connections.handshake_failed(connection, handshake_failure)
         self._dirty |= is_news
         return is_news
 
@@ -228,19 +228,19 @@ class Core:
         writers, idempotent = self._writers, self._idempotent
         if idempotent.queues:
             self._continue_idempotent(now_us)
-        writers.send(self._under_way, self._work.completed, now_us)
+        writers.send(self._in_flight, self._work.completed, now_us)
         has_consumers = self.feeds.tails or self.groups.members
-        if self._has_new_requests and not (self._dirty or writers.stirred or has_consumers):
+        if self._has_new_requests and not (self._dirty or writers.has_changes or has_consumers):
             self._dispatch_requests(now_us)
             self._dirty |= bool(self._requests.waiting)
-        if (self._dirty or writers.stirred) and (shut_out := self._connections.shut_out()):
-            self._fail_all(*shut_out)
+        if (self._dirty or writers.has_changes) and (rejection_by_all := self._connections.rejection_by_all()):
+            self._fail_all(*rejection_by_all)
         if idempotent.queues and self._work.completed:  # steps that have failed just now
             self._continue_idempotent(now_us)
         work, self._work = self._work, Work()
-        self._under_way -= len(work.completed)
+        self._in_flight -= len(work.completed)
         # A caller that makes one call at a time waits for all of this, so skip it unless something has changed.
-        if self._dirty or writers.stirred or has_consumers or self._has_new_requests:
+        if self._dirty or writers.has_changes or has_consumers or self._has_new_requests:
             self._process_others(work, now_us)
         self._connections.take_work(work)
         return work
@@ -254,7 +254,7 @@ class Core:
         completed = self._work.completed
         before = len(completed)
         completed[:] = self._idempotent.advance(completed, now_us)
-        self._under_way += len(completed) - before  # only their steps were counted
+        self._in_flight += len(completed) - before  # only their steps were counted
 
     def _process_others(self, work: Work, now_us: int) -> None:
         """Process everything except appends, and compute the next wakeup."""
@@ -262,15 +262,15 @@ class Core:
         self.feeds.dispatch(now_us)  # which may add requests
         self._dispatch_requests(now_us)
         unsent, self._work.completed = self._work.completed, []  # which the node was too old for
-        self._under_way -= len(unsent)
+        self._in_flight -= len(unsent)
         work.completed.extend(unsent)
         self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.feeds.replicaless
         if self._map_wanted and now_us >= self._map_due_us:
             self._ask_for_map(now_us)
         self.feeds.take_work(work)
-        self._connections.complain(now_us, is_waited_for=self._under_way > 0)
+        self._connections.complain(now_us, is_waited_for=self._in_flight > 0)
         self.wake_us = self._next_wake_us(now_us)
-        self._dirty = self._writers.stirred = self._writers.leaderless = False
+        self._dirty = self._writers.has_changes = self._writers.leaderless = False
 
     # ── messages ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -313,10 +313,10 @@ class Core:
         connection.refusal_code = code
         self._lose(connection)
         if code == "access" and self.keychain.said:
-            self._connections.rebuffed(connection, HandshakeFailure.UNKNOWN_KEY)
+            self._connections.handshake_failed(connection, HandshakeFailure.UNKNOWN_KEY)
         else:
             error = {"access": AccessDenied, "version": ProtocolError}.get(code)
-            connection.rebuff = error and (error, f"{connection.address}: {connection.refusal}")
+            connection.handshake_failure = error and (error, f"{connection.address}: {connection.refusal}")
 
     def _fail_all(self, error: type[RewindError], why: str) -> None:
         """Fail every call because no node admits this client. Unanswered writes stay in doubt."""
@@ -333,7 +333,7 @@ class Core:
     def _end_queued(self, appends: list[Append]) -> None:
         """Complete idempotent appends that have ended before their first step."""
         self._work.completed += appends
-        self._under_way += len(appends)
+        self._in_flight += len(appends)
 
     def _learn_map(self, connection: Connection, message: MapIs) -> None:
         if message.cluster_id != self.cluster_id:
@@ -363,7 +363,7 @@ class Core:
             or self.groups.answered(request)
         ):
             self._dirty = True
-            self._under_way -= 1
+            self._in_flight -= 1
         else:
             self._work.completed.append(request)
 
@@ -421,7 +421,7 @@ class Core:
 
     def _next_wake_us(self, now_us: int) -> int:
         """Return the time of the next wakeup. Other activity never postpones a timer that is already set."""
-        if self._under_way:
+        if self._in_flight:
             self._look_us = self._next_look_us(now_us)
         due = [self._look_us or now_us + LOOK_US * 20]
         due.extend(self._writers.next_looks_us(now_us))
@@ -444,4 +444,4 @@ class Core:
             return self._look_us
         asked = [each for each in self._connections if each.asked_us]  # a ping counts: the next call may go there
         silent_us = max((each.silent_us(now_us) for each in (*asked, *self._owing())), default=0)
-        return now_us + max(LOOK_US, min(CALM_LOOK_US, SILENCE_US - silent_us))
+        return now_us + max(LOOK_US, min(CALM_POLL_US, SILENCE_US - silent_us))

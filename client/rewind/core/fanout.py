@@ -20,7 +20,7 @@ from rewind.core.feed import MESSAGE_BYTES, Batch, SubscriptionState
 from rewind.core.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
 from rewind.core.request_types import ContextRange, ReadConsistency, StreamChunk, get_position, read_chunk, read_range
 from rewind.core.requests import Request
-from rewind.core.retrying import PATIENCE_US
+from rewind.core.retrying import WARN_AFTER_US
 from rewind.core.rows import EventList, Filter, Rows
 from rewind.errors import DeadlineExceeded, ProtocolError, RewindError
 from rewind.events import Event
@@ -33,7 +33,7 @@ EVENT_BYTES = 100  # what an event counts beside its data and metadata
 NEAR_EVENTS = 256  # a shared feed starts so far back at most, which saves its followers a read each
 READS_MAX = 2  # in flight for one shared feed; with 16 partitions and READ_BYTES_MAX half of a node's send backlog
 READ_BYTES_MAX = 128 * 1024
-READ_TIMEOUT_US = PATIENCE_US
+READ_TIMEOUT_US = WARN_AFTER_US
 
 Key = str | tuple[str, str | None]  # of the index: a stream, or a prefix and a type (None for all)
 

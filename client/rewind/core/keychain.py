@@ -79,10 +79,11 @@ class Keychain:
         assert self._credentials is not None
         return any(key.consent(client_id) in said for key in self._credentials.cluster)
 
-    def explain(self, address: str, rebuff: HandshakeFailure) -> str:
+    def explain(self, address: str, failure: HandshakeFailure) -> str:
         """Return why the handshake at an address fails, and how to fix it."""
         credentials = self._credentials
         if credentials is None:
-            return f"{address} {_REASONS[rebuff if rebuff is HandshakeFailure.FOREIGN else HandshakeFailure.WANTS_KEY]}"
+            reason = failure if failure is HandshakeFailure.FOREIGN else HandshakeFailure.WANTS_KEY
+            return f"{address} {_REASONS[reason]}"
         renew = "copy it from a node" if credentials.cluster else f"rewind user renew {credentials.file.user}"
-        return f"{address} {_REASONS[rebuff].format(file=credentials.name, renew=renew)}"
+        return f"{address} {_REASONS[failure].format(file=credentials.name, renew=renew)}"

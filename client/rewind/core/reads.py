@@ -166,7 +166,7 @@ class ContextRead:
         self._left = limit  # wanted, and not come yet
         self._reverse = reverse
         self._turns = deque(sorted(positions))  # partitions to be asked
-        self._under_way = 0
+        self._in_flight = 0
 
     @property
     def checkpoint(self) -> str:
@@ -182,9 +182,9 @@ class ContextRead:
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
-        if not self._turns or (self._left == 0 and self._seek is None) or self._under_way == CHUNKS_AHEAD:
+        if not self._turns or (self._left == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:
             return None
-        self._under_way += 1
+        self._in_flight += 1
         partition = self._turns.popleft()
         if self._seek is not None:
             return partition, self._seek(self._origin, partition, self._views[partition], self._timeout_us)
@@ -213,7 +213,7 @@ class ContextRead:
         ended = self._has_ended(partition, chunk)
         if not ended and chunk.through == chunk.after:
             raise ProtocolError(f"{self._what(partition)}: a node sent nothing where there is more; try again")
-        self._under_way -= 1
+        self._in_flight -= 1
         if partition not in self._newest:
             self._begin(partition, chunk)
         self._through[partition] = chunk.through
@@ -225,12 +225,12 @@ class ContextRead:
 
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
-        self._under_way -= 1
+        self._in_flight -= 1
         self._turns.appendleft(partition)
 
     def _start(self, partition: int, start: SeekResult) -> None:
         """Record a partition's start position. Once all are known, schedule the partitions that have events."""
-        self._under_way -= 1
+        self._in_flight -= 1
         self._starts[partition] = start
         self._lowest[partition] = self._cursor.positions[partition] = start.after
         self._through[partition] = None if self._reverse else start.after

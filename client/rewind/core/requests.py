@@ -96,7 +96,7 @@ class Call:
 class Request(Call):
     """One request. `make` makes its message from a number and a deadline in the node's time, `accept` reads the answer.
 
-    `answer` is the class of the message that answers it. `patient_with`: final codes to retry nevertheless.
+    `answer` is the class of the message that answers it. `retry_codes`: final codes to retry nevertheless.
     `level`: the feature level that a node must support.
     """
 
@@ -114,8 +114,8 @@ class Request(Call):
         "node_id",
         "not_before_us",
         "partition",
-        "patient_with",
         "place",
+        "retry_codes",
         "sent_us",
         "unanswered",
     )
@@ -131,7 +131,7 @@ class Request(Call):
         place: RequestTarget = RequestTarget.ANYONE,
         partition: int = CONTROL,
         kind: RequestKind = RequestKind.READ,
-        patient_with: frozenset[int] = frozenset(),
+        retry_codes: frozenset[int] = frozenset(),
         level: int = feature_levels.FIRST,
     ) -> None:
         super().__init__(timeout_us)
@@ -143,7 +143,7 @@ class Request(Call):
         self.partition = partition
         self.kind = kind
         self.level = level
-        self.patient_with = patient_with
+        self.retry_codes = retry_codes
         self.node_id = ""  # the only node that may answer, whatever `place` says
         self.not_before_us = 0
         self.backoff: Backoff | None = None  # set at the first retry
@@ -187,7 +187,7 @@ class Request(Call):
         if failed.code != Code.OPEN:
             self.unanswered -= 1
         final = FINAL_ERRORS.get(failed.code)
-        if final is None or failed.code in self.patient_with:
+        if final is None or failed.code in self.retry_codes:
             return False
         if failed.code == Code.HELD and self.kind is RequestKind.WRITE and self.unanswered:
             return False  # the obstacle may be its own earlier attempt, which is not committed yet

@@ -32,7 +32,7 @@ class Backoff:
         self._delay_us = BACKOFF_FIRST_US
 
 
-PATIENCE_US = 10_000_000  # an election, a restart, a member that is waited for take less
+WARN_AFTER_US = 10_000_000  # an election, a restart, a member that is waited for take less
 WARN_AGAIN_US = 60_000_000
 
 logger = logging.getLogger("rewind.client")
@@ -55,13 +55,13 @@ class FailureLog:
 
     def fails(self, what: str, partition: int, why: str, now_us: int) -> None:
         """Record a failure."""
-        trouble = self._troubles.setdefault((what, partition), _Failure(now_us, now_us + PATIENCE_US, why))
+        trouble = self._troubles.setdefault((what, partition), _Failure(now_us, now_us + WARN_AFTER_US, why))
         trouble.why = why
 
     def works(self, what: str, partition: int, now_us: int) -> None:
         """Record a success."""
         trouble = self._troubles.pop((what, partition), None)
-        if trouble is not None and now_us - trouble.since_us >= PATIENCE_US:
+        if trouble is not None and now_us - trouble.since_us >= WARN_AFTER_US:
             self._log(logging.INFO, "%s: %s partition %d works again", self._who, what, partition)
 
     def forget(self, partition: int) -> None:

@@ -21,7 +21,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import unpack_chunk
 from rewind_cluster.columns import ID_BYTES, Events, unpack_events
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.ranges import EventRow, unpack_rows
 from rewind_cluster.wire import Frame
 
@@ -88,7 +88,7 @@ class EventList:
         return iter(self.items)
 
 
-@shortcut(Event, ID_BYTES)
+@native_fast_path(Event, ID_BYTES)
 def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
     # Zipped and mapped by the interpreter itself, for readers want events by the hundred thousand a second.
     positions, timestamps, streams, versions = row.by_event()

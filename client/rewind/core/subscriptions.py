@@ -23,7 +23,7 @@ from rewind.core.fanout import Fanout, SharedFeed
 from rewind.core.feed import STEADY_US, Batch, PartitionFeed, SubscriptionState
 from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
-from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
+from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.routing import Routing
 from rewind.errors import Overloaded, RewindError, TooLarge
 from rewind_cluster.client_messages import Code
@@ -34,7 +34,7 @@ from rewind_cluster.wire import Frame
 LOOK_US = 500_000  # how often all feeds are checked
 SILENT_US = 3_000_000  # three missed heartbeats
 BEHIND_US = 1_000_000  # a replica can briefly lag behind what another has delivered
-DOUBT_US = 10_000_000  # a feed that is idle this long checks the leader's position
+IDLE_CHECK_US = 10_000_000  # a feed that is idle this long checks the leader's position
 INQUIRY_TIMEOUT_US = 5_000_000
 ARRIVAL_US = 2_000_000  # the leader's position must be reached within this time
 DEDICATED_FEEDS_MAX = (
@@ -256,7 +256,7 @@ class Feeds:
         feed.failure = failure
         if not feed.failing_us:
             feed.failing_us = now_us
-            feed.warn_us = now_us + PATIENCE_US
+            feed.warn_us = now_us + WARN_AFTER_US
 
     # ── messages from nodes ─────────────────────────────────────────────────────────────────────────────────────────
 
@@ -289,7 +289,7 @@ class Feeds:
         """
         feed.refused_us.setdefault(connection.node_id, now_us)
         waited_us = now_us - min(feed.refused_us.values())
-        return waited_us >= (PATIENCE_US if feed.was_served else REFUSED_US) and self._untried(feed) is None
+        return waited_us >= (WARN_AFTER_US if feed.was_served else REFUSED_US) and self._untried(feed) is None
 
     def _accept(self, feed: PartitionFeed, message: EventsAre, frames: Sequence[Frame], now_us: int) -> None:
         try:
@@ -331,7 +331,7 @@ class Feeds:
         elif feed.expected is not None and now_us - max(feed.expected[1], flowed_us) >= ARRIVAL_US and feed.is_starved:
             why = f"position {feed.expected[0]} is known to the leader and does not come"
             self._resubscribe(feed, why, now_us, logging.WARNING)
-        elif now_us - max(feed.moved_us, feed.asked_us) >= DOUBT_US and feed.is_starved and feed.inquiry is None:
+        elif now_us - max(feed.moved_us, feed.asked_us) >= IDLE_CHECK_US and feed.is_starved and feed.inquiry is None:
             self._inquire(feed, now_us)
         elif feed.has_room and self._wanted_leader(feed) not in (None, feed.connection):
             self._leave(feed)
@@ -342,13 +342,13 @@ class Feeds:
         overdue = []
         for feed in failing:
             if feed.connection is not None and now_us - feed.began_us >= STEADY_US:
-                if now_us - feed.failing_us >= PATIENCE_US and self._may_log("served", now_us, STEADY_US):
+                if now_us - feed.failing_us >= WARN_AFTER_US and self._may_log("served", now_us, STEADY_US):
                     logger.info("%s: node %s serves it again", feed.what, feed.connection.name)
                 feed.failing_us = 0
                 feed.backoff.reset()
             elif now_us >= feed.warn_us and feed.has_room:
                 overdue.append(feed)
-        if overdue and self._may_log("failing", now_us, PATIENCE_US):
+        if overdue and self._may_log("failing", now_us, WARN_AFTER_US):
             for feed in overdue:
                 feed.warn_us = now_us + WARN_AGAIN_US
             feed = overdue[0]

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rewind.core.retrying import Backoff
 
 BATCHES_IN_FLIGHT_MAX = 2  # the node works on one while the other waits; what comes meanwhile makes the next one larger
-GATHER_US = 2000  # linger time: about one iteration of a node's loop under load
+LINGER_US = 2000  # linger time: about one iteration of a node's loop under load
 BEHIND_US = 10_000  # longer than a batch takes within a rack; on slower links two should be in flight
 SMALL_BYTES = 24 * 1024  # below it a batch costs the nodes more than its events do
 BATCH_BYTES_TARGET = 1024 * 1024  # a batch past this is closed: a node works on one while the next is on its way
@@ -68,7 +68,7 @@ class Writer:
         self.refusal: tuple[int, str] | None = None  # code and text of the last, till one is taken or none waits
         self.session_lost = False  # the node has forgotten it; its last answers are awaited
         self._orphans: list[Append] = []  # refused by a lost session, in order
-        self.doubts = InDoubtAppends()  # its probes are in `unsettled`
+        self.in_doubt_appends = InDoubtAppends()  # its probes are in `unsettled`
 
     @property
     def busy(self) -> bool:
@@ -103,7 +103,7 @@ class Writer:
         self._unsent = deque(self.unsettled.values())
         self._in_flight.clear()
 
-    def end_burst(self) -> None:
+    def end_epoch(self) -> None:
         """End the send epoch. Unanswered appends are resent in the next one."""
         self._unsent.clear()
         if not self.session_lost:
@@ -133,7 +133,7 @@ class Writer:
         """Return when to send the waiting appends: now, or after lingering for a larger batch.
 
         A batch costs a commit on every replica, whatever its size. So the next waits until it is as large as the last
-        one, but at most `GATHER_US` if no batch is in flight, and `BEHIND_US` if one is.
+        one, but at most `LINGER_US` if no batch is in flight, and `BEHIND_US` if one is.
         """
         in_flight, unsettled = self._in_flight, self.unsettled
         while in_flight and in_flight[0] not in unsettled:
@@ -145,7 +145,7 @@ class Writer:
             self._behind_us = self._behind_us or now_us + BEHIND_US
             return self._behind_us
         self._behind_us = 0
-        self._linger_until_us = self._linger_until_us or now_us + GATHER_US
+        self._linger_until_us = self._linger_until_us or now_us + LINGER_US
         return self._linger_until_us
 
     def batches(self, now_us: int, clock: int, completed: list[Call]) -> list[tuple[Frame, ...]]:
@@ -157,12 +157,12 @@ class Writer:
         assert self.session is not None
         assert self.target is not None
         batches: list[tuple[Frame, ...]] = []
-        doubts = self.doubts
+        in_doubt_appends = self.in_doubt_appends
         while (self._unsent or self.waiting) and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
             low = next(iter(self.unsettled), self._next_sequence)  # they are in order
             end = low + SESSION_WINDOW
-            if doubts.asked or doubts.written:
-                end = min(end, self._next_sequence + doubts.ready(self.waiting, now_us))
+            if in_doubt_appends.asked or in_doubt_appends.written:
+                end = min(end, self._next_sequence + in_doubt_appends.ready(self.waiting, now_us))
             taken = self._take_due(now_us, end)
             if not taken:
                 break
@@ -219,7 +219,7 @@ class Writer:
         """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`."""
         unsettled = self.unsettled
         rejection = None
-        ended = [] if self.doubts.asked else completed
+        ended = [] if self.in_doubt_appends.asked else completed
         try:
             for answer in answers:
                 sequence, code = answer[0], answer[1]
@@ -239,7 +239,7 @@ class Writer:
             raise ProtocolError(f"an append's answer cannot be read: {error}") from error
         finally:
             if ended is not completed:
-                completed.extend(self.doubts.learn(ended))
+                completed.extend(self.in_doubt_appends.learn(ended))
         return rejection
 
     def _done(self, answer: list[Any], completed: list[Call]) -> None:
@@ -306,7 +306,7 @@ class Writer:
 
     def _is_in_doubt(self, append: Append) -> bool:
         """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
-        return bool(append.open or append.repeats or _is_probe(append) or self.doubts.concern(append))
+        return bool(append.open or append.repeats or _is_probe(append) or self.in_doubt_appends.concern(append))
 
     @staticmethod
     def _close_copy(append: Append, epoch: int) -> None:
@@ -330,7 +330,7 @@ class Writer:
 
         Waiting keeps the order: none of its appends may be overtaken by one under a new number.
         """
-        in_vain = [append for append in self.waiting if append.key in self.doubts.asked]
+        in_vain = [append for append in self.waiting if append.key in self.in_doubt_appends.asked]
         for append in in_vain:
             append.error = outcome_unknown(append, "the node has forgotten the session of the attempt before")
             self.waiting.remove(append)
@@ -351,7 +351,7 @@ class Writer:
 
     def _drop_probes(self) -> None:
         self.unsettled = {number: each for number, each in self.unsettled.items() if not _is_probe(each)}
-        self.doubts.asked.clear()
+        self.in_doubt_appends.asked.clear()
 
     # ── deadlines ───────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -359,8 +359,8 @@ class Writer:
         """End the appends whose deadline has passed and return the earliest deadline left."""
         earliest = None
         past = []
-        if self.doubts.asked:
-            self.doubts.renew(self.waiting)
+        if self.in_doubt_appends.asked:
+            self.in_doubt_appends.renew(self.waiting)
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             if append.deadline_us <= now_us:
                 # If its connection broke in this same iteration, it already has its error.
@@ -370,7 +370,7 @@ class Writer:
                 earliest = append.deadline_us
         if past:
             self._forget(past, now_us)
-            completed.extend(self.doubts.learn(past))
+            completed.extend(self.in_doubt_appends.learn(past))
             if not self.busy:
                 self.refusal = None  # later appends may fail for another reason
         return earliest
@@ -401,7 +401,7 @@ class Writer:
         self._orphans = [append for append in self._orphans if id(append) not in gone]
         probes = []
         for append in past:
-            probe = None if self.session_lost else self.doubts.ask(append, now_us)
+            probe = None if self.session_lost else self.in_doubt_appends.ask(append, now_us)
             if probe is not None:
                 self.unsettled[append.sequence] = probe  # in its place: they are in order
                 probes.append(probe)

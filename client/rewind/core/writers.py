@@ -16,7 +16,7 @@ from rewind.core.request_types import open_session
 from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
-from rewind.core.writer import BEHIND_US, GATHER_US, Writer
+from rewind.core.writer import BEHIND_US, LINGER_US, Writer
 from rewind_cluster.client_messages import AppendsDone
 from rewind_cluster.clock import HybridClock
 
@@ -24,9 +24,9 @@ SESSION_TIMEOUT_US = 10_000_000  # of opening a session; the appends that wait f
 
 APPENDS_MIN = 64  # in flight: with fewer there is little to coalesce, and every delay is noticeable
 WRITERS_MIN = 3  # with fewer, batches stay large by themselves
-PATIENCE_US = 80  # for each append of a round: twice what it takes where all share two cores
-PATIENCE_US_MAX = 50_000
-TIMEOUT_US_MIN = 10 * PATIENCE_US_MAX  # an append with less time waits for no round
+ROUND_DELAY_US = 80  # for each append of a round: twice what it takes where all share two cores
+ROUND_DELAY_US_MAX = 50_000
+TIMEOUT_US_MIN = 10 * ROUND_DELAY_US_MAX  # an append with less time waits for no round
 
 _TIMEOUT_US = attrgetter("timeout_us")
 
@@ -50,7 +50,7 @@ class Writers:
     ) -> None:
         self.by_place: dict[tuple[int, int], Writer] = {}  # by context and partition
         self.dirty: dict[Writer, None] = {}  # to be fed before the core's next `take` returns
-        self.stirred = False  # dirty flag: something other than plain sends and answers has happened
+        self.has_changes = False  # dirty flag: something other than plain sends and answers has happened
         self.leaderless = False  # one of them waits for a leader that is not known or not connected
         self._connections = connections
         self._routing = routing
@@ -104,13 +104,13 @@ class Writers:
     def _feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
         self.stalled.pop(writer, None)
-        self.stirred |= self._lingering.pop(writer, None) is not None
+        self.has_changes |= self._lingering.pop(writer, None) is not None
         if writer.session_lost:
             old = writer.session
             if not writer.settle_lost_session(completed):
                 return
             self._by_session.pop((writer.partition, old or 0), None)
-        target = writer.target or self._begin_burst(writer, now_us)
+        target = writer.target or self._begin_epoch(writer, now_us)
         if target is None:
             return
         due_us = writer.due_us(now_us)
@@ -119,14 +119,14 @@ class Writers:
             due_us = self._rounds.join(now_us)
         if due_us > now_us:
             self._lingering[writer] = due_us
-            self.stirred = True
+            self.has_changes = True
             return
         for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
             if in_round:
                 self._rounds.sent(writer, waiting)
 
-    def _begin_burst(self, writer: Writer, now_us: int) -> Connection | None:
+    def _begin_epoch(self, writer: Writer, now_us: int) -> Connection | None:
         """Start a send epoch for a writer with work. Return the leader's connection, or None if it must wait."""
         if not writer.has_work:
             return None
@@ -135,7 +135,7 @@ class Writers:
         self.leaderless |= target is None
         if target is None or now_us < writer.resume_us or not self._has_session(writer, now_us):
             self.stalled[writer] = None
-            self.stirred = True
+            self.has_changes = True
             return None
         writer.aim(target, leader.term)
         return target
@@ -177,9 +177,9 @@ class Writers:
     def _rejected(self, writer: Writer, rejection: Rejection, now_us: int) -> None:
         """Retry at once at a newer leader, otherwise after a backoff. Terms only increase, so this cannot loop."""
         assert writer.target is not None
-        self.stirred = True
+        self.has_changes = True
         refuser = writer.target.node_id
-        writer.end_burst()
+        writer.end_epoch()
         if rejection.term:
             self._learn_leader(writer.partition, Leader(rejection.term, rejection.leader), refuser)
         better = self._routing.leader(writer.partition)
@@ -198,7 +198,7 @@ class Writers:
         for writer in self:
             if writer.partition == partition:
                 if writer.target is not None and writer.target.node_id != leader:
-                    writer.end_burst()
+                    writer.end_epoch()
                 writer.resume_us = 0
                 self.dirty[writer] = None
 
@@ -241,7 +241,7 @@ class BatchCoalescer:
     A batch costs a log entry on every replica, whatever its size. A program with a few hundred appends in flight starts
     a new one, to any partition, for each that is answered. If these were sent at once, every answered batch would split
     into many smaller ones. So they are sent in rounds, and share their commits as well. A round is delayed by at most
-    `PATIENCE_US_MAX`, so a slow or unavailable partition blocks no other.
+    `ROUND_DELAY_US_MAX`, so a slow or unavailable partition blocks no other.
 
     `due_us`: when small batches are sent, or 0 while each writer decides for itself.
     """
@@ -261,8 +261,8 @@ class BatchCoalescer:
         if appends < APPENDS_MIN or writers < WRITERS_MIN:
             self.due_us = self._latest_us = 0
             return have_waited
-        patience_us = max(BEHIND_US, min(self._appends * PATIENCE_US, PATIENCE_US_MAX))
-        due_us = now_us + (patience_us if self.awaited else GATHER_US if some_ended else 0)
+        patience_us = max(BEHIND_US, min(self._appends * ROUND_DELAY_US, ROUND_DELAY_US_MAX))
+        due_us = now_us + (patience_us if self.awaited else LINGER_US if some_ended else 0)
         self.due_us = min(due_us, self._latest_us) if have_waited else due_us
         if self.due_us > now_us:
             return have_waited and self.due_us < self._latest_us

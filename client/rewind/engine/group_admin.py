@@ -107,7 +107,7 @@ def reset_group(origin: Origin, partition: int, group: str, timeout_us: int, *, 
         partition,
         timeout_us,
         lambda number, deadline_us: ResetGroup(number, partition, origin.context, group, checkpoint, deadline_us),
-        patient_with=CLAIM_CONFLICTS,
+        retry_codes=CLAIM_CONFLICTS,
     )
 
 
@@ -132,11 +132,11 @@ def replay_parked(
 
     what = "discarding" if discard else "replaying"
     text = f"{what} parked events of group {group!r} (partition {partition})"
-    return _change(text, partition, timeout_us, make, patient_with=CLAIM_CONFLICTS)
+    return _change(text, partition, timeout_us, make, retry_codes=CLAIM_CONFLICTS)
 
 
 def _change(
-    text: str, partition: int, timeout_us: int, make: Any, patient_with: frozenset[int] = frozenset()
+    text: str, partition: int, timeout_us: int, make: Any, retry_codes: frozenset[int] = frozenset()
 ) -> Request:
     def accept(message: GroupDone, _: Frames) -> int:
         return message.count
@@ -150,7 +150,7 @@ def _change(
         place=RequestTarget.LEADER,
         partition=partition,
         kind=RequestKind.WRITE,
-        patient_with=patient_with,
+        retry_codes=retry_codes,
     )
 
 

@@ -32,10 +32,10 @@ from rewind.engine.ownership import fork_error
 from rewind.engine.pending_calls import Consumer, InFlightLimit, PendingCalls
 from rewind.engine.replies import AsyncReply
 from rewind.engine.sockets import Link, Sockets
-from rewind.engine.thread import Engine, hand_on
+from rewind.engine.thread import Engine, deliver_to_consumers
 from rewind.errors import Closed, InvalidArgument, RewindError
 
-HELD_UP_US = 2_000_000  # two heartbeats missed; nodes drop a client after the third
+LOOP_BLOCKED_US = 2_000_000  # two heartbeats missed; nodes drop a client after the third
 
 logger = logging.getLogger("rewind.client")
 
@@ -70,7 +70,7 @@ class LoopEngine:
         """Raise `Closed` if the store cannot be used (here)."""
         if self._closed:
             raise Closed(self._closed)
-        self.check_here()
+        self.check_loop()
 
     @property
     def is_ours(self) -> bool:
@@ -82,7 +82,7 @@ class LoopEngine:
         """Whether the store takes calls in this process."""
         return not self._closed and self.is_ours
 
-    def check_here(self) -> None:
+    def check_loop(self) -> None:
         """Raise `Closed` in another process, and `InvalidArgument` on another event loop."""
         if self._pid != getpid():
             raise fork_error(self._pid)
@@ -146,13 +146,13 @@ class LoopEngine:
             with suppress(RuntimeError):  # the loop has ended, and the store with it
                 self._loop.call_soon_threadsafe(self.tell, news)
 
-    def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
+    def register_consumer(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
         """Register a consumer to be notified when the store closes, and call `begin` with the current time."""
         self.check_open()
-        self._callers.watch_over(consumer)
+        self._callers.register_consumer(consumer)
         self.tell(begin)
 
-    async def wait_for_room(self, append: Append) -> None:
+    async def wait_for_capacity(self, append: Append) -> None:
         """Wait until the in-flight limit admits an append. Raises `Overloaded` on timeout, and `Closed`."""
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         try:
@@ -178,7 +178,7 @@ class LoopEngine:
             self._closed = "the store's event loop has ended; connect in the one that uses it"
             self._close_all()
             return
-        self.check_here()
+        self.check_loop()
         self._closed = "the store is closed; connect again"
         self._wake_waiting()
         try:
@@ -260,12 +260,12 @@ class LoopEngine:
 
     def _step(self) -> None:
         time_us = now_us()
-        if time_us - self._timer_us >= HELD_UP_US:
+        if time_us - self._timer_us >= LOOP_BLOCKED_US:
             self._catch_up(time_us)
         work = self.core.take(time_us)
         self._sockets.carry_out(work)
         if work.send:
-            for link in self._sockets.heard_while_sending(work):
+            for link in self._sockets.readable_after_send(work):
                 self._hear(link)
         self._deliver(work)
         self._set_timer(time_us)
@@ -326,7 +326,7 @@ class LoopEngine:
 
     def _deliver(self, work: Work) -> None:
         if work.batches or work.ended:
-            hand_on(work)
+            deliver_to_consumers(work)
         if work.completed:
             some_left = self.room.leave(work.completed)
             self._callers.tell(work.completed)

@@ -84,7 +84,7 @@ class PendingCalls:
         """How many subscriptions and groups are still referenced, closed ones included."""
         return len(self._consumers)
 
-    def watch_over(self, consumer: Consumer) -> None:
+    def register_consumer(self, consumer: Consumer) -> None:
         """Register a consumer."""
         self._consumers.add(consumer)
 

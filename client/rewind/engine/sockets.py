@@ -27,7 +27,7 @@ from rewind.core.connections import Work
 from rewind.core.core import Core
 from rewind.core.keychain import Keychain
 from rewind.engine import traffic
-from rewind_cluster.access.dialling import Approach
+from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_cluster.resolver import Resolution, Resolver
 
@@ -70,7 +70,7 @@ class Link:
     monitor: "zmq.Socket[bytes]"
     messages: Polled  # to ask whether the dealer has messages …
     events: Polled  # … and whether the monitor has any
-    approach: Approach
+    approach: ConnectionAttempts
     attempt_us: int | None = None  # when it began to connect
     descriptor: int | None = None  # of its TCP connection
 
@@ -103,7 +103,7 @@ class Sockets:
         self._resolver = Resolver(RESOLVE_INTERVAL_S, self._wake)
         self._resolving: dict[str, Resolution] = {}  # names that are not reached, each with the result last acted on
         self._heartbeat_timeout_ms = HEARTBEAT_TIMEOUT_MS
-        if traffic.is_told():
+        if traffic.is_supported():
             self._heartbeat_timeout_ms = 0
             core.watch(self._traffic)
         self.closed = False
@@ -115,7 +115,7 @@ class Sockets:
         if work.sockets is not None:
             self._dial_wanted(work.sockets)
         if len(self._all) > len(self._links):
-            self._end_vain_handshakes()
+            self._end_stalled_handshakes()
         if self._over:
             self._replace_over()
         if self._waiting:
@@ -183,9 +183,9 @@ class Sockets:
                 if link.address in self._wanted and not is_tried:
                     self._dial(link.address)
 
-    def _end_vain_handshakes(self) -> None:
+    def _end_stalled_handshakes(self) -> None:
         for link in self._all:
-            if link not in self._over and link.approach.is_in_vain():
+            if link not in self._over and link.approach.is_foreign_server():
                 self._failed(link, denied=False)
 
     def _wait_no_more(self, address: str, but: frozenset[str] = frozenset()) -> None:
@@ -196,11 +196,11 @@ class Sockets:
             if link.approach.is_due():
                 self._waiting.remove(link)
                 self._open(link.address, link.endpoint, link.approach)
-            if self._core.rebuffed(link.address, link.approach.rebuff):
+            if self._core.handshake_failed(link.address, link.approach.handshake_failure):
                 self._wake()
 
-    def _open(self, address: str, endpoint: str, approach: Approach | None = None) -> None:
-        approach = approach or Approach(endpoint, self._keychain.ways, self._wake)
+    def _open(self, address: str, endpoint: str, approach: ConnectionAttempts | None = None) -> None:
+        approach = approach or ConnectionAttempts(endpoint, self._keychain.ways, self._wake)
         dealer = self._context.socket(zmq.DEALER)
         approach.prepare(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
@@ -241,7 +241,7 @@ class Sockets:
 
     # ── receiving ───────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def heard_while_sending(self, work: Work) -> list[Link]:
+    def readable_after_send(self, work: Work) -> list[Link]:
         """Return the links just sent on that have incoming messages, because a send consumes the notification."""
         return [
             link

@@ -39,7 +39,7 @@ from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
 from rewind.errors import Closed, InvalidArgument
 
-__all__ = ["PROGRAM", "Engine", "hand_on", "now_us"]
+__all__ = ["PROGRAM", "Engine", "deliver_to_consumers", "now_us"]
 
 logger = logging.getLogger("rewind.client")
 
@@ -52,7 +52,7 @@ CLOSE_GRACE_US = 1_000_000  # for the thread to close its sockets, once what was
 NOTIFY_RETRY_US = 1_000  # before waking the threads blocked by backpressure again, if their lock was held
 
 
-def hand_on(work: Work) -> None:
+def deliver_to_consumers(work: Work) -> None:
     """Deliver batches and errors to the consumers of subscriptions."""
     for batch in work.batches:
         batch.consumer.put(batch)
@@ -78,7 +78,7 @@ class Engine:
         self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
         self._changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
-        self._crowd = 0  # threads blocked by backpressure
+        self._blocked_count = 0  # threads blocked by backpressure
         self._has_left = False  # an append has completed, and the blocked threads have not been woken
         self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
@@ -178,11 +178,11 @@ class Engine:
             self._wake()
         return left_us
 
-    def watch_over(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
+    def register_consumer(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
         """Register a consumer to be notified when the store closes, and run `begin` on the I/O thread."""
         with self._changed:
             self.check_open()
-            self._callers.watch_over(consumer)
+            self._callers.register_consumer(consumer)
         self.tell(begin)
 
     def check_admitted(self, tail: SubscriptionState, timeout_us: int) -> None:
@@ -253,11 +253,11 @@ class Engine:
         # The I/O thread must not wait, because only it completes appends.
         timeout_s = 0 if self.is_current else append.timeout_us / 1e6
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
-        self._crowd += 1
+        self._blocked_count += 1
         try:
             has_entered = self._changed.wait_for(lambda: self._closed or self._room.enter(append), timeout_s)
         finally:
-            self._crowd -= 1
+            self._blocked_count -= 1
         self.check_open()
         if not has_entered:
             raise self._room.overloaded(append)
@@ -324,7 +324,7 @@ class Engine:
         self._sockets.carry_out(work)
         self._deliver(work)
         if work.send:
-            unheard.update(self._sockets.heard_while_sending(work))
+            unheard.update(self._sockets.readable_after_send(work))
         self._missing = core.missing()
         if is_called:
             self._wake_out.recv(4096)
@@ -351,7 +351,7 @@ class Engine:
 
     def _deliver(self, work: Work) -> None:
         if work.batches or work.ended:
-            hand_on(work)
+            deliver_to_consumers(work)
         if work.completed:
             self._has_left = self._room.leave(work.completed) or self._has_left
             self._callers.tell(work.completed)
@@ -363,7 +363,7 @@ class Engine:
 
         The I/O thread never waits for their lock, because its holder may be in a signal handler that awaits a reply.
         """
-        if self._crowd:
+        if self._blocked_count:
             if not self._lock.acquire(blocking=False):
                 return
             self._changed.notify_all()

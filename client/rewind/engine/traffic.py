@@ -17,7 +17,7 @@ from rewind.core.connection import Traffic
 _INFO = struct.Struct("=52xI64xQQ8xI")
 
 
-def is_told() -> bool:
+def is_supported() -> bool:
     """Return whether the kernel provides the statistics: Linux does from 4.6 on, unless a sandbox blocks it."""
     if sys.platform != "linux":
         return False

@@ -23,7 +23,7 @@ from rewind_cluster.access.keys import KeyPair
 
 PAUSE_S = 1.0  # after a failed handshake: each costs the node up to a millisecond
 RETRY_S = 0.2  # after no reply, as from a proxy whose node is starting
-LOOK_S = 2.0  # timeout of each step of a probe
+PROBE_TIMEOUT_S = 2.0  # timeout of each step of a probe
 SLOW_S = 2.5  # a handshake that fails later was not refused: the other end timed out
 QUIET_S = 0.4  # a handshake that takes longer continues, but the port is probed meanwhile
 # A greeting up to its major version. Its padding ends a line: servers of HTTP and the like wait for that, then answer.
@@ -61,7 +61,7 @@ class HandshakeFailure(Enum):
     FOREIGN = auto()  # it speaks no ZeroMQ
 
 
-class Approach:
+class ConnectionAttempts:
     """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
 
     def __init__(self, place: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
@@ -69,7 +69,7 @@ class Approach:
         self._ways = ways
         self._wake = wake
         self.way = ways()[0]  # of the current or next attempt; the last good one is tried first
-        self.rebuff: HandshakeFailure | None = None
+        self.handshake_failure: HandshakeFailure | None = None
         self._port: Port | None = None  # result of the last probe, None without one since the last success
         self._seen: list[Port] | None = None  # not None while a probe runs, which puts its result here
         self._give_up_s = 0.0
@@ -91,7 +91,7 @@ class Approach:
         self._connected_s = time.monotonic()
         self._seen_meanwhile = None
 
-    def is_in_vain(self) -> bool:
+    def is_foreign_server(self) -> bool:
         """Return whether the pending handshake is waiting for a server that does not speak ZeroMQ."""
         if self._connected_s is None or time.monotonic() - self._connected_s < QUIET_S:
             return False
@@ -101,7 +101,7 @@ class Approach:
 
     def succeeded(self) -> None:
         """Record that the handshake has succeeded."""
-        self.rebuff = self._port = self._connected_s = None
+        self.handshake_failure = self._port = self._connected_s = None
         self._untried = []
 
     def failed(self, *, denied: bool) -> None:
@@ -127,22 +127,22 @@ class Approach:
         self._seen = None
         ways = sorted(self._ways(), key=lambda way: way != self.way)
         if self._port is Port.SILENT:
-            self.rebuff = None
+            self.handshake_failure = None
         else:
             ways = [way for way in ways if self._port is (Port.PLAIN if way is None else Port.ENCRYPTED)]
         if not ways:
-            self._pause(_WITHOUT_A_WAY[self._port])
+            self._pause(_FAILURE_BY_PORT[self._port])
             return False
         self.way, *self._untried = ways
         return True
 
-    def _pause(self, rebuff: HandshakeFailure | None) -> None:
-        self.rebuff = rebuff
-        self._look(RETRY_S if rebuff is None else PAUSE_S)
+    def _pause(self, handshake_failure: HandshakeFailure | None) -> None:
+        self.handshake_failure = handshake_failure
+        self._look(RETRY_S if handshake_failure is None else PAUSE_S)
 
     def _look(self, after_s: float) -> None:
         self._seen = self._begin_look(after_s)
-        self._give_up_s = time.monotonic() + after_s + 2 * LOOK_S
+        self._give_up_s = time.monotonic() + after_s + 2 * PROBE_TIMEOUT_S
 
     def _begin_look(self, after_s: float) -> list[Port]:
         """Start a probe in a thread, and return the list that will receive its result."""
@@ -159,7 +159,7 @@ class Approach:
         return seen
 
 
-_WITHOUT_A_WAY = {
+_FAILURE_BY_PORT = {
     Port.FOREIGN: HandshakeFailure.FOREIGN,
     Port.PLAIN: HandshakeFailure.PLAIN,
     Port.ENCRYPTED: HandshakeFailure.WANTS_KEY,
@@ -170,8 +170,11 @@ def look(place: str) -> Port:
     """Probe `HOST:PORT` and return the kind of server that replies."""
     host, _, port = place.rpartition(":")
     greeting = b""
-    give_up_s = time.monotonic() + 2 * LOOK_S
-    with suppress(OSError, UnicodeError), socket.create_connection((host.strip("[]"), int(port)), LOOK_S) as line:
+    give_up_s = time.monotonic() + 2 * PROBE_TIMEOUT_S
+    with (
+        suppress(OSError, UnicodeError),
+        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as line,
+    ):
         line.sendall(SIGNATURE)
         while len(greeting) < GREETING_BYTES and time.monotonic() < give_up_s and (more := line.recv(GREETING_BYTES)):
             greeting += more

@@ -44,7 +44,7 @@ WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all 
 
 
 @dataclass(frozen=True, slots=True)
-class Occasion:
+class RequestContext:
     """The context of a request: its user, host and time, and the values for any client file that it creates."""
 
     access: Access
@@ -54,12 +54,12 @@ class Occasion:
     cluster_keys: tuple[str, ...]
     insecure: bool
 
-    def deed(self, what: str) -> AuditEntry:
+    def audit_entry(self, what: str) -> AuditEntry:
         """Return the audit entry for the request."""
         return AuditEntry(what[:WHAT_MAX], self.by, self.host)
 
 
-def access_changes(verb: str, arguments: Mapping[str, Any], occasion: Occasion) -> list[AccessChange]:
+def access_changes(verb: str, arguments: Mapping[str, Any], occasion: RequestContext) -> list[AccessChange]:
     """Return the changes that do what an administrator asks for, or raise `InvalidArgumentError`."""
     operation = VERBS[verb]
     _, *needed = signature(operation).parameters
@@ -70,7 +70,7 @@ def access_changes(verb: str, arguments: Mapping[str, Any], occasion: Occasion) 
     return operation(occasion, **arguments)
 
 
-def _add(occasion: Occasion, name: str, key: str, grants: str) -> list[AccessChange]:
+def _add(occasion: RequestContext, name: str, key: str, grants: str) -> list[AccessChange]:
     access = occasion.access
     if name in access.users:
         if access.by_key.get(key) is access.users[name]:
@@ -81,13 +81,13 @@ def _add(occasion: Occasion, name: str, key: str, grants: str) -> list[AccessCha
     return _changed(occasion, user, f"added {name}: {_spoken(user.grants)}")
 
 
-def _grant(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
+def _grant(occasion: RequestContext, name: str, grants: str) -> list[AccessChange]:
     user, new = _user(occasion, name), _grants(grants)
     user = user._replace(grants=tuple(dict.fromkeys(user.grants + new)))
     return _changed(occasion, user, f"granted {name}: {_spoken(new)}")
 
 
-def _revoke(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
+def _revoke(occasion: RequestContext, name: str, grants: str) -> list[AccessChange]:
     user, gone = _user(occasion, name), _grants(grants)
     what = f"revoked from {name}: {_spoken(gone)}"
     if (missing := [grant for grant in gone if grant not in user.grants]) and not _was_done(occasion, what):
@@ -95,7 +95,7 @@ def _revoke(occasion: Occasion, name: str, grants: str) -> list[AccessChange]:
     return _changed(occasion, user._replace(grants=tuple(each for each in user.grants if each not in gone)), what)
 
 
-def _renew(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
+def _renew(occasion: RequestContext, name: str, key: str) -> list[AccessChange]:
     user = _user(occasion, name)
     if occasion.access.by_key.get(key) is user:
         return []
@@ -104,7 +104,7 @@ def _renew(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
     return _changed(occasion, user._replace(keys=(*user.keys, _key(occasion, name, key))), f"gave {name} a new key")
 
 
-def _replace(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
+def _replace(occasion: RequestContext, name: str, key: str) -> list[AccessChange]:
     user = _user(occasion, name)
     what = f"replaced all keys of {name}"
     if user.keys[0].file.key == key and (len(user.keys) == 1 or _was_done(occasion, what)):
@@ -112,7 +112,7 @@ def _replace(occasion: Occasion, name: str, key: str) -> list[AccessChange]:
     return _changed(occasion, user._replace(keys=(_key(occasion, name, key),)), what)
 
 
-def _drop(occasion: Occasion, name: str, keys: str) -> list[AccessChange]:
+def _drop(occasion: RequestContext, name: str, keys: str) -> list[AccessChange]:
     user = _user(occasion, name)
     left = tuple(each for each in user.keys if each.file.key not in _items(keys))
     if not left:
@@ -120,14 +120,14 @@ def _drop(occasion: Occasion, name: str, keys: str) -> list[AccessChange]:
     return _changed(occasion, user._replace(keys=left), f"dropped {len(user.keys) - len(left)} of the keys of {name}")
 
 
-def _remove(occasion: Occasion, name: str) -> list[AccessChange]:
+def _remove(occasion: RequestContext, name: str) -> list[AccessChange]:
     what = f"removed {name}"
     if name not in occasion.access.users and _was_done(occasion, what):
         return []
     return _changed(occasion, User(_user(occasion, name).name, (), ()), what)
 
 
-def _add_token(occasion: Occasion, name: str, digest: str, contexts: str) -> list[AccessChange]:
+def _add_token(occasion: RequestContext, name: str, digest: str, contexts: str) -> list[AccessChange]:
     if not is_key(digest):
         raise InvalidArgumentError("a token's digest is not 64 hexadecimal digits")
     tokens = occasion.access.tokens
@@ -138,40 +138,40 @@ def _add_token(occasion: Occasion, name: str, digest: str, contexts: str) -> lis
         raise InvalidArgumentError(f"there is a token {name} already; choose another name, or remove that one")
     _check_count("tokens", len(tokens) + 1, USERS_MAX)
     _check_count("contexts", len(token.contexts), GRANTS_MAX)
-    return [TokenChange(token, occasion.deed(f"added the token {name}: reads {contexts or 'no events'}"))]
+    return [TokenChange(token, occasion.audit_entry(f"added the token {name}: reads {contexts or 'no events'}"))]
 
 
-def _remove_token(occasion: Occasion, name: str) -> list[AccessChange]:
+def _remove_token(occasion: RequestContext, name: str) -> list[AccessChange]:
     what = f"removed the token {name}"
     if name not in occasion.access.tokens:
         if _was_done(occasion, what):
             return []
         raise InvalidArgumentError(f"there is no token {name}; see: rewind token list")
-    return [TokenChange(Token(name, b"", ()), occasion.deed(what))]
+    return [TokenChange(Token(name, b"", ()), occasion.audit_entry(what))]
 
 
-def _changed(occasion: Occasion, user: User, what: str) -> list[AccessChange]:
+def _changed(occasion: RequestContext, user: User, what: str) -> list[AccessChange]:
     _check_count("grants", len(user.grants), GRANTS_MAX)
-    return [] if occasion.access.users.get(user.name) == user else [UserChange(user, occasion.deed(what))]
+    return [] if occasion.access.users.get(user.name) == user else [UserChange(user, occasion.audit_entry(what))]
 
 
-def _was_done(occasion: Occasion, what: str) -> bool:
+def _was_done(occasion: RequestContext, what: str) -> bool:
     """Return whether the same was done recently, so that this request may be a retry after a lost answer.
 
     A retry can come from another source address, and after other administrators' changes.
     """
     since_us = (occasion.now_s - RETRY_WINDOW_S) * 1_000_000
-    recent = takewhile(lambda entry: microseconds(entry[0]) >= since_us, reversed(occasion.access.deeds))
-    return any(deed.what == what[:WHAT_MAX] for _, deed in recent)
+    recent = takewhile(lambda entry: microseconds(entry[0]) >= since_us, reversed(occasion.access.audit_entries))
+    return any(audit_entry.what == what[:WHAT_MAX] for _, audit_entry in recent)
 
 
-def _user(occasion: Occasion, name: str) -> User:
+def _user(occasion: RequestContext, name: str) -> User:
     if name not in occasion.access.users:
         raise InvalidArgumentError(f"there is no user {name}; see: rewind user list")
     return occasion.access.users[name]
 
 
-def _key(occasion: Occasion, name: str, key: str) -> UserKey:
+def _key(occasion: RequestContext, name: str, key: str) -> UserKey:
     if not is_key(key) or key in occasion.access.by_key:
         raise InvalidArgumentError("a user's key must be 64 hexadecimal digits, and new to the cluster")
     return UserKey(ClientFile(name, key, occasion.cluster_keys, occasion.insecure), occasion.now_s)

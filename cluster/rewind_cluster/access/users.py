@@ -18,7 +18,7 @@ from rewind_cluster.records import RecordKind
 ADMINISTRATOR = "(administrator)"  # the holder of the cluster key; no user can have this name
 SERVERS_REPORTED_MAX = 9  # of a file; nodes pass them on to each other every second, for every key in use
 ADDRESS_MAX = 260  # characters of one of them: the longest host name, and a port
-DEEDS_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
+AUDIT_ENTRIES_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
 
 
 class AuditEntry(NamedTuple):
@@ -80,21 +80,21 @@ class UserChange(NamedTuple):
     """A user was added, changed or removed."""
 
     user: User
-    deed: AuditEntry
+    audit_entry: AuditEntry
 
 
 class TokenChange(NamedTuple):
     """A token was added or removed."""
 
     token: Token
-    deed: AuditEntry
+    audit_entry: AuditEntry
 
 
 class SecureChange(NamedTuple):
     """Encryption between nodes becomes mandatory, or optional again."""
 
     secure: bool
-    deed: AuditEntry
+    audit_entry: AuditEntry
 
 
 AccessChange = UserChange | TokenChange | SecureChange
@@ -125,12 +125,12 @@ class Access:
         self.by_key: dict[str, User] = {}
         self.servers: dict[str, tuple[str, ...]] = {}  # by key: the addresses that were written into its file
         self.tokens: dict[str, Token] = {}
-        self.deeds: deque[tuple[int, AuditEntry]] = deque(maxlen=DEEDS_MAX)  # each with its timestamp
+        self.audit_entries: deque[tuple[int, AuditEntry]] = deque(maxlen=AUDIT_ENTRIES_MAX)  # each with its timestamp
 
     def apply(self, index: int, timestamp: int, change: AccessChange, servers: tuple[str, ...] = ()) -> None:
         """Apply one change. `servers`: the addresses that a user's file gets at this point of the log."""
         self.index = index
-        self.deeds.append((timestamp, change.deed))
+        self.audit_entries.append((timestamp, change.audit_entry))
         match change:
             case UserChange(user):
                 before = self.users.pop(user.name, None)

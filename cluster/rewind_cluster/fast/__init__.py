@@ -50,12 +50,12 @@ IN_USE = "pure Python" if NATIVE is None else "native module"
 PAIRS: dict[str, Pair] = {}  # by name
 
 
-def twinned(*given: object) -> Callable[[F], F]:
+def native_implementation(*given: object) -> Callable[[F], F]:
     """Replace a function with its native implementation, if the module is loaded."""
     return lambda reference: _choose(reference, given)
 
 
-def shortcut(*given: object) -> Callable[[F], F]:
+def native_fast_path(*given: object) -> Callable[[F], F]:
     """Add a native fast path. It receives the reference first, and calls it for other cases and all errors."""
     return lambda reference: _choose(reference, (reference, *given))
 

@@ -85,7 +85,7 @@ def _levellings(layout: Layout, movable: set[int], targets: Collection[str]) -> 
 # bipartite graphs and load balancing", 2006).
 
 
-def next_hand_overs(places: Mapping[int, Sequence[str]], able: Collection[str]) -> dict[int, str]:
+def next_leader_transfers(places: Mapping[int, Sequence[str]], able: Collection[str]) -> dict[int, str]:
     """Return the shortest chain of transfers that evens out leaders, as new leaders by partition; empty if none.
 
     `places`: each partition's candidates, the current leader first. `able`: the nodes that may gain or lose

@@ -52,8 +52,10 @@ def _replica_id(cluster_map: ClusterMap, node: str) -> ReplicaId:
 
     The node may have that replica already, after a leader's proposal was lost or its removal was cancelled.
     """
-    founders = {member.node: replica for replica, member in cluster_map.founding.placement(CONTROL).members.items()}
-    return founders.get(node) or ReplicaId(NODES_MAX + cluster_map.joined[node])
+    seed_replicas = {
+        member.node: replica for replica, member in cluster_map.bootstrap_record.placement(CONTROL).members.items()
+    }
+    return seed_replicas.get(node) or ReplicaId(NODES_MAX + cluster_map.joined[node])
 
 
 def _is_gone(cluster_map: ClusterMap, node: str) -> bool:

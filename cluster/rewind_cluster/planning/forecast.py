@@ -76,7 +76,7 @@ class Forecast:
     def lines(self) -> list[str]:
         """Return the forecast as text. It promises no duration or replica count while a partition is blocked."""
         waits = self.waits
-        lines = [_told_moves(self.moves, 0 if waits else self._after.situation.pace)] if self.moves else []
+        lines = [_describe_moves(self.moves, 0 if waits else self._after.situation.pace)] if self.moves else []
         before, after = (
             {len(each.places[partition]) for partition in self._concerned} for each in (self._before, self._after)
         )
@@ -137,7 +137,7 @@ def _concerned(before: Layout, after: Layout, changes: Sequence[Change]) -> list
     return sorted(concerned)
 
 
-def _told_moves(moves: list[ReplicaCopy], pace: int) -> str:
+def _describe_moves(moves: list[ReplicaCopy], pace: int) -> str:
     partitions = {move.partition for move in moves}
     targets = Counter(move.target for move in moves)
     if len(partitions) == 1:

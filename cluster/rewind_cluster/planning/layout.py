@@ -56,7 +56,7 @@ class Layout:
         self.successors = {node: cluster_map.successor(node) for node in cluster_map.nodes}
         self.places = {partition: cluster_map.placement(partition).nodes for partition in cluster_map.partitions}
         self.settled = {partition: cluster_map.settled(partition).replicas for partition in cluster_map.partitions}
-        self.fixed = set(filter(cluster_map.is_placed_by_hand, cluster_map.partitions))
+        self.fixed = set(filter(cluster_map.is_pinned, cluster_map.partitions))
         self.room = dict(situation.room)
         self.held: dict[str, set[int]] = {node: set() for node in cluster_map.nodes}
         self.leads = Counter(nodes[0] for nodes in self.places.values())
@@ -105,11 +105,11 @@ class Layout:
             intended = cluster_map.placement(partition).replicas
             comers = [node for node, replica in intended.items() if replica not in known]
             self.comers[partition] = comers
-            copied = [node for node in comers if self._is_under_way(partition, node, intended[node])]
+            copied = [node for node in comers if self._is_copy_progressing(partition, node, intended[node])]
             self.copies_in.update(copied)
             self.copies_out[self.source(partition)] += len(copied)
 
-    def _is_under_way(self, partition: int, node: str, replica: ReplicaId) -> bool:
+    def _is_copy_progressing(self, partition: int, node: str, replica: ReplicaId) -> bool:
         """Return whether a copy is progressing. A finished or stuck one blocks no other, which its group may need."""
         situation = self.situation
         over = (partition, replica) in situation.complete or (partition, replica) in situation.lost

@@ -203,7 +203,7 @@ def _given_back(layout: Layout, node: str) -> Iterator[PlacementChange]:
 def _move(layout: Layout, partition: str, source: str, target: str) -> list[Change]:
     number, old, new = _partition(layout, partition), _node(layout, source), _node(layout, target)
     nodes = layout.places[number]
-    if old.id not in nodes and new.id in nodes and layout.situation.map.is_placed_by_hand(number):
+    if old.id not in nodes and new.id in nodes and layout.situation.map.is_pinned(number):
         return []
     if old.id not in nodes:
         raise InvalidArgumentError(f"{old.name} has no replica of partition {number}; {_holders(layout, number)}")

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
-from rewind_cluster.planning.balancing import better_moves, lacking_room, next_hand_overs
+from rewind_cluster.planning.balancing import better_moves, lacking_room, next_leader_transfers
 from rewind_cluster.planning.layout import Layout, Situation
 
 
@@ -49,7 +49,7 @@ class _Planner:
     def next(self) -> list[Change]:
         """Return the changes with the highest priority."""
         self._waits = False
-        of_nodes = (self._succeed, self._part_namesakes, self._remove)
+        of_nodes = (self._succeed, self._remove_duplicate_names, self._remove)
         for rule in (*of_nodes, self._shrink, self._repair, self._vacate, self._grow, self._balance):
             changes = rule()
             if changes or self._waits:
@@ -73,7 +73,7 @@ class _Planner:
                     return [StateChange(old, NodeState.LEAVING, new)]
         return []
 
-    def _part_namesakes(self) -> list[Change]:
+    def _remove_duplicate_names(self) -> list[Change]:
         """Decommission a node that took an unresponsive one's name, if that returned before it was replaced."""
         layout = self._layout
         holders: dict[str, str] = {}
@@ -223,10 +223,10 @@ class _Planner:
             return []  # more may be possible when that is done
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
         led = {partition: nodes for partition, nodes in layout.places.items() if partition not in layout.fixed}
-        if hand_overs := next_hand_overs(led, active):
+        if transfers := next_leader_transfers(led, active):
             return [
                 PlacementChange(partition, (first, *(node for node in layout.places[partition] if node != first)))
-                for partition, first in hand_overs.items()
+                for partition, first in transfers.items()
             ]
         if all(layout.is_connected(node) and node in situation.room for node in active) and not lacking_room(layout):
             return [SettingChange("balance", "no")]

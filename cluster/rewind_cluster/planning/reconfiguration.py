@@ -48,7 +48,7 @@ def _needed(membership: Membership, wanted: Replicas) -> Membership:
     return replace(membership, members=kept)
 
 
-def has_arrived(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> bool:
+def has_converged(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> bool:
     """Return whether a committed membership is that of a placement, and all are ready: then it has converged."""
     wanted = set(placement.replicas.values())
     return (

@@ -15,7 +15,7 @@ from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 
 Pick = Callable[[int, int], int]
 
-HASTE_TIMEOUTS = 2  # election timeouts until a fast failover expires: by then the quorum is lost
+FAST_FAILOVER_TIMEOUTS = 2  # election timeouts until a fast failover expires: by then the quorum is lost
 
 
 class ElectionTimer:
@@ -27,7 +27,7 @@ class ElectionTimer:
         self._repeat_us = options.drop_repeat_ms * US_PER_MS
         self._pick = pick
         self._fresh_until_us = now_us  # the leader counts as live until then
-        self._haste_until_us = 0
+        self._fast_until_us = 0
         self._tries = 0
         self._timeout_us = 0
         self.deadline_us = 0
@@ -41,7 +41,7 @@ class ElectionTimer:
     def heard(self, now_us: int) -> None:
         """Record a message from the leader, to which we are connected."""
         self._fresh_until_us = now_us + self._minimum_us
-        self._haste_until_us = 0
+        self._fast_until_us = 0
         self.deadline_us = now_us + self._timeout_us
 
     def leader_is_live(self, now_us: int) -> bool:
@@ -51,25 +51,25 @@ class ElectionTimer:
     def leader_dropped(self, now_us: int) -> None:
         """Start a fast failover, because our connection to the leader has dropped."""
         self._fresh_until_us = now_us
-        self._haste_until_us = now_us + HASTE_TIMEOUTS * self._minimum_us
+        self._fast_until_us = now_us + FAST_FAILOVER_TIMEOUTS * self._minimum_us
         self._tries = 0
         self.deadline_us = now_us + self._pick(0, self._delay_us)
 
     def asked(self, now_us: int) -> None:
         """Schedule the next pre-vote, after we have started one."""
-        if not self._hasty(now_us):
+        if not self._in_fast_failover(now_us):
             self.rearm(now_us)
             return
         self.deadline_us = now_us + self._repeat_us + self._pick(0, self._repeat_us // 4)
 
     def voted(self, now_us: int) -> None:
         """Schedule the election's timeout, after we have voted for another replica or for ourselves."""
-        if not self._hasty(now_us):
+        if not self._in_fast_failover(now_us):
             self.rearm(now_us)
             return
-        patience_us = min(self._repeat_us << self._tries, self._minimum_us)
+        wait_us = min(self._repeat_us << self._tries, self._minimum_us)
         self._tries += 1
-        self.deadline_us = now_us + patience_us + self._pick(0, patience_us)
+        self.deadline_us = now_us + wait_us + self._pick(0, wait_us)
 
-    def _hasty(self, now_us: int) -> bool:
-        return now_us < self._haste_until_us
+    def _in_fast_failover(self, now_us: int) -> bool:
+        return now_us < self._fast_until_us

@@ -189,13 +189,13 @@ class Leadership:
         if not able:
             return False
         self._reserve.dissolve()
-        heir = max(able, key=lambda progress: (progress.match, -progress.replica))
-        self.transferee = heir.replica
+        transfer_target = max(able, key=lambda progress: (progress.match, -progress.replica))
+        self.transferee = transfer_target.replica
         self._transfer_us = now_us + self._timeout_us
-        self._timeout_now_due = heir.match == self._log.last_index
+        self._timeout_now_due = transfer_target.match == self._log.last_index
         return True
 
-    def heir(self) -> ReplicaId:
+    def transfer_target(self) -> ReplicaId:
         """Return a voter that has the whole log, for a leader that is no voter any more; `NOBODY` if none has it."""
         complete = (progress.replica for progress in self._voters if progress.match == self._log.last_index)
         return next(complete, NOBODY)

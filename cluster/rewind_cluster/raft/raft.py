@@ -362,9 +362,9 @@ class Raft(Elector):
     def _retire(self, leadership: Leadership) -> None:
         """Step down and transfer leadership after committing our own demotion (Ongaro's thesis, section 4.2.2)."""
         leadership.messages(self.commit, self._now_us, is_last=True)
-        heir = leadership.heir()
-        if heir != NOBODY:
-            self._outbox.send_late(heir, TimeoutNow(self.term))
+        transfer_target = leadership.transfer_target()
+        if transfer_target != NOBODY:
+            self._outbox.send_late(transfer_target, TimeoutNow(self.term))
         self._become_follower(self.term)
 
     def _commit_to(self, index: int) -> None:

@@ -6,8 +6,9 @@ batch with the next heartbeat. The term is from Moraru, Andersen and Kaminsky, "
 Parliaments" (2013).
 
 The choice is renewed with each heartbeat: the next entry goes to all, and the first to reply are used until the next
-heartbeat. A slow or failed follower delays one entry by `PATIENCE_US`; then the leader sends to all. The cost: only a
-replica with the newest entries can be elected, so an election after the leader's death may take milliseconds longer.
+heartbeat. A slow or failed follower delays one entry by `REPLY_TIMEOUT_US`; then the leader sends to all. The cost:
+only a replica with the newest entries can be elected, so an election after the leader's death may take milliseconds
+longer.
 
 A read-index round needs only a majority too, so it skips the reserve, with the same timeout.
 """
@@ -23,7 +24,7 @@ from rewind_cluster.raft.read_index import ReadRounds
 if TYPE_CHECKING:
     from rewind_cluster.raft.messages import ReplicaId
 
-PATIENCE_US = 20_000  # ten times what an append takes; a client's timeout is seconds
+REPLY_TIMEOUT_US = 20_000  # ten times what an append takes; a client's timeout is seconds
 HELD_BYTES_MAX = 256 * 1024  # what a new leader may have to send first: some milliseconds, and far less than is cached
 
 
@@ -66,5 +67,5 @@ class Reserve:
         if now_us >= self.deadline_us or log.appended_bytes >= self._full_at:
             self.dissolve()
         elif self.replicas and self.deadline_us == FOREVER_US and (commit < log.last_index or rounds.pending):
-            self.deadline_us = now_us + PATIENCE_US
+            self.deadline_us = now_us + REPLY_TIMEOUT_US
             self._asked_index, self._asked_round = log.last_index, rounds.current

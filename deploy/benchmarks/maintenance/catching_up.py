@@ -144,7 +144,7 @@ def _commits_told_by(cluster: LocalCluster, node: LocalNode) -> Counter[int]:
         if status is not None and looked_s - status["age_ms"] / 1000 > asked_s:
             return Counter({row["partition"]: row["commit"] or 0 for row in status["partitions"]})
         time.sleep(POLL_S)
-    raise BenchError(f"node {node.name} no longer reports its status: {node.last_words()}")
+    raise BenchError(f"node {node.name} no longer reports its status: {node.last_log_line()}")
 
 
 def _follow(cluster: LocalCluster, node: LocalNode, goal: Mapping[int, int], load: SteadyLoad) -> tuple[float, float]:
@@ -153,7 +153,7 @@ def _follow(cluster: LocalCluster, node: LocalNode, goal: Mapping[int, int], loa
     while True:
         load.check()
         if (code := node.exit_code()) is not None:
-            raise BenchError(f"node {node.name} ended with exit code {code}: {node.last_words()}")
+            raise BenchError(f"node {node.name} ended with exit code {code}: {node.last_log_line()}")
         applied, now_s = _applied(cluster, node), time.monotonic()
         if applied:
             answered_s = answered_s or now_s
@@ -164,7 +164,7 @@ def _follow(cluster: LocalCluster, node: LocalNode, goal: Mapping[int, int], loa
         elif now_s > furthest_s + STALL_S:
             raise BenchError(
                 f"node {node.name} has applied {furthest:,} of {sum(goal.values()):,} entries, and no more for "
-                f"{STALL_S:.0f} s: {node.last_words()}"
+                f"{STALL_S:.0f} s: {node.last_log_line()}"
             )
         time.sleep(POLL_S)
 

@@ -48,7 +48,7 @@ def commit_times(nodes: Iterable[LocalNode]) -> CommitTimes:
             with fetch(node, "/metrics") as response:
                 families = text_string_to_metric_families(response.read().decode())
         except (OSError, HTTPException) as error:
-            raise BenchError(f"node {node.name} does not answer ({error}): {node.last_words()}") from error
+            raise BenchError(f"node {node.name} does not answer ({error}): {node.last_log_line()}") from error
         for family in families:
             for sample in family.samples:
                 if sample.name == f"{COMMIT_SECONDS}_bucket":

@@ -7,7 +7,7 @@ from programs import say
 from stores.server_processes import run
 
 from maintenance.catching_up import CONTEXT
-from maintenance.group_changes import changes_told_by
+from maintenance.group_changes import changes_logged_by
 from maintenance.pauses import SightedLoad, acknowledged, pauses_ms
 from maintenance.replacing import Sizes, wait_until, watch
 from rewind.bench.plan import Where
@@ -31,5 +31,5 @@ def drain_in_turn(cluster: LocalCluster, sizes: Sizes) -> list[float]:
             wait_until(cluster, lambda status: not status["attention"], load.check)
         watch(BETWEEN_S, load.check)
         slices = load.end()
-    leaders = changes_told_by(cluster.nodes).between(began_s, time.monotonic()).leaders
+    leaders = changes_logged_by(cluster.nodes).between(began_s, time.monotonic()).leaders
     return pauses_ms(acknowledged(slices), [(each.partition, each.at_s) for each in leaders])

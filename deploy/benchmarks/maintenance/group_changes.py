@@ -50,7 +50,7 @@ class GroupChanges(NamedTuple):
         )
 
 
-def changes_told_by(nodes: Iterable[LocalNode]) -> GroupChanges:
+def changes_logged_by(nodes: Iterable[LocalNode]) -> GroupChanges:
     """Return the changes that the nodes have logged."""
     clocks_apart_s = time.time() - time.monotonic()
     return changes_in(

@@ -111,7 +111,7 @@ def wait_until(cluster: LocalCluster, is_done: Callable[[Status], object], check
         check()
         for node in cluster.nodes:
             if (code := node.exit_code()) is not None:
-                raise BenchError(f"node {node.name} ended with exit code {code}: {node.last_words()}")
+                raise BenchError(f"node {node.name} ended with exit code {code}: {node.last_log_line()}")
         if status["work"] != work:
             work, moved_s = status["work"], time.monotonic()
         elif time.monotonic() > moved_s + STALL_S:

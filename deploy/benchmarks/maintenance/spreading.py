@@ -13,7 +13,7 @@ from programs import say
 
 from maintenance.catching_up import CONTEXT
 from maintenance.commit_times import CommitTimes, commit_times
-from maintenance.group_changes import changes_told_by, count_copies, joint_spans_s, least_moves, vote_changes
+from maintenance.group_changes import changes_logged_by, count_copies, joint_spans_s, least_moves, vote_changes
 from maintenance.pauses import NEAR_S, SightedLoad, acknowledged, pauses_ms
 from maintenance.replacing import POLL_S, Sizes, Status, wait_until
 from maintenance.steady_load import Slice, figures_between
@@ -96,7 +96,7 @@ def spread(cluster: LocalCluster, sizes: Sizes, after_s: float) -> Spread:
         samples.look_until(spread_s + GRACE_S + after_s)
         ended_s = time.monotonic()
         slices = load.end()
-    changes, times_s = changes_told_by(cluster.nodes).between(started_s, ended_s), acknowledged(slices)
+    changes, times_s = changes_logged_by(cluster.nodes).between(started_s, ended_s), acknowledged(slices)
     quiet = [(partition, started_s - NEAR_S - second) for partition in times_s for second in range(int(sizes.around_s))]
     return Spread(
         seconds=spread_s - started_s,

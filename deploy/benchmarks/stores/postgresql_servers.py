@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rewind.bench.fleet import BenchError
-from stores.server_processes import HOST, POLL_S, START_PATIENCE_S, free_ports, output_of, program, run, succeeds
+from stores.server_processes import HOST, POLL_S, START_TIMEOUT_S, free_ports, output_of, program, run, succeeds
 from stores.system import Facts, Servers
 
 BINARIES = "/usr/lib/postgresql/15/bin"  # Debian keeps the servers of all its versions apart
@@ -90,7 +90,7 @@ class PostgresqlServers(Servers):
     async def _prepare(self) -> None:
         import asyncpg
 
-        give_up = time.monotonic() + START_PATIENCE_S
+        give_up = time.monotonic() + START_TIMEOUT_S
         connection = await asyncpg.connect(**self.address())
         await connection.execute(SCHEMA)
         await connection.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{SYNCHRONOUS}'")

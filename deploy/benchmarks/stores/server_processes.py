@@ -14,8 +14,8 @@ from typing import Any
 from rewind.bench.fleet import BenchError
 
 HOST = "127.0.0.1"
-START_PATIENCE_S = 60.0
-STOP_PATIENCE_S = 10.0
+START_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 10.0
 POLL_S = 0.05
 LAST_WORDS_BYTES = 2000
 
@@ -43,13 +43,13 @@ class Processes:
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
         """Wait until it is ready; raise if a process exits first, or after the timeout."""
-        give_up = time.monotonic() + START_PATIENCE_S
+        give_up = time.monotonic() + START_TIMEOUT_S
         while not ready():
             for process, log, _ in self._running:
                 if process.poll() is not None:
-                    raise BenchError(f"{what} ended with exit code {process.returncode}: {last_words(log)}")
+                    raise BenchError(f"{what} ended with exit code {process.returncode}: {last_log_line(log)}")
             if time.monotonic() > give_up:
-                raise BenchError(f"{what} did not become ready within {START_PATIENCE_S:.0f} s")
+                raise BenchError(f"{what} did not become ready within {START_TIMEOUT_S:.0f} s")
             time.sleep(POLL_S)
 
     def pids(self) -> list[int]:
@@ -61,7 +61,7 @@ class Processes:
         for process, _, number in reversed(self._running):
             with suppress(ProcessLookupError):
                 process.send_signal(number)
-        give_up = time.monotonic() + STOP_PATIENCE_S
+        give_up = time.monotonic() + STOP_TIMEOUT_S
         for process, _, _ in reversed(self._running):
             try:
                 process.wait(max(0.0, give_up - time.monotonic()))
@@ -103,10 +103,10 @@ def run(command: Sequence[str], log: Path, user: str | None = None) -> None:
             _dying_with_us(command, user), stdout=output, stderr=output, check=False, cwd=log.parent
         )
     if result.returncode:
-        raise BenchError(f"{command[0]} ended with exit code {result.returncode}: {last_words(log)}")
+        raise BenchError(f"{command[0]} ended with exit code {result.returncode}: {last_log_line(log)}")
 
 
-def last_words(log: Path) -> str:
+def last_log_line(log: Path) -> str:
     """Return the end of a log, on one line."""
     with suppress(OSError), log.open("rb") as opened:
         opened.seek(max(0, opened.seek(0, os.SEEK_END) - LAST_WORDS_BYTES))

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster import feature_levels
 from rewind_cluster.access.grants import Grant
-from rewind_cluster.access.operations import VERBS, Occasion, access_changes
+from rewind_cluster.access.operations import VERBS, RequestContext, access_changes
 from rewind_cluster.access.users import Access, SecureChange, User, UserChange
 from rewind_cluster.client_messages import Code, Operate, OperateDone
 from rewind_cluster.clock import COUNTER_BITS
@@ -83,7 +83,7 @@ class Administration:
             raise InvalidArgumentError(obstacle)
         by = client.user.name if client.user else "(at an open port)"
         now_s = state.wall_us // 1_000_000
-        occasion = Occasion(self._access, by, client.caller.host, now_s, state.keyring.public, self._is_open)
+        occasion = RequestContext(self._access, by, client.caller.host, now_s, state.keyring.public, self._is_open)
         if message.verb == "unsecure":
             changes: Sequence[Change] = self._unsecure(occasion)
         else:
@@ -102,7 +102,7 @@ class Administration:
             return True
         return None in self._state.keyring.ways()
 
-    def _unsecure(self, occasion: Occasion) -> list[Change]:
+    def _unsecure(self, occasion: RequestContext) -> list[Change]:
         state = self._state
         assert state.map is not None
         reports = current_reports(state)
@@ -110,7 +110,11 @@ class Administration:
             node.name for node in state.map.nodes.values() if node.id not in reports or reports[node.id].locked
         ]:
             raise InvalidArgumentError(f"first start {', '.join(sorted(others))} with `insecure` beside the key")
-        return [SecureChange(False, occasion.deed("nodes may dial without encryption"))] if self._access.secure else []
+        return (
+            [SecureChange(False, occasion.audit_entry("nodes may dial without encryption"))]
+            if self._access.secure
+            else []
+        )
 
     def answer_self_revocation(self) -> None:
         """Reply to an administrator whose own change will close its connection, while that connection still exists."""
@@ -156,7 +160,12 @@ class Administration:
         if verb == "user list":
             return {"rows": user_rows(state)}
         if verb == "user log":
-            return {"rows": [{"time_us": stamp >> COUNTER_BITS, **deed._asdict()} for stamp, deed in access.deeds]}
+            return {
+                "rows": [
+                    {"time_us": stamp >> COUNTER_BITS, **audit_entry._asdict()}
+                    for stamp, audit_entry in access.audit_entries
+                ]
+            }
         if verb == "token list":
             return {"rows": [{"token": name, "read": each.contexts} for name, each in sorted(access.tokens.items())]}
         servers = state.map.client_addresses()

@@ -16,7 +16,7 @@ from rewind_cluster.names import CONTEXT_NAME
 from rewind_cluster.ranges import Subscribe, SubscriptionEnded
 from rewind_node.access.permissions import CHECKS, Denial
 from rewind_node.base.logs import Audit
-from rewind_node.connections.clients import Burst, Client
+from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.connections.frames import Caller, Frames
 from rewind_node.keys.key_usage import PROGRAM_SHOWN_MAX
 from rewind_node.state import NOT_CURRENT, State, is_map_current
@@ -56,7 +56,7 @@ class Authorizer:
         client = Client(route, hello.program, state.now_us, f"{name}:{hello.client}" if name else hello.client)
         client.caller, client.user, client.file = caller, user, file
         if state.keyring.keys:
-            state.sightings.saw(client, state.keyring, state.wall_us)
+            state.key_usage.saw(client, state.keyring, state.wall_us)
             self.audit("a client connected", client)
         return client
 
@@ -66,7 +66,7 @@ class Authorizer:
             return b""
         return b"".join(key.consent(hello.client) for key in self._state.keyring.known)
 
-    def tell_keys(self, client: Client) -> None:
+    def send_cluster_keys(self, client: Client) -> None:
         """Send a client the cluster's public keys, so that it can reconnect after a key rotation."""
         if client.user is not None and client.file is not None:
             self._state.outbox.send(client, ClusterKeysAre(list(self._state.keyring.public)))
@@ -99,7 +99,7 @@ class Authorizer:
         if isinstance(message, AppendBatch):
             if message.partition in state.replicas:  # see `Client.refused`
                 client.refused[message.partition] = max(message.epoch, client.refused.get(message.partition, -1))
-            burst = Burst(client, message.partition, message.session, message.epoch)
+            burst = SendEpoch(client, message.partition, message.session, message.epoch)
             state.outbox.refuse(burst, unpack_runs(frames), denial, denial)
         elif isinstance(message, Subscribe):
             state.outbox.send(client, SubscriptionEnded(message.subscription, code, text))

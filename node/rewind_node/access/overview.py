@@ -32,22 +32,27 @@ _MEMBER_FAILURES = _SEED_FAILURES | {
 }
 
 
-def rebuff_lines(state: State) -> list[str]:
+def handshake_failure_lines(state: State) -> list[str]:
     """Return why handshakes fail: with the seeds until this node has a cluster, then with its members only."""
-    rebuffs, me = state.keyring.rebuffs, state.me.name
+    handshake_failures, me = state.keyring.handshake_failures, state.me.name
     if state.map is None:
-        return [_SEED_FAILURES[rebuffs[address]].format(address=address, me=me) for address in sorted(rebuffs)]
+        return [
+            _SEED_FAILURES[handshake_failures[address]].format(address=address, me=me)
+            for address in sorted(handshake_failures)
+        ]
     return sorted(
-        _MEMBER_FAILURES[rebuffs[node.peer_address]].format(address=node.peer_address, me=me, other=node.name)
+        _MEMBER_FAILURES[handshake_failures[node.peer_address]].format(
+            address=node.peer_address, me=me, other=node.name
+        )
         for node in state.map.nodes.values()
-        if node.peer_address in rebuffs and node.id != state.me.id and not state.peers.is_up(node.id)
+        if node.peer_address in handshake_failures and node.id != state.me.id and not state.peers.is_up(node.id)
     )
 
 
 def current_reports(state: State) -> dict[str, AccessReport]:
     """Return the access report of each live node, by ID, ignoring reports from before a restart."""
-    reports = {state.me.id: state.sightings.own} if state.sightings.own else {}
-    for node, heard in state.sightings.heard.items():
+    reports = {state.me.id: state.key_usage.own} if state.key_usage.own else {}
+    for node, heard in state.key_usage.heard.items():
         link = state.peers.link_to(node)
         if link is not None and link.nonce == heard.nonce:
             reports[node] = heard.report
@@ -106,12 +111,12 @@ def key_attention(state: State) -> list[str]:
     """Return the attention lines about keys: members that refuse this node, lost key files, and users' old keys."""
     if state.map is None:
         return []
-    lines = rebuff_lines(state)
+    lines = handshake_failure_lines(state)
     lines += [
-        f"node {state.name_of(node)} would not start again: {report.file_trouble}"
+        f"node {state.name_of(node)} would not start again: {report.file_error}"
         for node, report in current_reports(state).items()
         # Newer nodes report this among their own warnings.
-        if report.file_trouble and node in state.map.nodes and state.map.nodes[node].level < feature_levels.V0_3
+        if report.file_error and node in state.map.nodes and state.map.nodes[node].level < feature_levels.V0_3
     ]
     if (age_us := state.map.settings.key_age_us) is not None:
         keys = (key for user in state.map.access.users.values() for key in user.keys)
@@ -140,7 +145,7 @@ def user_rows(state: State) -> list[dict[str, Any]]:
 
 
 def _key_row(state: State, key: UserKey) -> dict[str, Any]:
-    now_s, seen = state.wall_us // 1_000_000, state.sightings.of(key.file.key)
+    now_s, seen = state.wall_us // 1_000_000, state.key_usage.of(key.file.key)
     return {
         "key": key.file.key,
         "age_s": max(0, now_s - key.made_s),

@@ -32,7 +32,7 @@ def named(names: Iterable[str]) -> str:
 def connections(state: State, key: UserKey) -> int:
     """Return how many connections use a key now, on all nodes together."""
     now_s = state.wall_us // 1_000_000
-    return sum(each.connections for each in state.sightings.of(key.file.key) if now_s - each.seen_s <= RECENT_S)
+    return sum(each.connections for each in state.key_usage.of(key.file.key) if now_s - each.seen_s <= RECENT_S)
 
 
 def renewal_lines(state: State, problem: str, keys: Collection[str]) -> list[str]:
@@ -54,7 +54,7 @@ def _after_renewal(state: State, user: User) -> str:
     *older, newest = user.keys
     if any(connections(state, key) for key in older):
         return _RESTART
-    return _DROP if state.sightings.of(newest.file.key) else _DEPLOY
+    return _DROP if state.key_usage.of(newest.file.key) else _DEPLOY
 
 
 def _argument(names: Sequence[str], user_count: int) -> str:
@@ -72,7 +72,7 @@ class UserFiles:
     @cached_property
     def _files(self) -> dict[str, ClientFile]:
         written = {key.file.key: key.file for user in self._map.access.users.values() for key in user.keys}
-        return written | {key: file for key, file in self._state.sightings.files().items() if key in written}
+        return written | {key: file for key, file in self._state.key_usage.files().items() if key in written}
 
     def missing_key_lines(self, keys: Collection[str]) -> list[str]:
         """Return the steps due for users whose files lack one of these public cluster keys."""

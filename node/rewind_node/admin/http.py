@@ -39,7 +39,7 @@ async def read_messages(reader: asyncio.StreamReader, take: Callable[[bytes], No
             take(await reader.readexactly(length))
 
 
-async def take_snapshots(state: State, reader: asyncio.StreamReader) -> None:
+async def read_snapshots(state: State, reader: asyncio.StreamReader) -> None:
     """Read snapshots from the parent's pipe until it closes."""
     await read_messages(reader, lambda packed: state.take(msgpack.unpackb(packed, strict_map_key=False)))
 
@@ -57,7 +57,7 @@ async def serve(listening: socket.socket, channel: socket.socket, options: HttpO
     state, node = State(), LookupClient(send)
     certificate = Certificate(*options.tls, node.log) if options.tls else None
     server = Server(Application(state, node, options, os.getppid()), certificate)
-    jobs = (server.serve_at(listening), take_snapshots(state, snapshots), read_messages(answers, node.take))
+    jobs = (server.serve_at(listening), read_snapshots(state, snapshots), read_messages(answers, node.take))
     done, _ = await asyncio.wait([asyncio.create_task(job) for job in jobs], return_when=asyncio.FIRST_COMPLETED)
     for task in done:
         task.result()

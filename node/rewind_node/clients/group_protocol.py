@@ -38,7 +38,7 @@ from rewind_cluster.group_messages import (
 from rewind_cluster.names import PARTITIONS_MAX, slot
 from rewind_node.connections.clients import Client
 from rewind_node.partition.contexts import absence
-from rewind_node.partition.group_requests import GroupDesk
+from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.replica import PendingRead
 from rewind_node.state import State
 
@@ -60,7 +60,7 @@ class GroupProtocol:
     def take(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
         """Pass a request to the leader's group handler, or refuse it."""
         state = self._state
-        desk = replica.group_desk
+        desk = replica.group_handler
         context = None if state.map is None else state.map.contexts.get(message.context)
         try:
             _check(message)
@@ -91,7 +91,9 @@ class GroupProtocol:
             return (self._state.map.partition_of_slot(slot(message.group)),)
         return self._state.map.partitions
 
-    def _dispatch(self, client: Client, message: GroupRequest, replica: "DataPartition", desk: GroupDesk) -> None:
+    def _dispatch(
+        self, client: Client, message: GroupRequest, replica: "DataPartition", desk: GroupRequestHandler
+    ) -> None:
         match message:
             case AttendGroup():
                 desk.attend(client, message, self._shared(message.context))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from rewind_cluster.batches import AppendRun
 from rewind_cluster.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed
 from rewind_cluster.wire import Frame
-from rewind_node.connections.frames import ANYBODY, Frames
+from rewind_node.connections.frames import ANONYMOUS, Frames
 
 if TYPE_CHECKING:
     from rewind_cluster.access.users import LoadedFile, User
@@ -46,28 +46,28 @@ class Client:
         self.route = route
         self.id = client_id
         self.program = program
-        self.caller = ANYBODY
+        self.caller = ANONYMOUS
         self.user: User | None = None  # None at an open port, where everybody may do everything
         self.file: LoadedFile | None = None
         self.contexts: set[int] = set()  # that its user has used
         self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
         self.since_us = self.heard_us = self.asked_after_us = now_us
         self.refused: dict[int, int] = {}
-        self._bursts: dict[int, Burst] = {}  # the newest of each partition
+        self._bursts: dict[int, SendEpoch] = {}  # the newest of each partition
 
     def may_use(self, owner: str) -> bool:
         """Return whether a session is this client's. Those of clients without an ID are anybody's, at an open port."""
         return owner == self.id or (not owner and self.user is None)
 
-    def burst(self, partition: int, session: int, epoch: int) -> "Burst":
+    def burst(self, partition: int, session: int, epoch: int) -> "SendEpoch":
         """Return the burst that a batch belongs to, so that its answers go out with those of the batches before."""
         burst = self._bursts.get(partition)
         if burst is None or burst.session != session or burst.epoch != epoch:
-            burst = self._bursts[partition] = Burst(self, partition, session, epoch)
+            burst = self._bursts[partition] = SendEpoch(self, partition, session, epoch)
         return burst
 
 
-class Burst:
+class SendEpoch:
     """The appends of one session that a client sends in one epoch, and the answers that are ready to be sent."""
 
     __slots__ = ("answers", "client", "epoch", "partition", "session")
@@ -86,7 +86,7 @@ class Outbox:
     def __init__(self, refusals: dict[str, int]) -> None:
         self._refusals = refusals
         self._messages: list[tuple[bytes, Frames]] = []
-        self._answered: list[Burst] = []
+        self._answered: list[SendEpoch] = []
         self.bytes = 0  # of the opaque frames that are queued, and of what was opened to make them
 
     def send(self, client: Client, message: object, *frames: Frame) -> None:
@@ -106,7 +106,7 @@ class Outbox:
         """Queue one message to a connection without a state."""
         self._messages.append((route, [CLIENT_CODEC.encode(message)]))
 
-    def answer(self, burst: Burst, answer: Answer) -> None:
+    def answer(self, burst: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
         if answer[1]:
             self._refusals[Code(answer[1]).name.lower()] += 1
@@ -114,7 +114,9 @@ class Outbox:
             self._answered.append(burst)
         burst.answers.append(answer)
 
-    def refuse(self, burst: Burst, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]) -> None:
+    def refuse(
+        self, burst: SendEpoch, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]
+    ) -> None:
         """Queue `refusal` (a code and its details) for the first append of `runs`, and `others` for the rest."""
         for run in runs:
             for sequence in run.sequences:

@@ -7,7 +7,7 @@ from rewind_cluster.wire import Frame
 
 Frames = list[Frame]
 OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
-DRAWN_ROUTE = b"\0"  # prefix of a generated routing ID; one that a client chose could be another's
+GENERATED_ROUTE_PREFIX = b"\0"  # prefix of a generated routing ID; one that a client chose could be another's
 BULK_SUFFIX = "#bulk"  # after an address: a second connection to it, which may be busy with one message for minutes
 
 
@@ -18,11 +18,11 @@ class Caller(NamedTuple):
     host: str = ""
 
 
-ANYBODY = Caller()
+ANONYMOUS = Caller()
 
 
 class OnClientMessage(Protocol):
     """A handler of client messages."""
 
-    def __call__(self, route: bytes, frames: Frames, caller: Caller = ANYBODY, /) -> None:
+    def __call__(self, route: bytes, frames: Frames, caller: Caller = ANONYMOUS, /) -> None:
         """Handle a message. Only a node with a key passes `caller`."""

@@ -8,7 +8,7 @@ Several links can lead to one node, because it is dialled as a seed and as a mem
 The first to complete its handshake carries the messages; when it drops, another takes over. A node counts as
 disconnected when its last link has dropped.
 
-Several processes can claim to be the same node. Only the current incarnation (`Speaker`) is accepted, and all of the
+Several processes can claim to be the same node. Only the current incarnation is accepted, and all of the
 node's routes belong to it; `rewind_node.peers.clone_detection` decides which process that is.
 
 On a slow network a leader's appends can take longer than a follower's election timeout or a connection's heartbeat
@@ -47,7 +47,7 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
 from rewind_node.config.options import Plan
 from rewind_node.connections.frames import BULK_SUFFIX, Frames
 
-REASONS_TOLD_MAX = 8  # of a node that may have one for each of a thousand partitions
+REASONS_REPORTED_MAX = 8  # of a node that may have one for each of a thousand partitions
 REASON_SHOWN_MAX = 500  # characters
 REPORT_AGE_MAX_US = 5_000_000  # five reports missed: what they said is no longer known
 LOOKUPS_MAX = 256  # that wait: all that the dashboards of eight nodes ask at once; beyond it the oldest is dropped
@@ -85,7 +85,7 @@ class Link:
     led_to: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
     hellos: int = 0  # sent since it is up
     welcomes: int = 0
-    questions: list["Question"] = field(default_factory=list)
+    questions: list["PendingHello"] = field(default_factory=list)
     bulk: "BulkLink | None" = None
 
 
@@ -100,7 +100,7 @@ class BulkLink(Link):
 
 
 @dataclass(slots=True)
-class Question:
+class PendingHello:
     """A callback for the reply to a link's hello of this number. It gets None if the connection drops first."""
 
     hello: int
@@ -108,7 +108,7 @@ class Question:
 
 
 @dataclass(slots=True)
-class Speaker:
+class Incarnation:
     """The current incarnation of a node: the process whose messages are accepted, and its self-description."""
 
     nonce: bytes
@@ -151,7 +151,7 @@ class Peers:
         self.links: dict[str, Link] = {}
         self.dialled: set[str] = set()  # the addresses of those that should be connected: all but links to ourselves
         self.routes: dict[bytes, str] = {}  # routing ID → node ID
-        self.speakers: dict[str, Speaker] = {}  # by node ID, of those that have dialled us
+        self.incarnations: dict[str, Incarnation] = {}  # by node ID, of those that have dialled us
         self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
         self.full: set[str] = set()  # nodes in the map whose disk space is below their reserve
         self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)  # with their routes; None: our own
@@ -201,13 +201,13 @@ class Peers:
 
     def _choose_carrier(self, node_id: str) -> None:
         """Choose the link for messages to a node: the first to its current incarnation, if there is one."""
-        speaker, carrier = self.speakers.get(node_id), self._carriers.get(node_id)
+        incarnation, carrier = self.incarnations.get(node_id), self._carriers.get(node_id)
         links = [
             link
             for link in self.links.values()
             if link.node is not None and link.node.id == node_id and not isinstance(link, BulkLink)
         ]
-        heard = [link for link in links if speaker is not None and link.nonce == speaker.nonce] or links
+        heard = [link for link in links if incarnation is not None and link.nonce == incarnation.nonce] or links
         if not heard:
             self._carriers.pop(node_id, None)
         elif carrier not in heard:
@@ -291,25 +291,25 @@ class Peers:
         """Return what the nodes behind the links answered, by address."""
         return {link.address: link.seed for link in self.links.values() if link.seed is not None}
 
-    def admit(self, route: bytes, speaker: Speaker) -> None:
+    def admit(self, route: bytes, incarnation: Incarnation) -> None:
         """Record an incoming connection. A node can have several routes; at the limit the oldest of all is dropped."""
-        self.hear(speaker)
+        self.hear(incarnation)
         self.routes.pop(route, None)
         if len(self.routes) >= ROUTES_MAX:
             del self.routes[next(iter(self.routes))]
-        self.routes[route] = speaker.node.id
+        self.routes[route] = incarnation.node.id
 
-    def hear(self, speaker: Speaker) -> list[bytes]:
+    def hear(self, incarnation: Incarnation) -> list[bytes]:
         """Make a process its node's current incarnation; forget and return the routes of the previous one."""
-        node_id = speaker.node.id
-        before = self.speakers.pop(node_id, None)
-        if len(self.speakers) >= ROUTES_MAX:
-            del self.speakers[next(iter(self.speakers))]
-        self.speakers[node_id] = speaker
+        node_id = incarnation.node.id
+        before = self.incarnations.pop(node_id, None)
+        if len(self.incarnations) >= ROUTES_MAX:
+            del self.incarnations[next(iter(self.incarnations))]
+        self.incarnations[node_id] = incarnation
         if before is None:
             return []
-        if before.nonce == speaker.nonce:
-            speaker.reported_us = before.reported_us
+        if before.nonce == incarnation.nonce:
+            incarnation.reported_us = before.reported_us
             return []
         stale = [route for route, other in self.routes.items() if other == node_id]
         for route in stale:
@@ -317,9 +317,9 @@ class Peers:
         self._choose_carrier(node_id)
         return stale
 
-    def turn_out(self, node_id: str) -> None:
+    def forget_removed_node(self, node_id: str) -> None:
         """Forget a node that does not belong to the cluster any more, with all connections to and from it."""
-        self.speakers.pop(node_id, None)
+        self.incarnations.pop(node_id, None)
         self.reports.pop(node_id, None)
         self.full.discard(node_id)
         for route in [route for route, other in self.routes.items() if other == node_id]:
@@ -358,8 +358,8 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
         message.pid,
         message.state,
         message.replicas,
-        [line[:REASON_SHOWN_MAX] for line in message.reasons[:REASONS_TOLD_MAX]],
-        [line[:REASON_SHOWN_MAX] for line in (message.warnings or ())[:REASONS_TOLD_MAX]],
+        [line[:REASON_SHOWN_MAX] for line in message.reasons[:REASONS_REPORTED_MAX]],
+        [line[:REASON_SHOWN_MAX] for line in (message.warnings or ())[:REASONS_REPORTED_MAX]],
         dict(check_moved(row) for row in message.moved or ()),
         message.room,
         message.appended,

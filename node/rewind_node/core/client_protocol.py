@@ -60,8 +60,8 @@ from rewind_node.access.overview import status_for
 from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.clients.operating import operate
 from rewind_node.clients.subscriptions import Subscriptions
-from rewind_node.connections.clients import Burst, Client
-from rewind_node.connections.frames import ANYBODY, DRAWN_ROUTE, Caller, Frames
+from rewind_node.connections.clients import Client, SendEpoch
+from rewind_node.connections.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.health.status import status
 from rewind_node.partition.contexts import absence, deletion
 from rewind_node.partition.data_partition import DataPartition, Read
@@ -112,7 +112,7 @@ class ClientProtocol:
     def __iter__(self) -> Iterator[Client]:
         return iter(self._clients.values())
 
-    def received(self, route: bytes, frames: Frames, caller: Caller = ANYBODY) -> None:
+    def received(self, route: bytes, frames: Frames, caller: Caller = ANONYMOUS) -> None:
         """Handle a message from a client."""
         client = self._clients.get(route)
         if client is not None and client.caller.key != caller.key:
@@ -162,7 +162,7 @@ class ClientProtocol:
             else:
                 client.user = user
                 if keys_changed:
-                    self._guard.tell_keys(client)
+                    self._guard.send_cluster_keys(client)
 
     def expire(self) -> None:
         """Drop the states of connections that are closed or have been silent for too long."""
@@ -209,7 +209,7 @@ class ClientProtocol:
 
     def _hello(self, route: bytes, message: Hello, caller: Caller) -> None:
         state = self._state
-        if not route.startswith(DRAWN_ROUTE):
+        if not route.startswith(GENERATED_ROUTE_PREFIX):
             raise ProtocolError("it has set a routing ID, which must be left to ZeroMQ")
         if len(message.client) > CLIENT_ID_MAX:
             raise ProtocolError(
@@ -218,7 +218,7 @@ class ClientProtocol:
         if not any(version in PROTOCOL_VERSIONS for version in message.versions):
             text = f"this node speaks protocol versions {list(PROTOCOL_VERSIONS)}, not {message.versions}; upgrade one"
             self._refuse(route, "version", text)
-        elif state.founding is None:
+        elif state.bootstrap_record is None:
             self._refuse(route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.obstacles)}")
         elif not self._guard.knows(caller) and not is_map_current(state):
             self._refuse(route, "founding", NOT_CURRENT)
@@ -257,7 +257,7 @@ class ClientProtocol:
             self._guard.consent(client, message),
         )
         state.outbox.send(client, welcome)
-        self._guard.tell_keys(client)
+        self._guard.send_cluster_keys(client)
 
     # Deadlines.
 
@@ -414,7 +414,7 @@ class ClientProtocol:
     ) -> None:
         if self._state.map is not None and batch.partition in self._state.map.partitions:
             client.refused[batch.partition] = max(batch.epoch, client.refused.get(batch.partition, -1))
-        burst = Burst(client, batch.partition, batch.session, batch.epoch)
+        burst = SendEpoch(client, batch.partition, batch.session, batch.epoch)
         self._state.outbox.refuse(burst, runs, (code, text), (code, text))
 
     def _read(self, client: Client, message: Read, _frames: Frames) -> None:

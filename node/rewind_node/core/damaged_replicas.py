@@ -61,7 +61,7 @@ class DamagedReplicas:
         if self._state.now_us - history.ended_us >= SERVED_US:
             history.repairs = 0
         history.repairs += 1
-        if history.repairs > REPAIRS_MAX and not repair.hopeless:
+        if history.repairs > REPAIRS_MAX and not repair.unrepairable:
             repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not fixed")
         self._state.log.error("a replica is damaged and under quarantine", partition=partition, reason=repair.told)
 
@@ -75,12 +75,12 @@ class DamagedReplicas:
         """Do one slice of each repair and of the scrub."""
         for partition, repair in list(self._state.repairs.items()):
             repair.work()
-            if repair.hopeless and partition not in self._given_up:
+            if repair.unrepairable and partition not in self._given_up:
                 self._given_up.add(partition)
                 self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.told)
             if repair.wanted is not None:
                 self._ask(repair, repair.wanted)
-            elif repair.hopeless and partition == CONTROL:
+            elif repair.unrepairable and partition == CONTROL:
                 assert self._state.map is not None
                 self._ask(repair, self._state.map.index + 1)
             if repair.done:
@@ -102,7 +102,7 @@ class DamagedReplicas:
         repair = self._state.repairs.get(message.partition)
         if repair is None or message.replica != repair.replica:
             return
-        if not repair.hopeless:
+        if not repair.unrepairable:
             repair.received(message.first, frames)
         elif message.partition == CONTROL:
             self._read_map(message.first, frames)

@@ -6,7 +6,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.access.users import AuditEntry, SecureChange
 from rewind_cluster.control_records import Change
 from rewind_cluster.peer_messages import PeerAccess
-from rewind_node.access.overview import current_reports, rebuff_lines
+from rewind_node.access.overview import current_reports, handshake_failure_lines
 from rewind_node.base.exits import UsageError
 from rewind_node.core.client_protocol import ClientProtocol
 from rewind_node.keys.keyring import Stage
@@ -24,7 +24,7 @@ class KeyReloader:
         self._index = 0
         self._keys = state.keyring.keys
         self._report_us = 0
-        self._rebuffs: list[str] = []
+        self._handshake_failures: list[str] = []
 
     def check_start(self) -> None:
         """Raise `UsageError` if encrypted ports would lock out nodes that are too old to use a key."""
@@ -58,9 +58,9 @@ class KeyReloader:
         """Do the periodic work; called ten times a second."""
         state = self._state
         state.keyring.access_is_current = is_map_current(state)
-        if state.keyring.rebuffs or self._rebuffs:
-            before, self._rebuffs = self._rebuffs, rebuff_lines(state)
-            for line in self._rebuffs:
+        if state.keyring.handshake_failures or self._handshake_failures:
+            before, self._handshake_failures = self._handshake_failures, handshake_failure_lines(state)
+            for line in self._handshake_failures:
                 if line not in before:
                     state.log.warning("the handshake with another node failed", reason=line)
         if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
@@ -75,7 +75,7 @@ class KeyReloader:
 
     def _report(self) -> None:
         state = self._state
-        report = state.sightings.count(self._clients, state.keyring, state.wall_us)
+        report = state.key_usage.count(self._clients, state.keyring, state.wall_us)
         message = PeerAccess(state.cluster_id, msgspec.msgpack.encode(report))
         for link in state.peers.carriers:
             if link.node is not None and link.node.level >= feature_levels.KEYS:
@@ -88,5 +88,5 @@ class KeyReloader:
         if state.map.access.secure or state.map.level < feature_levels.KEYS:
             return []
         locked = {node for node, report in current_reports(state).items() if report.locked}
-        deed = AuditEntry("the cluster is secure", f"(node {state.me.name})", "")
-        return [SecureChange(True, deed)] if locked >= state.map.nodes.keys() else []
+        audit_entry = AuditEntry("the cluster is secure", f"(node {state.me.name})", "")
+        return [SecureChange(True, audit_entry)] if locked >= state.map.nodes.keys() else []

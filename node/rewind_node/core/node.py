@@ -36,7 +36,7 @@ from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record,
 from rewind_node.peers.peer_discovery import dialled_by
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.leader_transfer import LeaderBalancer
-from rewind_node.placement.reconfiguration import end_joint_memberships, follow_places
+from rewind_node.placement.reconfiguration import end_joint_memberships, follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
 from rewind_node.placement.throttle import RebalanceThrottle
 from rewind_node.state import NO_SEED_YET, Pick, State
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 MAINTENANCE_INTERVAL_US = 100_000
 REPORT_INTERVAL_US = 1_000_000
 SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
-FOUNDING_KEY = "founding"
+BOOTSTRAP_RECORD_KEY = "founding"
 CLOCK_KEY = "clock"
 CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart, and saves a write in most commits
 
@@ -109,45 +109,45 @@ class Node:
         self._obstacles: dict[str, bool] = {}
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
-        self.departures = ReplicaDeletion(self.state, self.replicas.withdraw)
-        self.chores = RebalanceThrottle(self.state, self.departures)
-        arrivals = ReplicaCreation(self.state, self.departures, self.replicas.adopt)
-        self.peer_protocol = PeerProtocol(self.state, self.replicas, arrivals, self.accept_founding)
+        self.replica_deletion = ReplicaDeletion(self.state, self.replicas.withdraw)
+        self.throttle = RebalanceThrottle(self.state, self.replica_deletion)
+        creation = ReplicaCreation(self.state, self.replica_deletion, self.replicas.adopt)
+        self.peer_protocol = PeerProtocol(self.state, self.replicas, creation, self.accept_bootstrap_record)
         self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
         self._leads = LeaderBalancer(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
-        packed = store.node_value(FOUNDING_KEY)
+        packed = store.node_value(BOOTSTRAP_RECORD_KEY)
         if packed is not None:
             self._enter_cluster(check_record(packed))
             self._key_reloader.check_start()
-            if self.state.founding is not None and contradiction(plan, self.state.founding):
+            if self.state.bootstrap_record is not None and contradiction(plan, self.state.bootstrap_record):
                 text = "--partitions has no effect: the cluster's number differs and is fixed; leave the option out"
-                log.warning(text, given=plan.partitions, partitions=self.state.founding.partitions)
+                log.warning(text, given=plan.partitions, partitions=self.state.bootstrap_record.partitions)
         elif store.partitions() or store.stateless_partitions():
             raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
         self._want_links()
 
     # The cluster.
 
-    def accept_founding(self, packed: bytes) -> None:
+    def accept_bootstrap_record(self, packed: bytes) -> None:
         """Store a bootstrap record that was received or created, unless there already is one."""
         state = self.state
-        if state.founding is not None:
+        if state.bootstrap_record is not None:
             return
-        founding = check_record(packed)
-        state.store.put_node_value(FOUNDING_KEY, packed)
-        self.replicas.found(founding)
+        bootstrap_record = check_record(packed)
+        state.store.put_node_value(BOOTSTRAP_RECORD_KEY, packed)
+        self.replicas.found(bootstrap_record)
         state.store.commit()
-        self._enter_cluster(founding)
-        state.log.info("joined a cluster", cluster=founding.cluster_id, replicas=len(state.replicas))
+        self._enter_cluster(bootstrap_record)
+        state.log.info("joined a cluster", cluster=bootstrap_record.cluster_id, replicas=len(state.replicas))
         self.peer_protocol.hello_again()  # the hello now has the record, so peers answer as to a member
 
-    def _enter_cluster(self, founding: BootstrapRecord) -> None:
+    def _enter_cluster(self, bootstrap_record: BootstrapRecord) -> None:
         state = self.state
-        state.founding, state.cluster_id = founding, founding.cluster_id
-        state.map = ClusterMap(founding)
+        state.bootstrap_record, state.cluster_id = bootstrap_record, bootstrap_record.cluster_id
+        state.map = ClusterMap(bootstrap_record)
         state.keyring.access = state.map.access
         self.replicas.load_all()
         if not state.replicas and not state.repairs:
@@ -173,12 +173,12 @@ class Node:
             for replica in state.replicas.values():
                 replica.raft.storage_full = exhausted
 
-    def set_crowded(self, crowded: bool) -> None:
+    def set_out_of_descriptors(self, out_of_descriptors: bool) -> None:
         """Record whether new clients are refused for lack of file descriptors."""
         state = self.state
-        if crowded != state.crowded:
-            state.crowded = crowded
-            if crowded:
+        if out_of_descriptors != state.out_of_descriptors:
+            state.out_of_descriptors = out_of_descriptors
+            if out_of_descriptors:
                 state.log.warning(
                     "too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE"
                 )
@@ -221,8 +221,8 @@ class Node:
         deadline = 0 if self.subscriptions.waiting else self._maintenance_us
         if self._sync_us is not None:
             deadline = min(deadline, self._sync_us)
-        if self.chores.under_way:
-            deadline = min(deadline, self.chores.deadline_us)
+        if self.throttle.under_way:
+            deadline = min(deadline, self.throttle.deadline_us)
         return min((deadline, *self.replicas.deadlines.values()))
 
     def tick(self) -> None:
@@ -241,7 +241,7 @@ class Node:
             self._maintain()
         elif self._moving:
             end_joint_memberships(state, self._moving)
-        if self.chores.under_way and self.chores.work():
+        if self.throttle.under_way and self.throttle.work():
             self._sync_us = now_us
 
     def _maintain(self) -> None:
@@ -250,7 +250,7 @@ class Node:
         self.client_protocol.expire()
         self.subscriptions.maintain()
         self.peer_protocol.other_clusters.maintain()
-        if state.founding is None:
+        if state.bootstrap_record is None:
             self._try_bootstrap()
         else:
             self.replicas.campaign_first()
@@ -259,12 +259,12 @@ class Node:
             state.touch(state.control)
         self._controller.work()
         self._key_reloader.work()
-        follow_places(state)
+        follow_placements(state)
         self._leads.work()
-        self.departures.look()
-        self.chores.look()
+        self.replica_deletion.look()
+        self.throttle.look()
         for replica in state.replicas.values():
-            if replica.reads_waiting or replica.untidy or replica.checkpointed < replica.raft.commit:
+            if replica.reads_waiting or replica.needs_compaction or replica.checkpointed < replica.raft.commit:
                 state.touch(replica)
         if state.storage_full or state.draining or (state.map and state.map.state(state.me.id) is not NodeState.ACTIVE):
             self.replicas.hand_over()
@@ -303,9 +303,9 @@ class Node:
             state.obstacles = list(obstacles) or [NO_SEED_YET]
             for line, is_mistake in obstacles.items():
                 (state.log.warning if is_mistake else state.log.info)("waiting to bootstrap a cluster", reason=line)
-        if not obstacles and self._bootstrapper.may_found(own, seeds):
-            founding = self._bootstrapper.found(seeds, self._new_id)
-            self.accept_founding(founding.pack())
+        if not obstacles and self._bootstrapper.can_bootstrap(own, seeds):
+            bootstrap_record = self._bootstrapper.found(seeds, self._new_id)
+            self.accept_bootstrap_record(bootstrap_record.pack())
 
     def answer(self) -> bool:
         """Queue replies to committed appends; return whether to send them now, as no new appends go first."""
@@ -396,7 +396,7 @@ class Node:
         self._moving = dict.fromkeys(cluster_map.moving, (0, 0))
         self._key_reloader.follow()
         if cluster_map.removed:
-            self.peer_protocol.turn_out()
+            self.peer_protocol.forget_removed_node()
         if cluster_map.level >= feature_levels.PLACES:
             self.state.joining = ""  # this node is a member by now, and waits to be assigned replicas
         self._want_links()
@@ -418,7 +418,7 @@ class Node:
         self.state.store.commit()
 
     @property
-    def handing_over(self) -> bool:
+    def is_transferring_leadership(self) -> bool:
         """Whether a leadership transfer is in progress."""
         return any(replica.raft.transferring for replica in self.state.replicas.values())
 

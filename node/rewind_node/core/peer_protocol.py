@@ -30,12 +30,12 @@ from rewind_cluster.peer_messages import (
 from rewind_cluster.raft.messages import Append, Envelope, pack_envelope, unpack_envelope
 from rewind_cluster.wire import PROTOCOL_VERSIONS
 from rewind_node.base.exits import RemovedNodeError, UsageError
-from rewind_node.connections.frames import DRAWN_ROUTE, Frames
+from rewind_node.connections.frames import GENERATED_ROUTE_PREFIX, Frames
 from rewind_node.connections.peers import (
     BulkLink,
+    Incarnation,
     Link,
     Seed,
-    Speaker,
     check_versions,
     choose_link,
     plan_of,
@@ -48,7 +48,7 @@ from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, contradiction
 from rewind_node.peers.clone_detection import CloneDetector
 from rewind_node.peers.joining import REMOVED, Joining, judge
 from rewind_node.peers.other_clusters import OtherClusters
-from rewind_node.peers.peer_discovery import members_at, seeds_told
+from rewind_node.peers.peer_discovery import members_at, seeds_to_share
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
 from rewind_node.state import State
 
@@ -61,12 +61,16 @@ class PeerProtocol:
     """The dispatcher of messages from other nodes."""
 
     def __init__(
-        self, state: State, replicas: Replicas, arrivals: ReplicaCreation, accept_founding: Callable[[bytes], None]
+        self,
+        state: State,
+        replicas: Replicas,
+        creation: ReplicaCreation,
+        accept_bootstrap_record: Callable[[bytes], None],
     ) -> None:
         self._state = state
         self._replicas = replicas
-        self._arrivals = arrivals
-        self._accept_founding = accept_founding
+        self._creation = creation
+        self._accept_bootstrap_record = accept_bootstrap_record
         self.copies = CloneDetector(state, self)
         self.joining = Joining(state)
         self.other_clusters = OtherClusters(state)
@@ -138,7 +142,7 @@ class PeerProtocol:
 
     def report(self, message: PeerStatus) -> None:
         """Send this node's status report to the other nodes."""
-        if self._state.founding is None:
+        if self._state.bootstrap_record is None:
             return
         for link in self._state.peers.carriers:
             self._state.peers.send(link, message)
@@ -156,10 +160,10 @@ class PeerProtocol:
             state.cluster_id,
             state.me.pack(),
             state.nonce,
-            list(state.plan.seeds) if kind is PeerHello else seeds_told(state),
+            list(state.plan.seeds) if kind is PeerHello else seeds_to_share(state),
             state.plan.partitions,
             state.plan.replication_factor,
-            state.founding.pack() if state.founding else None,
+            state.bootstrap_record.pack() if state.bootstrap_record else None,
             state.clock.latest,
             state.clocks.own_us(state.now_us),
             self.copies.member_us,
@@ -170,7 +174,7 @@ class PeerProtocol:
     def received(self, route: bytes, frames: Frames) -> None:
         """Handle a message on an incoming connection."""
         try:
-            if not route.startswith(DRAWN_ROUTE):
+            if not route.startswith(GENERATED_ROUTE_PREFIX):
                 raise ProtocolError("a connection must not set a routing ID of its own")
             message = PEER_CODEC.decode(frames[0], HEADER_BYTES_MAX)
             if route not in self._state.peers.routes and not isinstance(message, PeerHello):
@@ -229,22 +233,22 @@ class PeerProtocol:
             return
         if not self.copies.may_speak(route, message, stranger):
             return
-        if message.founding is not None:
-            self._learn_bootstrap_record(message.founding, message.cluster_id)
+        if message.bootstrap_record is not None:
+            self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
         self._learn_clocks(stranger.id, message)
         # An empty node may yet choose another cluster. If it joins this one, it says hello again.
         if message.cluster_id or not state.cluster_id or self._is_in_map(stranger.id):
-            state.peers.admit(route, Speaker(message.nonce, stranger, message.member_us, state.now_us))
+            state.peers.admit(route, Incarnation(message.nonce, stranger, message.member_us, state.now_us))
         state.peers.reply(route, self._introduce(PeerWelcome))
 
     def _uninvited(self, message: PeerHello) -> PeerRefused | None:
         """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
-        if message.founding is None:
+        if message.bootstrap_record is None:
             return None
-        founding = _check_bootstrap_record(
-            message.founding, message.cluster_id
+        bootstrap_record = _check_bootstrap_record(
+            message.bootstrap_record, message.cluster_id
         )  # now, because it cannot be refused later
-        if self._state.founding is not None or self.joining.is_invited(founding, message):
+        if self._state.bootstrap_record is not None or self.joining.is_invited(bootstrap_record, message):
             return None
         return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
 
@@ -269,22 +273,22 @@ class PeerProtocol:
         if self._is_in_map(node_id):
             self._state.clocks.heard(node_id, wall_us, self._state.now_us, self._state.clock.latest)
 
-    def turn_out(self) -> None:
+    def forget_removed_node(self) -> None:
         """Drop removed nodes, whose next hello is then refused. Exit if this node was removed."""
         state = self._state
         assert state.map is not None
         if state.me.id in state.map.removed:
             raise RemovedNodeError(REMOVED)
         for node_id in state.map.removed:
-            state.peers.turn_out(node_id)
-            state.silences.forget(node_id)
+            state.peers.forget_removed_node(node_id)
+            state.failure_detector.forget(node_id)
 
     def _learn_bootstrap_record(self, packed: bytes, cluster_id: str) -> None:
-        founding = _check_bootstrap_record(packed, cluster_id)
-        if self._state.founding is None:
-            if text := contradiction(self._state.plan, founding):
+        bootstrap_record = _check_bootstrap_record(packed, cluster_id)
+        if self._state.bootstrap_record is None:
+            if text := contradiction(self._state.plan, bootstrap_record):
                 raise UsageError(text)
-            self._accept_founding(packed)
+            self._accept_bootstrap_record(packed)
 
     def _welcome(self, link: Link, message: PeerWelcome, _frames: Iterator[bytes]) -> None:
         state = self._state
@@ -302,10 +306,12 @@ class PeerProtocol:
             return
         if state.map is not None and other.id in state.map.removed:
             return
-        if message.founding is None:
+        if message.bootstrap_record is None:
             self.joining.forget(link.address)
-        elif state.founding is not None or self._is_cluster_to_join(link, message.founding, message.cluster_id):
-            self._learn_bootstrap_record(message.founding, message.cluster_id)
+        elif state.bootstrap_record is not None or self._is_cluster_to_join(
+            link, message.bootstrap_record, message.cluster_id
+        ):
+            self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
         else:
             return
         self._learn_clocks(other.id, message)
@@ -321,8 +327,8 @@ class PeerProtocol:
         self.copies.answered(link, message)
 
     def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
-        founding = _check_bootstrap_record(packed, cluster_id)
-        return self.joining.is_named_in(founding) or self.joining.seed_answered(link.address, cluster_id)
+        bootstrap_record = _check_bootstrap_record(packed, cluster_id)
+        return self.joining.is_named_in(bootstrap_record) or self.joining.seed_answered(link.address, cluster_id)
 
     def _check_own_name(self, other: NodeInfo) -> None:
         state = self._state
@@ -342,14 +348,14 @@ class PeerProtocol:
         state = self._state
         if self._is_news(link.address, message):
             state.log.info("a node refused this one", address=link.address, reason=message.text)
-        is_choosing = state.founding is None and message.cluster_id
+        is_choosing = state.bootstrap_record is None and message.cluster_id
         if is_choosing and not self.joining.seed_answered(link.address, message.cluster_id):
             return  # it may be the refusal of a cluster that this node is not meant for
         if message.code == "removed" and message.cluster_id == state.cluster_id:
             raise RemovedNodeError(message.text)
-        if message.code == "name" and (state.founding is None or state.joining):
+        if message.code == "name" and (state.bootstrap_record is None or state.joining):
             self._name_refused(message.text)
-        if message.code == "partitions" and state.founding is None:
+        if message.code == "partitions" and state.bootstrap_record is None:
             raise UsageError(message.text)
         if message.code == "cluster":
             self.other_clusters.met_foreign(link, message.cluster_id)
@@ -393,7 +399,7 @@ class PeerProtocol:
             partition = envelope.partition
             replica = state.replicas.get(partition)
             if replica is None or replica.raft.replica != envelope.to:
-                if not self._arrivals.take_in(partition, envelope.to):
+                if not self._creation.create_if_assigned(partition, envelope.to):
                     continue
                 replica = state.replicas[partition]
             if envelope.sender == envelope.to:
@@ -412,15 +418,15 @@ class PeerProtocol:
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         sender = self._state.peers.routes[route]
-        speaker = self._state.peers.speakers.get(sender)
-        report = report_of(message, speaker.nonce if speaker else b"", self._state.now_us)
+        incarnation = self._state.peers.incarnations.get(sender)
+        report = report_of(message, incarnation.nonce if incarnation else b"", self._state.now_us)
         self._learn_wall_clock(sender, message.wall_us)
         if self._is_in_map(sender):
             if self._state.peers.is_up(sender):
-                self._state.silences.heard(sender, self._state.now_us)
+                self._state.failure_detector.heard(sender, self._state.now_us)
             receive(self._state, sender, report)
-        elif speaker is not None:
-            speaker.reported_us = self._state.now_us
+        elif incarnation is not None:
+            incarnation.reported_us = self._state.now_us
 
     def _lookup(self, route: bytes, message: PeerLookup, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
@@ -432,9 +438,9 @@ class PeerProtocol:
 
     def _access(self, route: bytes, message: PeerAccess, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
-        speaker = self._state.peers.speakers.get(self._state.peers.routes[route])
-        if speaker is not None and self._is_in_map(speaker.node.id):
-            self._state.sightings.hear(speaker.node.id, speaker.nonce, message.report)
+        incarnation = self._state.peers.incarnations.get(self._state.peers.routes[route])
+        if incarnation is not None and self._is_in_map(incarnation.node.id):
+            self._state.key_usage.hear(incarnation.node.id, incarnation.nonce, message.report)
 
     # Repair.
 
@@ -465,7 +471,7 @@ class PeerProtocol:
 
 def _check_bootstrap_record(packed: bytes, cluster_id: str) -> BootstrapRecord:
     """Return the bootstrap record of a hello, or raise `ProtocolError`."""
-    founding = check_record(packed)
-    if founding.cluster_id != cluster_id:
+    bootstrap_record = check_record(packed)
+    if bootstrap_record.cluster_id != cluster_id:
         raise ProtocolError("a hello's bootstrap record names another cluster than the hello")
-    return founding
+    return bootstrap_record

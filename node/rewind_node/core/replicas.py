@@ -23,7 +23,7 @@ from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import DROP_ROWS
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.leader_transfer import choose_heir
+from rewind_node.placement.leader_transfer import choose_transfer_target
 from rewind_node.placement.replica_lifecycle import keep_id
 from rewind_node.placement.replica_progress import has_space
 from rewind_node.state import State
@@ -74,10 +74,10 @@ class Replicas:
 
     # In service and out of it.
 
-    def found(self, founding: BootstrapRecord) -> None:
+    def found(self, bootstrap_record: BootstrapRecord) -> None:
         """Create the replicas that a bootstrap record assigns to this node; the caller commits."""
-        for partition in range(founding.partitions + 1):
-            placement = founding.placement(partition)
+        for partition in range(bootstrap_record.partitions + 1):
+            placement = bootstrap_record.placement(partition)
             for replica, member in placement.members.items():
                 if member.node == self._state.me.id:
                     create_replica(self._state.store, partition, replica, placement)
@@ -110,7 +110,7 @@ class Replicas:
     def load_all(self) -> None:
         """Bring all stored replicas into service."""
         store = self._state.store
-        store.mend_states()
+        store.repair_states()
         for partition in sorted({*store.partitions(), *store.stateless_partitions()}):
             self.load(partition)
 
@@ -164,9 +164,9 @@ class Replicas:
     def campaign_first(self) -> None:
         """Campaign in the new partitions whose first leader the bootstrap record assigns to this node."""
         state = self._state
-        assert state.founding is not None
+        assert state.bootstrap_record is not None
         for partition, replica in state.replicas.items():
-            if replica.raft.term == 0 and state.founding.first_leader(partition) == state.me.id:
+            if replica.raft.term == 0 and state.bootstrap_record.first_leader(partition) == state.me.id:
                 replica.raft.campaign(state.now_us)
                 state.touch(replica)
 
@@ -175,7 +175,7 @@ class Replicas:
         state = self._state
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]
         for number, replica in enumerate(led):
-            target = choose_heir(state, replica.raft, number)
+            target = choose_transfer_target(state, replica.raft, number)
             if state.draining or target is not None:
                 replica.raft.transfer(target, state.now_us)
                 state.touch(replica)

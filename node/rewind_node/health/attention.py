@@ -218,6 +218,6 @@ def _obstacle(cluster_map: ClusterMap, partition: int) -> str:
         partition == CONTROL and cluster_map.possible_level() < feature_levels.V0_3
     ):
         return "they can be spread once the upgrade is complete"
-    if partition != CONTROL and cluster_map.is_placed_by_hand(partition):
+    if partition != CONTROL and cluster_map.is_pinned(partition):
         return "they were placed by hand; `rewind balance` takes that back"
     return ""

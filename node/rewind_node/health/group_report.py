@@ -33,7 +33,7 @@ def groups_led(state: State) -> list[GroupReport]:
 
 def group_members(state: State) -> list[MembersReport]:
     """Return the number of members of the groups that this node coordinates."""
-    desks = [replica.group_desk for replica in _led(state)]
+    desks = [replica.group_handler for replica in _led(state)]
     counts = [desk.coordinator.member_counts(state.now_us) for desk in desks if desk is not None]
     return [MembersReport(*key, count) for each in counts for key, count in each.items()][:REPORTED_MAX]
 
@@ -79,7 +79,7 @@ def _context_name(state: State, context: int) -> str:
 
 def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
     rows: list[GroupReport] = []
-    desk = replica.group_desk
+    desk = replica.group_handler
 
     def gather() -> None:
         for key, found in replica.index.groups.items():

@@ -10,7 +10,7 @@ from rewind_cluster.formatting import partition_list
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
-from rewind_node.access.overview import rebuff_lines
+from rewind_node.access.overview import handshake_failure_lines
 from rewind_node.connections.peers import REPORT_AGE_MAX_US
 from rewind_node.health.work import display_names
 from rewind_node.state import State
@@ -21,14 +21,16 @@ NOT_ADDED = "this node is not a member of the cluster yet: the leader of partiti
 
 def reasons_not_ready(state: State) -> list[str]:
     """Return why this node is not ready, a line each."""
-    if state.founding is None:
-        return rebuff_lines(state) + [f"waiting to bootstrap or join a cluster: {line}" for line in state.obstacles]
+    if state.bootstrap_record is None:
+        return handshake_failure_lines(state) + [
+            f"waiting to bootstrap or join a cluster: {line}" for line in state.obstacles
+        ]
     lines = [line for line in (state.joining, state.conflict) if line]
     if state.draining:
         lines.append("this node is shutting down and transferring its leaderships")
     if state.storage_full:
         lines.append("too little free disk space: appends are refused; free some")
-    if state.crowded:
+    if state.out_of_descriptors:
         lines.append("too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE")
     lines += [
         f"partition {repair.partition}: the replica here is under quarantine: {repair.told}"
@@ -65,12 +67,12 @@ def renew_without_quorum(state: State) -> None:
 def _replica_reasons(state: State) -> list[str]:
     assert state.map is not None
     if state.me.id not in state.map.nodes:
-        return [*rebuff_lines(state), NOT_ADDED]
+        return [*handshake_failure_lines(state), NOT_ADDED]
     unconfirmed = [each for each in _assigned(state) if each not in state.repairs and not _has_caught_up(state, each)]
     leaderless = [each for each in unconfirmed if each in state.replicas and not state.leaders.of(each)[1]]
     leaders = {state.leaders.of(partition)[1] for partition in state.replicas} - {"", state.me.id}
     # A leader that this node hears may still refuse its connection, because of its key.
-    lines = rebuff_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
+    lines = handshake_failure_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
     if unconfirmed and (away := _unconnected(state)):
         lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]

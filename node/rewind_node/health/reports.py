@@ -11,7 +11,7 @@ from rewind_cluster.formatting import shown_age
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
 from rewind_cluster.settings import Settings
-from rewind_node.connections.peers import REASONS_TOLD_MAX, PeerReport
+from rewind_node.connections.peers import REASONS_REPORTED_MAX, PeerReport
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
 from rewind_node.peers.peer_discovery import moved
@@ -48,7 +48,7 @@ def own_state(state: State) -> str:
     """Return this node's state as the status shows it."""
     if state.draining:
         return "draining"
-    return "joining" if state.founding is None or state.joining else "up"
+    return "joining" if state.bootstrap_record is None or state.joining else "up"
 
 
 def own_warnings(state: State) -> list[str]:
@@ -58,8 +58,8 @@ def own_warnings(state: State) -> list[str]:
 
 def first_lines(lines: list[str]) -> list[str]:
     """Return as many lines as a report holds."""
-    more = len(lines) - REASONS_TOLD_MAX
-    return lines if more <= 0 else [*lines[: REASONS_TOLD_MAX - 1], f"and {more + 1} more"]
+    more = len(lines) - REASONS_REPORTED_MAX
+    return lines if more <= 0 else [*lines[: REASONS_REPORTED_MAX - 1], f"and {more + 1} more"]
 
 
 def receive(state: State, sender: str, received: PeerReport) -> None:

@@ -30,12 +30,12 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
     index: int
     listening: str
     in_file: tuple[str, ...]
-    file_trouble: str
+    file_error: str
     locked: bool
     clients: int
     keyless: int
     keyless_named: list[str]
-    sightings: dict[str, KeyUse]  # by key
+    key_usage: dict[str, KeyUse]  # by key
     # Nodes of 0.2.0 neither send nor read the rest.
     new: str = ""  # the key that is being rotated in
     revision: int = 0  # of the key file
@@ -77,7 +77,7 @@ class KeyUsage:
             keyring.access.index if keyring.access else 0,
             keyring.listening.clients_port.public if keyring.listening else "",
             tuple(key.clients_port.public for key in keyring.keys),
-            keyring.file_trouble,
+            keyring.file_error,
             keyring.locks_clients,
             len(keys),
             connections[""],
@@ -98,12 +98,12 @@ class KeyUsage:
 
     def of(self, key: str) -> list[KeyUse]:
         """Return the last use of a key on each node, the latest first."""
-        seen = (each.sightings[key] for each in self._reports() if key in each.sightings)
+        seen = (each.key_usage[key] for each in self._reports() if key in each.key_usage)
         return sorted(seen, key=lambda each: -each.seen_s)
 
     def files(self) -> dict[str, LoadedFile]:
         """Return the file that each key was last used with."""
-        seen = [pair for report in self._reports() for pair in report.sightings.items()]
+        seen = [pair for report in self._reports() for pair in report.key_usage.items()]
         return {key: each.file for key, each in sorted(seen, key=lambda pair: pair[1].seen_s) if each.file}
 
     def _reports(self) -> list[AccessReport]:

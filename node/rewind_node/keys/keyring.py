@@ -43,8 +43,8 @@ class Keyring:
         self.locks_peers = self.locks_clients or (bool(keys) and stage is Stage.SECURE)
         self.access: Access | None = None
         self.access_is_current = False  # if False, an unknown key can be in a record that is not applied yet
-        self.rebuffs: dict[str, HandshakeFailure] = {}  # handshake failures, by peer address
-        self.file_trouble = ""
+        self.handshake_failures: dict[str, HandshakeFailure] = {}  # handshake failures, by peer address
+        self.file_error = ""
         self.new = ""  # these two as in `KeyFileContents`
         self.revision = 0
         self.certificate_expires_s: int | None = None  # of HTTP, in seconds since the epoch

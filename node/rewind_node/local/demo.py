@@ -27,7 +27,7 @@ from rewind_node.base.exits import NodeExit
 from rewind_node.local.demo_events import write_events
 from rewind_node.local.demo_histories import Comparison, Histories
 from rewind_node.local.leader_loss import LeaderLoss
-from rewind_node.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalCluster, ended_like_by_ctrl_c
+from rewind_node.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalCluster, interrupt_on_termination
 from rewind_node.local.parent_death import dying_with_this_process
 
 NODES = 3
@@ -47,7 +47,7 @@ class DemoError(NodeExit):
 def run_demo(file: Path | None, *, node: tuple[str, ...] = PROGRAM, client: tuple[str, ...] = CLIENT) -> int:
     """Return 0 if no event was lost, duplicated or reordered, else 1. `node` and `client` are the programs to run."""
     console = Console(highlight=False)
-    with ended_like_by_ctrl_c(), TemporaryDirectory(prefix="rewind-demo-") as temporary:
+    with interrupt_on_termination(), TemporaryDirectory(prefix="rewind-demo-") as temporary:
         directory = Path(temporary)
         if file is None:
             file = directory / "events.jsonl"

@@ -20,7 +20,7 @@ from rich.table import Table
 from rewind_cluster.terminal import shown_text
 from rewind_node.base.exits import AddressUnavailableError
 from rewind_node.base.log_writer import stream_to
-from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeEndedError, ended_like_by_ctrl_c
+from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, interrupt_on_termination
 
 RESTART_DELAY_S = 1.0
 WATCH_INTERVAL_S = 0.1
@@ -31,7 +31,7 @@ SERVERS_SHOWN_MAX = 3  # a client discovers the others
 def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> int:
     """Run until Ctrl-C, SIGTERM, or until every node has exited by itself; return the exit code."""
     # The output is treated as a log: nodes must keep running and be restarted even if nobody reads it.
-    with stream_to(sys.stdout, 1) as output, ended_like_by_ctrl_c(), _directory(data_dir) as directory:
+    with stream_to(sys.stdout, 1) as output, interrupt_on_termination(), _directory(data_dir) as directory:
         console = Console(file=output, highlight=False, emoji=False)
         try:
             with LocalCluster(directory, nodes=nodes, partitions=partitions, port_base=port_base) as cluster:
@@ -40,7 +40,7 @@ def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: in
                     cluster.wait_ready()
                 _introduce(cluster, directory, console)
                 return Watch(cluster, console).run()
-        except NodeEndedError as error:
+        except NodeExitedError as error:
             if error.code == AddressUnavailableError.code:
                 error.message += "; --port-base N gives all nodes other ports"
             raise
@@ -121,7 +121,7 @@ class Watch:
             return
         if code >= 0:
             self._ended[node.name] = code
-            self._say(node, f"ended with exit code {code} and stays down: {node.last_words()}")
+            self._say(node, f"ended with exit code {code} and stays down: {node.last_log_line()}")
         elif node.name not in self._restarts:
             self._restarts[node.name] = time.monotonic() + self._restart_delay_s
             self._say(node, f"was killed by {signal.Signals(-code).name}")

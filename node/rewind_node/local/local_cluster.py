@@ -37,11 +37,11 @@ PROGRAM = (sys.executable, "-P", "-m", "rewind_node")
 _http = build_opener(ProxyHandler({}))  # ignore the environment's proxy, which cannot reach local nodes
 
 
-class NodeEndedError(NodeExit):
+class NodeExitedError(NodeExit):
     """A node exited by itself; `code` is its exit code."""
 
-    def __init__(self, name: str, code: int, last_words: str) -> None:
-        super().__init__(f"node {name} ended with exit code {code}: {last_words or 'it said nothing'}")
+    def __init__(self, name: str, code: int, last_log_line: str) -> None:
+        super().__init__(f"node {name} ended with exit code {code}: {last_log_line or 'it said nothing'}")
         self.code = code if code > 0 else INTERNAL_ERROR  # negative: the signal that killed it
 
 
@@ -87,7 +87,7 @@ class LocalNode:
         """Return None while it runs, else its exit code, or the negative number of the signal that killed it."""
         return self.process.poll() if self.process else None
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of its log."""
         with suppress(OSError), self.log_file.open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
@@ -185,10 +185,10 @@ class LocalCluster:
                 node.process = None
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
-        """Wait until every node serves. Raises `NodeEndedError` or `NotReadyError`."""
+        """Wait until every node serves. Raises `NodeExitedError` or `NotReadyError`."""
         give_up = time.monotonic() + timeout_s
         for node in self.nodes:
-            while (complaint := complaint_of(node)) is not None:
+            while (complaint := readiness_problem(node)) is not None:
                 self._check_running()  # all of them, because this node can be waiting for one that has exited
                 if time.monotonic() > give_up:
                     raise NotReadyError(f"node {node.name} is not ready after {timeout_s:.0f} s: {complaint}")
@@ -198,7 +198,7 @@ class LocalCluster:
     def _check_running(self) -> None:
         for node in self.nodes:
             if (code := node.exit_code()) is not None:
-                raise NodeEndedError(node.name, code, node.last_words())
+                raise NodeExitedError(node.name, code, node.last_log_line())
 
     def status(self, *, but: LocalNode | None = None) -> dict[str, Any] | None:
         """Return `/api/status` of the first node that answers, leaving one out if asked; None if none does."""
@@ -238,7 +238,7 @@ class LocalCluster:
         self.stop()
 
 
-def complaint_of(node: LocalNode) -> str | None:
+def readiness_problem(node: LocalNode) -> str | None:
     """Return why a node is not ready, None if it is."""
     try:
         fetch(node, "/readyz").close()
@@ -262,7 +262,7 @@ def fetch(node: LocalNode, path: str) -> Any:
 
 
 @contextmanager
-def ended_like_by_ctrl_c() -> Iterator[None]:
+def interrupt_on_termination() -> Iterator[None]:
     """Make SIGTERM and SIGHUP raise `KeyboardInterrupt` within the block, so that cleanup code runs."""
     asked = (signal.SIGTERM, signal.SIGHUP)
     before = [signal.signal(number, signal.default_int_handler) for number in asked]

@@ -26,7 +26,7 @@ from rewind_node.partition.uncommitted_state import UncommittedState
 from rewind_node.partition.version_conflicts import Mismatch, stale_mark
 
 
-class Judged(msgspec.Struct, frozen=True):
+class ValidatedRun(msgspec.Struct, frozen=True):
     """The result of validating a run: each part's first version, and the stream versions after the run."""
 
     first_versions: list[int]
@@ -47,18 +47,18 @@ class AppendValidator:
         self._map = cluster_map
         self._partition = index.partition
 
-    def marked(self, context: ContextInfo, single: AppendRun) -> Judged:
+    def marked(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
         """Validate an append with marks. A stale mark is reported before a wrong version, because the work is done."""
         if obstacle := level_obstacle(self._map, feature_levels.MARKS):
             raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {obstacle}")
         marks = check_marks(single.marks)
         for name in marks:
             self._check_owner(context, name)
-        judged = self.run(context, single) if single.streams else Judged([], {}, None)
+        judged = self.run(context, single) if single.streams else ValidatedRun([], {}, None)
         stale = stale_mark(marks, self._overlay.marks(context.number))
         return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
 
-    def run(self, context: ContextInfo, run: AppendRun) -> Judged:
+    def run(self, context: ContextInfo, run: AppendRun) -> ValidatedRun:
         """Validate a run against the tail. Raises `ClusterError` if an append is invalid."""
         counts = run.counts
         total = run.event_count
@@ -71,7 +71,7 @@ class AppendValidator:
         if self._are_new(context, run, tail_heads):
             streams = run.streams
             begun = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
-            return Judged([1] * len(streams), begun, None)
+            return ValidatedRun([1] * len(streams), begun, None)
         heads: dict[str, int] = {}
         first_versions: list[int] = []
         mismatch = None
@@ -87,7 +87,7 @@ class AppendValidator:
                 mismatch = Mismatch(stream, expected, version)
             first_versions.append(version + 1)
             heads[stream] = version + (1 if counts is None else counts[place])
-        return Judged(first_versions, heads, mismatch)
+        return ValidatedRun(first_versions, heads, mismatch)
 
     def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
         """Return whether each part of a run expects a new stream and creates one, which is common under heavy load.

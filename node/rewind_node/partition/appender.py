@@ -30,8 +30,8 @@ from rewind_cluster.records import (
     pack_session,
     unpack_session,
 )
-from rewind_node.connections.clients import Burst, Client, Outbox
-from rewind_node.partition.append_validation import AppendValidator, Judged, WrongPartitionError
+from rewind_node.connections.clients import Client, Outbox, SendEpoch
+from rewind_node.partition.append_validation import AppendValidator, ValidatedRun, WrongPartitionError
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.sessions import answer_of
@@ -122,7 +122,7 @@ class Appender:
                 if self._take_whole(burst, run, context, tail):
                     continue
                 if run.marks and self._map.level < feature_levels.MARKS and self._map.first_changes():
-                    self.refuse(burst, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is being founded")
+                    self.refuse(burst, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
                     return
                 left = self._take_singles(burst, self._split(burst, run), context, tail)
                 if left:
@@ -153,7 +153,7 @@ class Appender:
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
 
-    def refuse(self, burst: Burst, runs: Sequence[AppendRun], code: Code, text: str) -> None:
+    def refuse(self, burst: SendEpoch, runs: Sequence[AppendRun], code: Code, text: str) -> None:
         """Refuse the rest of a batch for routing or load, and with it the rest of its epoch."""
         burst.client.refused[self._partition] = burst.epoch
         if code is Code.NOT_LEADER:
@@ -161,7 +161,7 @@ class Appender:
         else:
             self._outbox.refuse(burst, runs, (code, text), (Code.EPOCH, ""))
 
-    def _take_whole(self, burst: Burst, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
+    def _take_whole(self, burst: SendEpoch, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
         """Accept a run if all its sequence numbers are new and all its appends are valid; otherwise do nothing."""
         first = run.first_sequence
         if first <= tail.pending.last or first <= self.conflicts.highest.get(burst.session, 0):
@@ -181,7 +181,7 @@ class Appender:
         self._write(burst, run, context.number, tail, judged)
         return True
 
-    def _split(self, burst: Burst, run: AppendRun) -> list[AppendRun]:
+    def _split(self, burst: SendEpoch, run: AppendRun) -> list[AppendRun]:
         """Split a run into one run per append, or refuse them all if their events cannot be decoded."""
         if run.append_count == 1:
             return [run]
@@ -192,7 +192,7 @@ class Appender:
             return []
 
     def _take_singles(
-        self, burst: Burst, singles: Sequence[AppendRun], context: ContextInfo, tail: TailSession
+        self, burst: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, tail: TailSession
     ) -> Sequence[AppendRun]:
         """Handle appends one by one. Return the rest from the first that is beyond the session's window."""
         for place, single in enumerate(singles):
@@ -203,7 +203,7 @@ class Appender:
             self._take_single(burst, single, context, tail)
         return ()
 
-    def _answered(self, burst: Burst, single: AppendRun, tail: TailSession) -> bool:
+    def _answered(self, burst: SendEpoch, single: AppendRun, tail: TailSession) -> bool:
         """Deduplicate a retry: repeat its answer, or let it wait for the attempt in flight. False if it is new."""
         sequence = single.first_sequence
         if sequence < tail.low:
@@ -224,7 +224,7 @@ class Appender:
             conflict.join((burst, sequence, sequence), is_open=single.open)
         return conflict is not None
 
-    def _take_single(self, burst: Burst, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
+    def _take_single(self, burst: SendEpoch, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
         sequence = single.first_sequence
         try:
             judged = self._validator.marked(context, single) if single.marks else self._validator.run(context, single)
@@ -261,7 +261,7 @@ class Appender:
                 )
             )
 
-    def _write(self, burst: Burst, run: AppendRun, context: int, tail: TailSession, judged: Judged) -> None:
+    def _write(self, burst: SendEpoch, run: AppendRun, context: int, tail: TailSession, judged: ValidatedRun) -> None:
         draft = self._draft(context)
         if draft.body_bytes and draft.body_bytes + len(run.events) > ENTRY_BODY_BYTES_TARGET:
             self._close(self._drafts.pop(context))

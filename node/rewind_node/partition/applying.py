@@ -199,7 +199,7 @@ class EventIndex:
                 self.applied, *self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows()
             )
 
-    def keep_house(self) -> None:
+    def checkpoint_and_compact(self) -> None:
         """Write a slice of the current checkpoint, and compact the stored segments.
 
         Both scale with the load, because a replica that catches up must not accumulate rows faster than it writes them,
@@ -210,7 +210,7 @@ class EventIndex:
         if self._checkpoint is not None:
             self.write_checkpoint(max(SLICE_ROWS, 2 * added))
             streams.segments.tidy(MERGE_PACE * added)
-        elif streams.segments.untidy:
+        elif streams.segments.needs_compaction:
             streams.segments.tidy(max(SLICE_ROWS // 2, MERGE_PACE * added))
 
     def write_checkpoint(self, rows_max: int) -> bool:

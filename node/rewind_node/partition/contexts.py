@@ -37,7 +37,7 @@ def absence(cluster_map: ClusterMap | None, context: int) -> tuple[Code, str]:
     return Code.CONTEXT_LAGGING, "this node has not heard of the context yet"
 
 
-def ends_of_groups(cluster_map: ClusterMap, groups: GroupTable) -> bytes:
+def group_deletions(cluster_map: ClusterMap, groups: GroupTable) -> bytes:
     """Return the records that delete the groups of deleted contexts, which would otherwise count against the limit."""
     return b"".join(
         pack_operation(Delete(context, group, state.epoch))

@@ -31,8 +31,8 @@ from rewind_node.storage.store import Store
 CREATING_MAX = 1000  # contexts asked for and not yet created; each takes a round trip and an fsync
 CHANGING_MAX = 100  # queued changes of the map, mostly from operators
 
-Judge = Callable[[], Sequence[Change]]
-Tell = Callable[[Code, str], None]
+ChangeValidator = Callable[[], Sequence[Change]]
+Reply = Callable[[Code, str], None]
 
 
 class ControlPartition(Replica):
@@ -56,8 +56,8 @@ class ControlPartition(Replica):
         self._creating: list[tuple[Client, CreateContext]] = []
         self._proposed_name = ""  # of the last proposed context, which may be in the log
         self._nodes: list[NodeInfo] = []  # to be logged
-        self._changing: list[tuple[Judge, Tell]] = []
-        self._pending_reply: Tell | None = None  # called when the last proposal is applied
+        self._changing: list[tuple[ChangeValidator, Reply]] = []
+        self._pending_reply: Reply | None = None  # called when the last proposal is applied
         self._proposed_index = 0
         self.guard(self._replay)
 
@@ -144,7 +144,7 @@ class ControlPartition(Replica):
         waits = self._creating or self._nodes or self._changing or self._pending_reply
         return self.leading and not self.raft.transferring and not waits and self.applied == self.raft.log.last_index
 
-    def change(self, judge: Judge, tell: Tell) -> None:
+    def change(self, judge: ChangeValidator, tell: Reply) -> None:
         """Change the map in one entry, and report the result.
 
         `judge` is called once all earlier changes are applied. It returns the changes, possibly none, or raises

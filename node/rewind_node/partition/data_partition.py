@@ -1,8 +1,8 @@
 """A replica of a data partition: its state machine and the client requests that it serves.
 
-It owns the partition's index and, while it leads, an `Appender` and a `GroupDesk`, both recreated each term. Only the
-leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica that has
-applied the requested position serves other reads.
+It owns the partition's index and, while it leads, an `Appender` and a `GroupRequestHandler`, both recreated each term.
+Only the leader accepts appends. It also serves fresh (linearizable) reads, after a round of heartbeats. Any replica
+that has applied the requested position serves other reads.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,11 +40,11 @@ from rewind_cluster.ranges import (
     pack_rows,
 )
 from rewind_node.base.metrics import Metrics
-from rewind_node.connections.clients import Burst, Client, Outbox
+from rewind_node.connections.clients import Client, Outbox, SendEpoch
 from rewind_node.partition.appender import Appender
 from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
-from rewind_node.partition.contexts import ends_of_groups
-from rewind_node.partition.group_requests import GroupDesk
+from rewind_node.partition.contexts import group_deletions
+from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.range_reader import ENTRY_COST_BYTES, Limits, Range, RangeReader
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.partition.selection import Selection
@@ -91,7 +91,7 @@ class DataPartition(Replica):
         self._clock = clock
         self._outbox = outbox
         self._appender: Appender | None = None
-        self._group_desk: GroupDesk | None = None
+        self._group_handler: GroupRequestHandler | None = None
         self.index = EventIndex(self.partition, self.store, self.applied, len(cluster_map.partitions))
         self.reader = StreamReader(self.store, self.index)
         self._ranges = ranges
@@ -111,15 +111,15 @@ class DataPartition(Replica):
     @property
     def wants_turn(self) -> bool:
         """Whether records wait to be proposed."""
-        appender, desk = self._appender, self._group_desk
+        appender, desk = self._appender, self._group_handler
         if appender is None or desk is None:
             return False
         return (appender.gathered or bool(desk.gathered)) and not self.raft.transferring
 
     @property
-    def group_desk(self) -> GroupDesk | None:
+    def group_handler(self) -> GroupRequestHandler | None:
         """The handler of consumer group requests, while this replica leads."""
-        return None if self.raft.transferring else self._group_desk
+        return None if self.raft.transferring else self._group_handler
 
     # Appends.
 
@@ -146,7 +146,7 @@ class DataPartition(Replica):
             term, node = leader
             code, detail = Code.NOT_LEADER, [node, term]
         client.refused[self.partition] = max(batch.epoch, client.refused.get(self.partition, -1))
-        burst = Burst(client, self.partition, batch.session, batch.epoch)
+        burst = SendEpoch(client, self.partition, batch.session, batch.epoch)
         self._outbox.refuse(burst, runs, (code, *detail), (code, *detail))
 
     # The `Replica` interface.
@@ -159,8 +159,8 @@ class DataPartition(Replica):
         applied = self._appender.apply(entry)
         if entry.term == self._appender.term:  # earlier leaders have counted theirs
             self._metrics.events_appended += entry.event_count
-        if applied.groups and self._group_desk is not None:
-            self._group_desk.applied(entry.index, applied.groups)
+        if applied.groups and self._group_handler is not None:
+            self._group_handler.applied(entry.index, applied.groups)
 
     def lead(self) -> None:
         """Start accepting appends."""
@@ -174,7 +174,7 @@ class DataPartition(Replica):
             partial(self._has_space, self),
             self.tail(),
         )
-        self._group_desk = GroupDesk(
+        self._group_handler = GroupRequestHandler(
             self.index, self._outbox, self._appender.obstacle, self._now, self.raft.log.last_index
         )
 
@@ -183,9 +183,9 @@ class DataPartition(Replica):
         if self._appender is not None:
             self._appender.resign()
             self._appender = None
-        if self._group_desk is not None:
-            self._group_desk.resign()
-            self._group_desk = None
+        if self._group_handler is not None:
+            self._group_handler.resign()
+            self._group_handler = None
 
     def answer(self) -> bool:
         """Answer committed appends as the leader; return whether new appends are waiting to be proposed."""
@@ -196,7 +196,7 @@ class DataPartition(Replica):
 
     def close_turn(self, wall_us: int) -> None:
         """Propose the records collected in this turn."""
-        appender, desk = self._appender, self._group_desk
+        appender, desk = self._appender, self._group_handler
         assert appender is not None
         assert desk is not None
         if appender.gathered or appender.conflicts.fresh:
@@ -209,7 +209,7 @@ class DataPartition(Replica):
         appender = self._appender
         if appender is None or not self.leading or appender.obstacle() is not None:
             return False
-        if body := ends_of_groups(self._map, self.index.groups):
+        if body := group_deletions(self._map, self.index.groups):
             self.guard(appender.log_records, body, wall_us)
         return bool(body)
 
@@ -237,12 +237,12 @@ class DataPartition(Replica):
         if due and not self.index.checkpointing:
             self._checkpoint_us = now_us
             self.index.begin_checkpoint()
-        self.index.keep_house()
+        self.index.checkpoint_and_compact()
 
     @property
-    def untidy(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Whether the stored segments need compaction."""
-        return self.index.streams.segments.untidy
+        return self.index.streams.segments.needs_compaction
 
     def finish_checkpoint(self) -> None:
         """Write the whole applied state, so that no entry is applied again after a restart."""

@@ -16,7 +16,7 @@ from os.path import commonprefix
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.group_messages import (
     COORDINATED_MAX,
-    COORDINATOR_PATIENCE_US,
+    COORDINATOR_GRACE_US,
     MEMBER_EXPIRY_US,
     MEMBERS_MAX,
     AssignmentIs,
@@ -65,8 +65,8 @@ class Coordinator:
         wanted = unpack_wanted(message.wanted)
         members[message.member] = Member(message.label, holds, assigned, now_us, wanted)
         self._keep(key, members)
-        if now_us - self._since_us >= COORDINATOR_PATIENCE_US:
-            chosen = entitled({member: each.wanted for member, each in members.items()})
+        if now_us - self._since_us >= COORDINATOR_GRACE_US:
+            chosen = eligible_members({member: each.wanted for member, each in members.items()})
             shares = assign(partitions, {member: each.assigned for member, each in members.items() if member in chosen})
             for member, each in members.items():
                 each.assigned = shares.get(member, [])
@@ -115,7 +115,7 @@ def _find_other_filter(wanted: Wanted | None, members: Iterable[Member]) -> str:
     return ""
 
 
-def entitled(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
+def eligible_members(wanted: Mapping[bytes, Wanted | None]) -> set[bytes]:
     """Return the members whose filter covers all others, or all members if none does. None is an unknown filter."""
     known = {each for each in wanted.values() if each is not None}
     lists = [each.types for each in known if each.types is not None]

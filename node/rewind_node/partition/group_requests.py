@@ -72,7 +72,7 @@ class Waiting:
         return self.operation.context, self.operation.group
 
 
-class GroupDesk:
+class GroupRequestHandler:
     """The handler of consumer group requests during one term of leadership.
 
     `obstacle` returns why nothing can be logged now, or None. `inherited`: the last log index when leadership began.

@@ -70,11 +70,11 @@ class Repair:
         self.wanted: int | None = None
         self.repaired = 0
         self.done = False
-        self.hopeless = False
+        self.unrepairable = False
         self._store = store
         self._check = LogCheck(store, partition)
         self._verified = False
-        self._met = 0  # the index at which corruption was last found
+        self._last_corrupt = 0  # the index at which corruption was last found
         self._state = self._read_state()
         # A log that ends before what was applied has lost its end: that is fetched as well.
         self._end = max(self._state.applied, self._state.membership_index) if self._state else 0
@@ -89,7 +89,7 @@ class Repair:
     @property
     def told(self) -> str:
         """A one-line description of the corruption and the repair, for operators."""
-        return self.reason if self.hopeless else f"{self.reason}; it is repaired from its leader"
+        return self.reason if self.unrepairable else f"{self.reason}; it is repaired from its leader"
 
     @property
     def replica(self) -> int:
@@ -98,7 +98,7 @@ class Repair:
 
     def work(self) -> None:
         """Do one slice of the repair."""
-        if self.hopeless or self.wanted is not None or self.done:
+        if self.unrepairable or self.wanted is not None or self.done:
             return
         try:
             if not self._verified:
@@ -112,7 +112,7 @@ class Repair:
         """Take the replica out of service permanently, and record the reason."""
         self.reason = f"{reason}, so it {REPLACED}"
         self.wanted = None
-        self.hopeless = True
+        self.unrepairable = True
 
     def _drop_indexes(self) -> None:
         """Drop a slice of the indexes, and rewrite the state each time, in case it has been corrupted since."""
@@ -135,7 +135,7 @@ class Repair:
     def _handle_corruption(self) -> None:
         """Reorder misplaced rows; otherwise request the next entry from the leader, or give up if that cannot help."""
         index = self._check.next_index
-        again, self._met = index == self._met, index
+        again, self._last_corrupt = index == self._last_corrupt, index
         if not again and self._store.reorder_entries(self.partition, index):
             return
         if self._is_intact(index) or self._store.has_lost_rows(self.partition, index - 1):
@@ -205,7 +205,7 @@ class Repair:
             self._keep(state)
         self._end = max(state.applied, state.membership_index)
         self._check = LogCheck(self._store, self.partition)
-        self._met = 0
+        self._last_corrupt = 0
         self.wanted = None
 
     def _take(self, entries: Sequence[Entry]) -> None:

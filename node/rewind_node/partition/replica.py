@@ -61,7 +61,7 @@ class Replica(ABC):
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # in which this replica leads and takes requests, as `follow_role` left it; 0 for none
-        self.handed_over = 0, 0  # membership index and term of its last leadership transfer before losing its vote
+        self.last_transfer = 0, 0  # membership index and term of its last leadership transfer before losing its vote
         self.owed: list[Output] = []  # Raft outputs that wait for the store to commit
         self._must_commit = False  # `owed` contains writes that must be made durable
         self._state_changed = False  # the replica state must be written to the store again
@@ -117,7 +117,7 @@ class Replica(ABC):
         """The last index that the stored state reflects, at most `applied`."""
 
     @property
-    def untidy(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Whether the stored state needs compaction."""
         return False
 

@@ -15,7 +15,7 @@ from itertools import chain, islice, repeat, takewhile
 from typing import Any, cast
 
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.fast import twinned
+from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import RecordBatch
 from rewind_node.storage.segment_tree import StreamSegments
 from rewind_node.storage.segments import SegmentWriter
@@ -65,7 +65,7 @@ class SampleSort:
         return chain.from_iterable(map(sorted, self._buckets))
 
 
-@twinned()
+@native_implementation()
 def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None:
     for name in names:
         buckets[bisect_right(bounds, name)].append(name)
@@ -112,7 +112,7 @@ def _pack_rows(run: RecordBatch, index: int, offset: int, length: int) -> list[b
     return list(map(ROW.pack, versions, counts or repeat(1), repeat(index), repeat(offset), repeat(length)))
 
 
-@twinned()
+@native_implementation()
 def _put_first_rows(fresh: Table, frozen: Table, streams: Sequence[str], rows: list[bytes]) -> list[tuple[str, bytes]]:
     """Put into `fresh` the rows of streams that have none in memory, and return the others, each with its stream."""
     others = []
@@ -203,7 +203,7 @@ class StreamIndex:
         for tables in (self._fresh, self._frozen):
             if not tables.get(context, _NOTHING).keys().isdisjoint(streams):
                 return False
-        return self.segments.hold_none_of(context, streams, checksums)
+        return self.segments.contains_none_of(context, streams, checksums)
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
         """Yield a stream's rows.

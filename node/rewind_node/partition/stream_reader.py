@@ -14,7 +14,7 @@ from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
 from rewind_cluster.entry import HEADER_BYTES, read_place
 from rewind_cluster.errors import ClusterError, DamagedError
-from rewind_cluster.fast import shortcut
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import VERSION_MAX, RecordKind, unpack_record, unpack_run
 from rewind_cluster.wire import ENCODER
@@ -64,7 +64,9 @@ class StoredRun:
         return ChunkRow(first_version, self._position + start, self._timestamp + start, packed)
 
 
-@shortcut(ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX)
+@native_fast_path(
+    ChunkRow, ENCODER.encode, xxh3_64_intdigest, int(RecordKind.RUN), ID_BYTES, STREAM_BYTES_MAX, VERSION_MAX
+)
 def read_part(data: bytes, offset: int, length: int, stream: str, first_version: int, event_count: int) -> ChunkRow:
     """Return one part of a record in an entry, verified. The native version builds no objects for the other parts."""
     return StoredRun(data, offset, length).part(stream, first_version, event_count)

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from rewind_cluster.entry import Entry, EntryKind
-from rewind_cluster.fast import twinned
+from rewind_cluster.fast import native_implementation
 from rewind_cluster.records import (
     RUN,
     Marking,
@@ -26,12 +26,12 @@ from rewind_cluster.records import (
     unpack_refusal,
     unpack_run,
 )
-from rewind_node.connections.clients import Burst, Client
+from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.sessions import SESSIONS_MAX, Numbered, done
 from rewind_node.storage.store import SessionRun
 
-Waiter = tuple[Burst, int, int]  # appends that await an answer: their batch, and the first and last sequence number
+Waiter = tuple[SendEpoch, int, int]  # appends that await an answer: their batch, and the first and last sequence number
 Ended = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if its session was evicted
 
 
@@ -201,7 +201,7 @@ class UncommittedState:
         return [waiters for waiters, _ in self._waiters.values()]
 
 
-@twinned()
+@native_implementation()
 def _forget_heads(heads: dict[str, int], streams: Sequence[str], versions: Sequence[int]) -> None:
     """Forget the streams that have been applied up to their heads."""
     for stream, version in zip(streams, versions, strict=True):

@@ -71,7 +71,7 @@ class Bootstrapper:
             return {AWAITING_MEMBERS: False}
         return {}
 
-    def may_found(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
+    def can_bootstrap(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
         """Return whether this node is the first seed and there are no obstacles."""
         return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
 
@@ -109,26 +109,26 @@ def claimed_twice(address: str, names: Sequence[str]) -> str:
     )
 
 
-def contradiction(plan: Plan, founding: BootstrapRecord) -> str:
+def contradiction(plan: Plan, bootstrap_record: BootstrapRecord) -> str:
     """Return why a new node's options contradict a cluster, or "".
 
     Only a number of partitions other than the default counts, because a joining node need not know the cluster's.
     """
-    if plan.partitions in (founding.partitions, DEFAULTS["partitions"]):
+    if plan.partitions in (bootstrap_record.partitions, DEFAULTS["partitions"]):
         return ""
     return (
         f"this node was started with --partitions {plan.partitions}, and the cluster that its seeds belong to has "
-        f"{founding.partitions}, which is fixed: to join it, leave the option out, else check --seeds"
+        f"{bootstrap_record.partitions}, which is fixed: to join it, leave the option out, else check --seeds"
     )
 
 
 def check_record(packed: bytes) -> BootstrapRecord:
     """Validate and return a bootstrap record from the network, or raise `ProtocolError`."""
-    founding = BootstrapRecord.unpack(packed)
-    if not founding.cluster_id:
+    bootstrap_record = BootstrapRecord.unpack(packed)
+    if not bootstrap_record.cluster_id:
         raise ProtocolError("a bootstrap record names no cluster")
-    ids = [node.id for node in founding.nodes]
-    names = [node.name for node in founding.nodes]
+    ids = [node.id for node in bootstrap_record.nodes]
+    names = [node.name for node in bootstrap_record.nodes]
     if len(set(ids)) != len(ids) or len(set(names)) != len(names):
         raise ProtocolError("a bootstrap record names a node twice")
-    return founding
+    return bootstrap_record

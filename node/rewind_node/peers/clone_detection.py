@@ -2,7 +2,7 @@
 
 A cloned machine, or a directory copied to new hardware, runs beside the original as the same node. If both were
 accepted, a vote or an acknowledgement of one would count for the other, and acknowledged events could be lost. So each
-node accepts one process of every other node, its current incarnation (`Speaker`):
+node accepts one process of every other node, its current incarnation (`Incarnation`):
 
 - A node that was killed and restarted is admitted at once, because its old process has dropped its connections. If the
   incarnation is still connected, it is probed while the new process waits. If it answers, both are alive and the new
@@ -21,7 +21,7 @@ node accepts one process of every other node, its current incarnation (`Speaker`
 A process that exits for a clearly older one marks its data directory as permanently stale. It then exits at every
 start, because it could be admitted while the older one is down, and lose what that one has acknowledged. The oldest
 process is never marked, so one can always continue. If a clone was tried out while the original was down, only the
-operator knows which is right, and `lift_note` clears the mark. A sole node is never marked, because what it has
+operator knows which is right, and `clear_clone_mark` clears the mark. A sole node is never marked, because what it has
 acknowledged exists nowhere else.
 
 In a cluster of one, the clone finds the original among its seeds, or never meets it. In larger clusters each other node
@@ -38,7 +38,7 @@ from typing import NoReturn, Protocol
 
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.peer_messages import PeerHello, PeerHelloRequired, PeerRefused, PeerWelcome
-from rewind_node.connections.peers import Link, Question, Speaker
+from rewind_node.connections.peers import Incarnation, Link, PendingHello
 from rewind_node.state import State
 from rewind_node.storage.errors import DataDirectoryInUseError
 from rewind_node.storage.store import Store
@@ -63,7 +63,7 @@ class Claim(Protocol):
         ...
 
 
-def is_elder(one: Claim, other: Claim) -> bool:
+def is_older(one: Claim, other: Claim) -> bool:
     """Return whether a process has been a member for longer than another. Two members with known ages never tie."""
     if not one.member_us or other.member_us is None:
         return False
@@ -72,12 +72,12 @@ def is_elder(one: Claim, other: Claim) -> bool:
     return one.nonce < other.nonce
 
 
-def is_far_elder(one: Claim, other: Claim) -> bool:
+def is_clearly_older(one: Claim, other: Claim) -> bool:
     """Return whether a process is clearly older than another."""
-    return is_elder(one, other) and (one.member_us or 0) - (other.member_us or 0) >= APART_US
+    return is_older(one, other) and (one.member_us or 0) - (other.member_us or 0) >= APART_US
 
 
-def lift_note(store: Store) -> None:
+def clear_clone_mark(store: Store) -> None:
     """Clear the mark that a data directory is a clone, so that it can be used again."""
     store.put_node_value(COPY_KEY, b"")
     store.commit()
@@ -125,7 +125,7 @@ class CloneDetector:
 
     def joined(self) -> None:
         """Record that this process is a member of its cluster."""
-        if self._joined_us is None and self._state.founding is not None:
+        if self._joined_us is None and self._state.bootstrap_record is not None:
             self._joined_us = self._state.now_us
             self._introductions.hello_again()
 
@@ -140,15 +140,15 @@ class CloneDetector:
 
     def refused(self, message: PeerRefused) -> None:
         """Handle a refusal in favour of another process: exit, unless this one is older."""
-        if message.nonce != self.nonce and not is_elder(self, message):
-            self._end(message.text, for_good=is_far_elder(message, self))
+        if message.nonce != self.nonce and not is_older(self, message):
+            self._end(message.text, permanent=is_clearly_older(message, self))
 
     def meet(self, other: NodeInfo, claim: Claim) -> PeerRefused:
         """Handle another process with this node's ID: exit, or return the refusal to send it."""
         state = self._state
         by_chance = self.member_us == claim.member_us == 0 and claim.nonce < self.nonce
-        if is_elder(claim, self) or by_chance:
-            self._end(_complaint(other, state.me), for_good=is_far_elder(claim, self))
+        if is_older(claim, self) or by_chance:
+            self._end(_complaint(other, state.me), permanent=is_clearly_older(claim, self))
         state.log.warning("met a copy of this node's data directory", address=other.peer_address)
         return self._refusal(state.me, other, self)
 
@@ -159,10 +159,10 @@ class CloneDetector:
     def welcomed_by_copy(self, other: NodeInfo, cluster_id: str) -> None:
         """Exit, unless already a member, for a 0.1.0 process with this ID: that one refuses no clone, and stays."""
         if self.member_us == 0:
-            self._end(_complaint(other, self._state.me), for_good=cluster_id != "")
+            self._end(_complaint(other, self._state.me), permanent=cluster_id != "")
 
-    def _end(self, why: str, *, for_good: bool) -> NoReturn:
-        if for_good and not self._is_alone:
+    def _end(self, why: str, *, permanent: bool) -> NoReturn:
+        if permanent and not self._is_alone:
             self._state.store.put_node_value(COPY_KEY, why.encode())
             self._state.store.commit()
         raise DataDirectoryInUseError(why)
@@ -171,34 +171,34 @@ class CloneDetector:
 
     def may_speak(self, route: bytes, message: PeerHello, stranger: NodeInfo) -> bool:
         """Return whether a process is accepted as the node that it claims to be; otherwise it is answered later."""
-        speaker = self._state.peers.speakers.get(stranger.id)
-        if speaker is None or speaker.nonce == message.nonce:
+        incarnation = self._state.peers.incarnations.get(stranger.id)
+        if incarnation is None or incarnation.nonce == message.nonce:
             return True
-        link = self._state.peers.link_answered_by(speaker.nonce)
+        link = self._state.peers.link_answered_by(incarnation.nonce)
         if link is None:
             return True
-        self._ask(link, partial(self._judge, route, message, stranger, speaker))
+        self._ask(link, partial(self._judge, route, message, stranger, incarnation))
         return False
 
     def _ask(self, link: Link, then: Callable[[PeerWelcome | None], None]) -> None:
         if len(link.questions) < QUESTIONS_MAX:
             self._introductions.hello(link)
-            link.questions.append(Question(link.hellos, then))
+            link.questions.append(PendingHello(link.hellos, then))
 
     def _judge(
-        self, route: bytes, message: PeerHello, stranger: NodeInfo, speaker: Speaker, answer: PeerWelcome | None
+        self, route: bytes, message: PeerHello, stranger: NodeInfo, incarnation: Incarnation, answer: PeerWelcome | None
     ) -> None:
         """Decide between a process and the current incarnation if that answered; otherwise retry the hello."""
-        if answer is None or answer.nonce != speaker.nonce:
+        if answer is None or answer.nonce != incarnation.nonce:
             self._introductions.take_hello(route, message)
             return
-        if not is_elder(message, answer):
-            self._warn(stranger, speaker.node)
-            self._introductions.refuse(route, self._refusal(speaker.node, stranger, answer))
-        elif message.rival != speaker.nonce:
-            self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=speaker.nonce))
+        if not is_older(message, answer):
+            self._warn(stranger, incarnation.node)
+            self._introductions.refuse(route, self._refusal(incarnation.node, stranger, answer))
+        elif message.rival != incarnation.nonce:
+            self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=incarnation.nonce))
         else:
-            self._accept_older(stranger, message, speaker.node)
+            self._accept_older(stranger, message, incarnation.node)
             self._introductions.take_hello(route, message)
 
     def _warn(self, copy: NodeInfo, original: NodeInfo) -> None:
@@ -215,7 +215,7 @@ class CloneDetector:
         link.questions = [question for question in link.questions if question.hello > link.welcomes]
         for question in due:
             question.then(message)
-        if link.node is not None and self._is_elder_than_speaker(link.node, message):
+        if link.node is not None and self._is_older_than_incarnation(link.node, message):
             self._ask(link, partial(self._turn_to, link.node, message.nonce))
 
     def dropped(self, link: Link) -> None:
@@ -224,25 +224,27 @@ class CloneDetector:
         for question in questions:
             question.then(None)
 
-    def _is_elder_than_speaker(self, other: NodeInfo, message: PeerWelcome) -> bool:
-        speaker = self._state.peers.speakers.get(other.id)
-        if speaker is None or speaker.nonce == message.nonce:
+    def _is_older_than_incarnation(self, other: NodeInfo, message: PeerWelcome) -> bool:
+        incarnation = self._state.peers.incarnations.get(other.id)
+        if incarnation is None or incarnation.nonce == message.nonce:
             return False
-        heard_ago_us = self._state.now_us - speaker.heard_us
-        return is_elder(message, replace(speaker, member_us=speaker.member_us and speaker.member_us + heard_ago_us))
+        heard_ago_us = self._state.now_us - incarnation.heard_us
+        return is_older(
+            message, replace(incarnation, member_us=incarnation.member_us and incarnation.member_us + heard_ago_us)
+        )
 
     def _turn_to(self, other: NodeInfo, nonce: bytes, answer: PeerWelcome | None) -> None:
         """Switch to the older process if its second answer has proved it alive, and refuse the other."""
         state = self._state
-        if answer is None or answer.nonce != nonce or not self._is_elder_than_speaker(other, answer):
+        if answer is None or answer.nonce != nonce or not self._is_older_than_incarnation(other, answer):
             return
-        self._accept_older(other, answer, state.peers.speakers[other.id].node)
+        self._accept_older(other, answer, state.peers.incarnations[other.id].node)
 
     def _accept_older(self, older: NodeInfo, claim: Claim, younger: NodeInfo) -> None:
         """Accept the older process in place of the younger, and refuse the younger."""
         state = self._state
         self._warn(younger, older)
-        for route in state.peers.hear(Speaker(claim.nonce, older, claim.member_us, state.now_us)):
+        for route in state.peers.hear(Incarnation(claim.nonce, older, claim.member_us, state.now_us)):
             self._introductions.refuse(route, self._refusal(older, younger, claim))
 
 

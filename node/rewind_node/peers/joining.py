@@ -29,13 +29,13 @@ class Joining:
         self._clusters: dict[str, str] = {}  # cluster ID, by seed
         self._first_us: int | None = None
 
-    def is_named_in(self, founding: BootstrapRecord) -> bool:
+    def is_named_in(self, bootstrap_record: BootstrapRecord) -> bool:
         """Return whether this node is one of those that bootstrapped a cluster."""
-        return any(node.id == self._state.me.id for node in founding.nodes)
+        return any(node.id == self._state.me.id for node in bootstrap_record.nodes)
 
-    def is_invited(self, founding: BootstrapRecord, hello: PeerHello) -> bool:
+    def is_invited(self, bootstrap_record: BootstrapRecord, hello: PeerHello) -> bool:
         """Return whether a cluster that dials this node means it. Nodes before 0.3.0 do not say."""
-        return hello.expected != [] or self.is_named_in(founding)
+        return hello.expected != [] or self.is_named_in(bootstrap_record)
 
     def seed_answered(self, seed: str, cluster_id: str) -> bool:
         """Record the cluster of a seed, and return whether that is the one to join. If not, the seed is asked again."""
@@ -86,7 +86,7 @@ def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
 def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRefused | None:
     if state.map is not None and state.map.level >= feature_levels.PLACES and stranger.id in state.map.nodes:
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
-    is_ours = state.founding is not None and message.cluster_id == state.cluster_id
+    is_ours = state.bootstrap_record is not None and message.cluster_id == state.cluster_id
     if is_ours and stranger.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
         return None  # it may have got the name while this node was down, and be the leader that would report it
     up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
@@ -101,7 +101,7 @@ def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRe
 def _asks_for_others(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
     """Return the refusal for a new node whose options were meant for another cluster, or None."""
     known = state.map is not None and stranger.id in state.map.nodes
-    if state.founding is None or message.cluster_id or known:
+    if state.bootstrap_record is None or message.cluster_id or known:
         return None
-    text = contradiction(plan, state.founding)
+    text = contradiction(plan, state.bootstrap_record)
     return PeerRefused("partitions", text, state.cluster_id) if text else None

@@ -113,7 +113,7 @@ class OtherClusters:
             return
         if state.now_us - self._foreign_since_us < FOREIGN_GRACE_US:
             return
-        known = {node.peer_address for node in (*state.map.founding.nodes, *state.map.nodes.values())}
+        known = {node.peer_address for node in (*state.map.bootstrap_record.nodes, *state.map.nodes.values())}
         for seed in sorted(set(state.plan.seeds) - known):
             link = state.peers.links.get(seed)
             if link is not None and link.foreign and seed not in self._stored_seeds():

@@ -30,8 +30,8 @@ def dialled_by(state: State) -> set[str]:
     # Partition 0's leader may have joined while this node was down, and needs replies before the map names it.
     leading = state.control.senders.values() if state.control is not None else ()
     addresses |= {
-        speaker.node.peer_address
-        for node_id, speaker in state.peers.speakers.items()
+        incarnation.node.peer_address
+        for node_id, incarnation in state.peers.incarnations.items()
         if node_id in known or node_id in leading or state.control is None
     }
     if state.me.id not in known:
@@ -68,7 +68,7 @@ def _named_by_members(state: State) -> set[str]:
     return {address for seeds in members for address in seeds if ADDRESS.match(address)}
 
 
-def seeds_told(state: State) -> list[str]:
+def seeds_to_share(state: State) -> list[str]:
     """Return the seeds to send to a node that dialled this one; a member adds those that joined after bootstrap."""
     if state.map is None:
         return list(state.plan.seeds)
@@ -99,7 +99,7 @@ def unlogged(state: State) -> list[NodeInfo]:
     """
     assert state.map is not None
     known = state.map.nodes
-    new = (speaker.node for node_id, speaker in state.peers.speakers.items() if node_id not in known)
+    new = (incarnation.node for node_id, incarnation in state.peers.incarnations.items() if node_id not in known)
     present = {info.id: info for info in (*new, *_connected(state), state.me)}
     changed = [info for info in present.values() if known.get(info.id) != info]
     return [info for info in changed if _may_have_name(state, info)]
@@ -112,12 +112,13 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     if not holders or info.id in holders:
         return True
     holders = [other for other in holders if state.map.keeps_name(known[other])]
-    speaker = state.peers.speakers.get(info.id)
+    incarnation = state.peers.incarnations.get(info.id)
     return (
         state.map.level >= feature_levels.PLACES
         and info.id not in known
         and state.me.id not in holders  # a node never hears itself, so it would count as unresponsive
-        and speaker is not None
-        and state.now_us - speaker.reported_us < ALIVE_US  # it may have lost its disk once more, and be gone for ever
-        and len(state.silences.of(holders, state.now_us)) == len(holders)
+        and incarnation is not None
+        and state.now_us - incarnation.reported_us
+        < ALIVE_US  # it may have lost its disk once more, and be gone for ever
+        and len(state.failure_detector.of(holders, state.now_us)) == len(holders)
     )

@@ -18,13 +18,13 @@ from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.peers.peer_discovery import unlogged
 from rewind_node.placement.reconfiguration import take_step
-from rewind_node.placement.replica_progress import HEIR_LAG_MAX, complete_replicas, may_change, ready_replicas
+from rewind_node.placement.replica_progress import CAUGHT_UP_LAG_MAX, complete_replicas, may_change, ready_replicas
 from rewind_node.placement.reporting import own_replicas
 from rewind_node.state import State
 from rewind_node.trackers.failure_detector import SILENT_US, VOTE_SILENCE_US
 
 PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds where there are a thousand partitions
-RISE_AFTER_US = 600_000_000  # of continuous health: time to decide on a rollback of the last upgrade
+LEVEL_INCREASE_DELAY_US = 600_000_000  # of continuous health: time to decide on a rollback of the last upgrade
 
 
 class Controller:
@@ -36,7 +36,9 @@ class Controller:
         self._plan_us = 0
         self._planned_index = 0
         self._well_since_us = 0
-        state.silences.begin(state.now_us)  # else a node not heard since the start is silent since the machine's boot
+        state.failure_detector.begin(
+            state.now_us
+        )  # else a node not heard since the start is silent since the machine's boot
 
     def work(self) -> None:
         """Take the next step in partition 0's own group, and write the next change."""
@@ -47,7 +49,7 @@ class Controller:
         if control.led_term != self._term:
             self._term = control.led_term
             self._well_since_us = self._plan_us = state.now_us
-            state.silences.begin(state.now_us)
+            state.failure_detector.begin(state.now_us)
         control.learn_nodes(unlogged(state))  # after the failure detector's reset, on which name takeover depends
         if not control.idle or self._follow_nodes(control):
             return
@@ -59,9 +61,11 @@ class Controller:
         state = self._state
         if not may_change(control, state.now_us):
             return True
-        silences = state.silences.of(control.map.nodes, state.now_us)
+        failure_detector = state.failure_detector.of(control.map.nodes, state.now_us)
         timeout_us = min(VOTE_SILENCE_US, control.map.settings.replace_after_us or VOTE_SILENCE_US)
-        silent = [node for node, silent_us in silences.items() if silent_us >= timeout_us and node != state.me.id]
+        silent = [
+            node for node, silent_us in failure_detector.items() if silent_us >= timeout_us and node != state.me.id
+        ]
         raft = control.raft
         change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent, raft.replica)
         return change is not None and take_step(state, control, change, change.voters)
@@ -105,7 +109,7 @@ class Controller:
         possible = state.map.possible_level()
         if possible <= state.map.level or state.map.settings.hold_level or not self._is_well():
             self._well_since_us = state.now_us
-        if state.now_us - self._well_since_us < RISE_AFTER_US:
+        if state.now_us - self._well_since_us < LEVEL_INCREASE_DELAY_US:
             return []
         return [FeatureLevelChange(possible)]
 
@@ -117,7 +121,7 @@ class Controller:
         state = self._state
         assert state.map is not None
         others = [node for node in state.map.nodes if node != state.me.id]
-        damaged = [(partition, repair.hopeless) for partition, repair in state.repairs.items()]
+        damaged = [(partition, repair.unrepairable) for partition, repair in state.repairs.items()]
         for report in state.peers.reports.values():
             damaged += [(row.partition, row.lost) for row in report.replicas if row.role == "quarantined"]
         return all(map(state.peers.is_up, others)) and all(lost and partition != CONTROL for partition, lost in damaged)
@@ -150,7 +154,7 @@ def current_situation(state: State) -> Situation:
     return Situation(
         state.map,
         [member.node for member in state.membership(CONTROL).members.values()],
-        silent_us=state.silences.of(others, state.now_us),
+        silent_us=state.failure_detector.of(others, state.now_us),
         room=room,
         full={*state.peers.full, *([state.me.id] if state.storage_full else [])},
         sizes=sizes,
@@ -181,7 +185,7 @@ def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
             if row.partition not in state.map.partitions:
                 continue
             # A node has two replicas for a while if one is recreated, so the one that is behind decides.
-            behind = {node for node, match in row.matches if match < row.commit - HEIR_LAG_MAX}
+            behind = {node for node, match in row.matches if match < row.commit - CAUGHT_UP_LAG_MAX}
             replicas = state.map.placement(row.partition).replicas
             complete = [node for node, _ in row.matches if node in replicas and node not in behind]
             yield from ((row.partition, replicas[node]) for node in complete)

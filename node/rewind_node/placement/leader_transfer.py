@@ -17,13 +17,13 @@ from collections.abc import Collection
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.balancing import next_hand_overs
+from rewind_cluster.planning.balancing import next_leader_transfers
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.progress import ProgressState
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_progress import (
-    HEIR_LAG_MAX,
+    CAUGHT_UP_LAG_MAX,
     answering_replicas,
     complete_replicas,
     is_cut_off,
@@ -37,7 +37,7 @@ STEADY_US = 60_000_000  # a node that is connected and caught up for this long c
 INTERVAL_US = 1_000_000  # between two transfers by a node: each stalls its partition for about 10 ms
 
 
-def keeps_leads(state: State, node: str) -> bool:
+def keeps_leadership(state: State, node: str) -> bool:
     """Return whether another node is up and would keep a leadership, which a full or inactive node would not."""
     is_active = state.map is None or state.map.state(node) is NodeState.ACTIVE
     return is_active and state.peers.is_up(node) and node not in state.peers.full
@@ -49,10 +49,10 @@ def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
 
 
 def _is_eligible(state: State, raft: Raft, voter: ReplicaId) -> bool:
-    return keeps_leads(state, raft.membership.members[voter].node) and is_electable(state, raft, voter)
+    return keeps_leadership(state, raft.membership.members[voter].node) and is_electable(state, raft, voter)
 
 
-def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
+def choose_transfer_target(state: State, raft: Raft, number: int) -> ReplicaId | None:
     """Return an eligible transfer target that is as caught up as any and reaches the most replicas, or None.
 
     A voter that lacks the latest entries only because they have not been sent yet counts as caught up. `number` breaks
@@ -67,13 +67,13 @@ def choose_heir(state: State, raft: Raft, number: int) -> ReplicaId | None:
     if not able:
         return None
     most, *_ = max(able)
-    near = [voter for match, voter, waits in able if match == most or (waits and match >= most - HEIR_LAG_MAX)]
+    near = [voter for match, voter, waits in able if match == most or (waits and match >= most - CAUGHT_UP_LAG_MAX)]
     cuts = {voter: len(unheard_by(state, raft, voter)) for voter in near}
     targets = [voter for voter in near if cuts[voter] == min(cuts.values())]
     return targets[number % len(targets)]
 
 
-def rank_heirs(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[ReplicaId]:
+def rank_transfer_targets(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[ReplicaId]:
     """Return the eligible transfer targets: caught-up ones first, then by replicas reached, then in the given order."""
     complete = complete_replicas(state, raft)
     able = [target for target in wished if _is_eligible(state, raft, target)]
@@ -123,10 +123,10 @@ class LeaderBalancer:
         cluster_map = self._state.map
         assert cluster_map is not None
         active = [node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE]
-        hand_overs = next_hand_overs(self._order, active)
-        for partition, first in hand_overs.items():
+        transfers = next_leader_transfers(self._order, active)
+        for partition, first in transfers.items():
             self._order[partition] = (first, *(node for node in self._order[partition] if node != first))
-        self._even = not hand_overs
+        self._even = not transfers
 
     def _look(self) -> None:
         """Transfer the first partition whose preferred leader is another node that has been stable long enough."""
@@ -161,7 +161,9 @@ class LeaderBalancer:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
         able = [node for partition, node in self._able_us if partition == CONTROL]
-        targets = sorted(node for node in able if keeps_leads(state, node) and not state.peers.reports[node].unheard)
+        targets = sorted(
+            node for node in able if keeps_leadership(state, node) and not state.peers.reports[node].unheard
+        )
         return min([state.me.id, *targets], key=counts.__getitem__)
 
     def _able_nodes(self, replica: Replica) -> set[str]:

@@ -8,16 +8,21 @@ from collections.abc import Collection, Sequence
 
 from rewind_cluster import feature_levels
 from rewind_cluster.errors import ChangeRefusedError
-from rewind_cluster.planning.reconfiguration import has_arrived, next_step
+from rewind_cluster.planning.reconfiguration import has_converged, next_step
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.leader_transfer import rank_heirs
-from rewind_node.placement.replica_progress import complete_replicas, is_too_bold, may_change, ready_replicas
+from rewind_node.placement.leader_transfer import rank_transfer_targets
+from rewind_node.placement.replica_progress import (
+    complete_replicas,
+    may_change,
+    must_delay_joint_config,
+    ready_replicas,
+)
 from rewind_node.state import State
 
 
-def follow_places(state: State) -> None:
+def follow_placements(state: State) -> None:
     """Take the next step in each group that this node leads and that has not reached its placement."""
     state.reached.clear()
     if state.map is None or state.map.level < feature_levels.PLACES:
@@ -49,7 +54,7 @@ def _follow_placement(state: State, replica: Replica) -> None:
     change = next_step(raft.membership, placement, ready_replicas(state, raft), raft.replica)
     if change is not None:
         take_step(state, replica, change, list(placement.replicas.values()))
-    elif has_arrived(raft.membership, placement, complete_replicas(state, raft)):
+    elif has_converged(raft.membership, placement, complete_replicas(state, raft)):
         state.reached[replica.partition] = placement.index
 
 
@@ -60,15 +65,15 @@ def take_step(state: State, replica: Replica, change: Membership, targets: Seque
     because another transfer would fail too. Returns False if the step has to wait.
     """
     raft = replica.raft
-    if is_too_bold(state, raft, change):
+    if must_delay_joint_config(state, raft, change):
         return False
     state.touch(replica)
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
-    index, term = replica.handed_over
+    index, term = replica.last_transfer
     if loses_vote and (index != raft.membership_index or term == raft.term):
         wished = [target for target in (*targets, *change.voters) if target in change.voters]
-        if any(raft.transfer(target, state.now_us) for target in rank_heirs(state, raft, wished)):
-            replica.handed_over = raft.membership_index, raft.term
+        if any(raft.transfer(target, state.now_us) for target in rank_transfer_targets(state, raft, wished)):
+            replica.last_transfer = raft.membership_index, raft.term
             return True
     try:
         raft.propose_membership(change)

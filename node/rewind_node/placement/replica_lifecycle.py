@@ -44,8 +44,10 @@ def own_id(state: State, partition: int) -> ReplicaId:
         return state.replicas[partition].raft.replica
     if state.repairs[partition].replica:
         return ReplicaId(state.repairs[partition].replica)
-    assert state.founding is not None
-    founded = state.founding.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
+    assert state.bootstrap_record is not None
+    founded = (
+        state.bootstrap_record.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
+    )
     return ReplicaId(highest_id(state.store, partition)) or founded
 
 
@@ -85,7 +87,7 @@ class ReplicaDeletion:
             self._going[partition] = state.now_us
         elif partition not in state.replicas and repair is None:
             return partition in self._stuck
-        elif self._is_needless(partition) or (repair is not None and repair.hopeless):
+        elif self._is_needless(partition) or (repair is not None and repair.unrepairable):
             self._begin(partition, state.now_us)
             return self.make_way(partition)
         return True
@@ -141,17 +143,19 @@ class ReplicaCreation:
     The map alone never triggers it, because the group may still need the vote of the previous replica.
     """
 
-    def __init__(self, state: State, departures: ReplicaDeletion, adopt: Callable[[int, ReplicaId], None]) -> None:
+    def __init__(
+        self, state: State, replica_deletion: ReplicaDeletion, adopt: Callable[[int, ReplicaId], None]
+    ) -> None:
         self._state = state
-        self._departures = departures
+        self._replica_deletion = replica_deletion
         self._adopt = adopt
 
-    def take_in(self, partition: int, replica: ReplicaId) -> bool:
+    def create_if_assigned(self, partition: int, replica: ReplicaId) -> bool:
         """Create the missing replica that a message is addressed to; return whether it is in service now."""
         state = self._state
         if not self._is_meant(partition, replica) or replica <= highest_id(state.store, partition):
             return False  # an ID that was used here before would have forgotten its votes
-        if self._departures.make_way(partition):
+        if self._replica_deletion.make_way(partition):
             return False
         self._adopt(partition, replica)
         return partition in state.replicas

@@ -11,7 +11,7 @@ from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
-HEIR_LAG_MAX = 100  # entries: what a follower that no append waits for may lack until the next heartbeat
+CAUGHT_UP_LAG_MAX = 100  # entries: what a follower that no append waits for may lack until the next heartbeat
 
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
@@ -31,7 +31,7 @@ def _has_log(raft: Raft, progress: Progress) -> bool:
     have been sent all committed entries, and a voter, which may be kept in reserve, all that are no longer cached.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
-    is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - HEIR_LAG_MAX
+    is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - CAUGHT_UP_LAG_MAX
     return is_near and progress.state is ProgressState.REPLICATE
 
 
@@ -77,7 +77,7 @@ def may_change(replica: Replica, now_us: int) -> bool:
     return able and raft.membership_index <= raft.commit and raft.knows_who_answers(now_us)
 
 
-def is_too_bold(state: State, raft: Raft, change: Membership) -> bool:
+def must_delay_joint_config(state: State, raft: Raft, change: Membership) -> bool:
     """Return whether entering joint consensus must be delayed.
 
     Once it is proposed, appends need a majority of the new voters, so that majority must be caught up. Afterwards the

@@ -15,7 +15,7 @@ def own_replicas(state: State) -> list[ReplicaReport]:
     for partition, repair in state.repairs.items():
         term, leader = state.leaders.of(partition)
         rows[partition] = ReplicaReport(
-            partition, "quarantined", leader, term, 0, 0, [], own_id(state, partition), 0, 0, repair.hopeless
+            partition, "quarantined", leader, term, 0, 0, [], own_id(state, partition), 0, 0, repair.unrepairable
         )
     return list(rows.values())
 

@@ -49,11 +49,11 @@ class DutyCycle:
 class RebalanceThrottle:
     """A node's throttle. While `under_way`, each turn calls `work` and ends with `turn_took`."""
 
-    def __init__(self, state: State, departures: ReplicaDeletion) -> None:
+    def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.under_way = False
         self.deadline_us = FOREVER_US  # when a slice needs a turn
         self._state = state
-        self._departures = departures
+        self._replica_deletion = replica_deletion
         self._share = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # reads and pushed events, at the last poll
@@ -71,7 +71,7 @@ class RebalanceThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
-        self.under_way = bool(self._senders or state.backlogs) or self._departures.due is not None
+        self.under_way = bool(self._senders or state.backlogs) or self._replica_deletion.due is not None
 
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
@@ -90,9 +90,9 @@ class RebalanceThrottle:
     def work(self) -> bool:
         """Do a slice of each kind of work if one is allowed; return whether the store must commit in this turn."""
         wait = self._state.now_us < self._share.next_us
-        going = None if wait else self._departures.due
+        going = None if wait else self._replica_deletion.due
         if going is not None:
-            self._departures.delete_slice(going)
+            self._replica_deletion.delete_slice(going)
         self._sliced = any([going is not None, self._send(wait=wait), self._take(wait=wait)])
         return going is not None
 
@@ -128,7 +128,7 @@ class RebalanceThrottle:
         waiting = [backlog for backlog in state.backlogs.values() if backlog]
         if any(backlog.ends_copy for backlog in waiting):
             self.deadline_us = 0
-        elif waiting or self._departures.due is not None or any(each.raft.has_copy_due for each in self._senders):
+        elif waiting or self._replica_deletion.due is not None or any(each.raft.has_copy_due for each in self._senders):
             self.deadline_us = self._share.next_us
         else:
             self.deadline_us = FOREVER_US

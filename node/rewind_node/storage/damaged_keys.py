@@ -18,7 +18,7 @@ Proof = Callable[[bytes, bytes], bool]  # whether a value belongs to a key
 REACH = 16  # rows on each side: more than are ever corrupt next to each other, unless a whole page is lost
 
 
-def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_sound) -> int:
+def delete_out_of_order(engine: Tables, table: str, key: bytes, proof: Proof = is_sound) -> int:
     """Delete the out-of-order rows around the position where a search for `key` ends; return how many."""
     rows = engine.around(table, key, REACH)
     deleted = 0
@@ -29,7 +29,7 @@ def delete_strays(engine: Tables, table: str, key: bytes, proof: Proof = is_soun
     return deleted
 
 
-def delete_estranged(engine: Tables, table: str, key: bytes) -> int:
+def delete_misfiled(engine: Tables, table: str, key: bytes) -> int:
     """Delete rows near `key` that belong to its partition but whose corrupt key names another; return how many."""
     count = engine.count(table)
     if keys := [row[0] for row in engine.around(table, key, REACH) if _is_misfiled(row, key)]:
@@ -37,17 +37,17 @@ def delete_estranged(engine: Tables, table: str, key: bytes) -> int:
     return count - engine.count(table)
 
 
-def scan_whole(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
+def scan_verified(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
     """Yield all rows of a partition, or raise `DamagedError` where a damaged key may hide some."""
     start, stop = partition_range(partition)
-    check_beside(engine, table, start)
+    check_adjacent_rows(engine, table, start)
     key = start
     for key, value in engine.scan(table, start, stop):
         yield key, value
-    check_beside(engine, table, key + b"\0")
+    check_adjacent_rows(engine, table, key + b"\0")
 
 
-def check_beside(engine: Tables, table: str, key: bytes) -> None:
+def check_adjacent_rows(engine: Tables, table: str, key: bytes) -> None:
     """Raise `DamagedError` if a search for `key` is misdirected, or ends next to a corrupt row of its partition."""
     for row in engine.around(table, key, 1):
         if is_sound(*row):

@@ -114,7 +114,7 @@ class DataDirectory:
                 _create_shard(path)
             check_database(path / SHARD)
             engine = LmdbEngine.open(path / SHARD)
-            bring_to_format(engine)
+            init_or_check_format(engine)
             engine.keep_journal()  # only now, because an older program must find the newer format in LMDB itself
             directory = cls(path, lock, engine)
             directory.store.commit()
@@ -147,7 +147,7 @@ class DataDirectory:
         self._lock.release()
 
 
-def bring_to_format(engine: Tables, version: int = WHOLE_ENTRIES) -> None:
+def init_or_check_format(engine: Tables, version: int = WHOLE_ENTRIES) -> None:
     """Write the format into empty data, and refuse data in one that this program does not know."""
     if engine.tables():
         check_format(read_format(engine))

@@ -7,7 +7,7 @@ remains, is not mistaken for that of a replica whose state was lost.
 """
 
 from rewind_node.storage import layout
-from rewind_node.storage.damaged_keys import delete_strays
+from rewind_node.storage.damaged_keys import delete_out_of_order
 from rewind_node.storage.log_pieces import is_piece
 from rewind_node.storage.tables import KEY_BYTES_MAX, Tables, TablesReader
 
@@ -49,7 +49,7 @@ def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
             if size is None:
                 return False
             left -= size
-            strays = delete_strays(engine, table, start, proof)
+            strays = delete_out_of_order(engine, table, start, proof)
     return True
 
 

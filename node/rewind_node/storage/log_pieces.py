@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from struct import Struct
 
 from rewind_cluster.entry import HEADER, HEADER_BYTES, Entry
-from rewind_node.storage.damaged_keys import delete_strays
+from rewind_node.storage.damaged_keys import delete_out_of_order
 from rewind_node.storage.layout import PIECES, partition_range
 from rewind_node.storage.log_end import index_of
 from rewind_node.storage.tables import Pair, Tables, TablesReader
@@ -56,7 +56,7 @@ def whole(reader: TablesReader, partition: int, index: int, stored: bytes) -> by
 def delete_pieces(engine: Tables, partition: int, index: int) -> None:
     """Delete the pieces of one entry, and what a damaged key has put out of order among them."""
     start, stop = _range(partition, index)
-    while engine.delete_range(PIECES, start, stop) or delete_strays(engine, PIECES, start, is_piece):
+    while engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece):
         pass
 
 

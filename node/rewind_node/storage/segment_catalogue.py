@@ -94,7 +94,7 @@ class Catalogue:
     def _proof(self) -> Pair:
         return self._key, layout.seal(self._key, _PROOF.pack(self._applied, self._count, self._sum))
 
-    def strangers(self) -> Iterator[bytes]:
+    def orphans(self) -> Iterator[bytes]:
         """Yield the keys of segments that have stored data but are not live. Costs one seek per segment."""
         counting = {segment.key for segments in self.segments.values() for segment in segments}
         for table in (layout.STREAMS, layout.FILTERS):

@@ -41,7 +41,7 @@ class StreamSegments:
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
         self._merging: tuple[int, Merge] | None = None  # context
-        self._garbage = dict.fromkeys(self._catalogue.strangers())  # keys of segments that are not live
+        self._garbage = dict.fromkeys(self._catalogue.orphans())  # keys of segments that are not live
         self._unchecked = set(self._catalogue.segments)  # contexts not yet checked for segments to merge
 
     # Looking up.
@@ -69,7 +69,7 @@ class StreamSegments:
             return []
         return [segments[number] for number, _ in suspects(map(_FILTER, segments), (crc32(name),))]
 
-    def hold_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
+    def contains_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
         """Return whether there is no row of any of these streams. `checksums`: of their names."""
         segments = self._catalogue.segments.get(context)
         if not segments:
@@ -157,13 +157,13 @@ class StreamSegments:
     # Compaction.
 
     @property
-    def untidy(self) -> bool:
+    def needs_compaction(self) -> bool:
         """Whether there may be something to merge or to delete."""
         return bool(self._garbage or self._unchecked) or self._merging is not None
 
     def tidy(self, rows: int) -> None:
         """Do about `rows` rows' worth of merging and deleting."""
-        while rows > 0 and self.untidy:
+        while rows > 0 and self.needs_compaction:
             rows -= STEP_COST
             if self._garbage:
                 rows -= self._delete_slice()

@@ -25,7 +25,7 @@ from rewind_node.storage.stream_blocks import (
 )
 from rewind_node.storage.tables import Pair, Tables
 
-ROWS_AT_HAND = 128  # buffered per merge input, so that each step takes many rows at once
+MERGE_BUFFER_ROWS = 128  # buffered per merge input, so that each step takes many rows at once
 FILTER_PIECES_MAX = 256  # put into the store in one slice: 1 MiB
 _SEGMENT = Struct(">QQ")  # rows, and the index of the last entry that they are of
 
@@ -218,8 +218,8 @@ class _Source:
         self._block: Block | None = None  # the last that was read
 
     def fill(self) -> bool:
-        """Make sure of `ROWS_AT_HAND` items, or of all that are left; return whether there are any."""
-        while len(self.items) < ROWS_AT_HAND:
+        """Make sure of `MERGE_BUFFER_ROWS` items, or of all that are left; return whether there are any."""
+        while len(self.items) < MERGE_BUFFER_ROWS:
             found = self._blocks.first() if self._block is None else self._blocks.after(self._block)
             if found is None:
                 break

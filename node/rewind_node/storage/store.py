@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rewind_cluster.entry import Entry, read_place
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import dropping, layout, mark_rows
-from rewind_node.storage.damaged_keys import check_beside, delete_estranged, delete_strays, scan_whole
+from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_misfiled, delete_out_of_order, scan_verified
 from rewind_node.storage.layout import U16, U64, GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, StreamRow
 from rewind_node.storage.log_end import index_of, log_end, log_ends
 from rewind_node.storage.log_pieces import (
@@ -88,7 +88,7 @@ class Store:
         """Return the partitions whose deletion is unfinished, so that `drop_partition` must continue."""
         return sorted(number for number, word in dropping.marks(self.engine).items() if word != dropping.GONE)
 
-    def mend_states(self) -> None:
+    def repair_states(self) -> None:
         """Repair the table of replica states if its keys are out of order, keeping only valid rows.
 
         A corrupt key hides others from a search. A later write can then leave an older state of the same replica in the
@@ -254,7 +254,9 @@ class Store:
 
     def position_head(self, partition: int, context: int) -> int:
         """Return the position of a context's last event, 0 where there is none."""
-        check_beside(self.engine, layout.POSITIONS, layout.SPACE.pack(partition, context) + U64.pack(layout.U64_MAX))
+        check_adjacent_rows(
+            self.engine, layout.POSITIONS, layout.SPACE.pack(partition, context) + U64.pack(layout.U64_MAX)
+        )
         row = next(self.position_rows(partition, context, layout.U64_MAX, reverse=True), None)
         return row.last_position if row else 0
 
@@ -290,7 +292,7 @@ class Store:
 
     def session_runs(self, partition: int) -> Iterator[SessionRun]:
         """Yield a partition's runs, by session and sequence number."""
-        for key, value in scan_whole(self.engine, layout.SESSIONS, partition):
+        for key, value in scan_verified(self.engine, layout.SESSIONS, partition):
             yield layout.unpack_session_run(key, value)
 
     # Groups
@@ -305,7 +307,7 @@ class Store:
 
     def groups(self, partition: int) -> Iterator[GroupRow]:
         """Yield a partition's groups, by context and name."""
-        for key, value in scan_whole(self.engine, layout.GROUPS, partition):
+        for key, value in scan_verified(self.engine, layout.GROUPS, partition):
             yield layout.unpack_group(key, value)
 
     # Tracking marks
@@ -356,8 +358,8 @@ class Store:
         for table in layout.INDEX_TABLES:
             while deleted := (
                 self.engine.delete_range(table, start, stop, count_max)
-                or delete_strays(self.engine, table, start)
-                or delete_estranged(self.engine, table, start)
+                or delete_out_of_order(self.engine, table, start)
+                or delete_misfiled(self.engine, table, start)
             ):
                 count_max -= deleted
                 if count_max <= 0:

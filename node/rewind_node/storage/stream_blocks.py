@@ -23,7 +23,7 @@ from struct import Struct
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.fast import twinned
+from rewind_cluster.fast import native_implementation
 from rewind_node.storage.layout import CHECKSUM, FILTERS, STREAMS, U64, StreamRow, seal, unseal
 from rewind_node.storage.tables import Pair
 
@@ -61,7 +61,7 @@ def block_ends(names: Sequence[bytes]) -> list[int]:
     return _fill_blocks(names, VALUE_BYTES_MAX - HEAD.size - CHECKSUM.size - _KEY_BYTES_BESIDE_NAME)
 
 
-@twinned(_ROW_AND_SEPARATOR_BYTES)
+@native_implementation(_ROW_AND_SEPARATOR_BYTES)
 def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
     sizes = list(accumulate(map(len, names)))
     room -= max(map(len, names), default=0)  # for the name in the next block's key
@@ -134,12 +134,12 @@ class Block:
         return _join_items(self.names, self._body[self._rows_start : self._rows_start + len(self.names) * ROW.size])
 
 
-@twinned(ROW.size)
+@native_implementation(ROW.size)
 def _join_items(names: list[bytes], rows: bytes) -> list[Item]:
     return [name + b"\x00" + row for name, (row,) in zip(names, _PACKED_ROW.iter_unpack(rows), strict=True)]
 
 
-@twinned(ROW.size)
+@native_implementation(ROW.size)
 def split_items(items: list[Item]) -> tuple[list[bytes], list[bytes]]:
     """Return the streams of items, and their rows."""
     name, row = slice(-_ROW_AND_SEPARATOR_BYTES), slice(-ROW.size, None)
@@ -186,7 +186,7 @@ class StreamFilter:
         return cls(_little_endian(words))
 
 
-@twinned()
+@native_implementation()
 def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[tuple[int, int]]:
     """Return (filter index, stream index) for each filter that may hold a stream.
 
@@ -201,7 +201,7 @@ def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[
     return found
 
 
-@twinned()
+@native_implementation()
 def _set_bits(words: "array[int]", names: Iterable[bytes]) -> None:
     count = len(words)
     for checksum in map(crc32, names):

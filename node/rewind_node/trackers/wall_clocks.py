@@ -14,7 +14,7 @@ recent report still counts, which keeps a partitioned leader from trusting its o
 from rewind_cluster.clock import microseconds
 
 AHEAD_MAX_US = 500_000  # of most others': far more than between clocks that are kept by NTP
-SIGHTINGS_MIN = 3  # consecutive checks, one a second, before a report: a paused node has stale readings
+CHECKS_AHEAD_MIN = 3  # consecutive checks, one a second, before a report: a paused node has stale readings
 
 
 class WallClocks:
@@ -61,7 +61,7 @@ class WallClocks:
 
     def ahead_us(self, node_id: str) -> int:
         """Return how far a node's clock ("" for our own) is ahead of most others, or 0 if there is no lasting skew."""
-        if self._sightings.get(node_id, 0) < SIGHTINGS_MIN:
+        if self._sightings.get(node_id, 0) < CHECKS_AHEAD_MIN:
             return 0
         return (self._others[node_id] if node_id else self._offset_us) - self._agreed_us
 

@@ -12,7 +12,7 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from rewind_node.base.logs import Audit
-from rewind_node.connections.frames import DRAWN_ROUTE, Caller, Frames
+from rewind_node.connections.frames import GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.keys.keyring import Keyring
 
 ZAP_ADDRESS = "inproc://zeromq.zap.01"
@@ -72,7 +72,7 @@ class Authenticator:
             self._refused(port, "its key is not known", host=host.decode())
             return [*head, b"400", b"unknown key", b"", b""]
         # A random routing ID, because a client that could reuse a closed connection's ID would receive its events.
-        route = DRAWN_ROUTE + secrets.token_bytes(ROUTE_BYTES)
+        route = GENERATED_ROUTE_PREFIX + secrets.token_bytes(ROUTE_BYTES)
         return [*head, b"200", b"", public.hex().encode(), b"\x08Identity" + len(route).to_bytes(4) + route]
 
     def _admits(self, port: bytes, key: str) -> bool:

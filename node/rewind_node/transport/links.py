@@ -14,7 +14,7 @@ import structlog
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from rewind_cluster.access.dialling import Approach
+from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 from rewind_node.connections.frames import BULK_SUFFIX, Frames
 from rewind_node.keys.keyring import Keyring
@@ -48,7 +48,7 @@ class Links:
         self._poller = poller
         self._keyring = keyring
         self._resolver = EndpointPicker()
-        self._approaches: dict[str, Approach] = {}
+        self._approaches: dict[str, ConnectionAttempts] = {}
         self._ways_by = keyring.keys, keyring.stage
         self._dialled: dict[str, Dialled] = {}
         self._reached: set[Dialled] = set()  # those that have had their connection
@@ -58,7 +58,7 @@ class Links:
         """Connect to these addresses and to no others."""
         self._undiallable &= wanted
         if len(self._dialled) > len(self._reached):
-            self._end_vain_handshakes()
+            self._end_stalled_handshakes()
             self._follow_names()
         if wanted == self._dialled.keys() and len(wanted) == len(self._approaches):
             return
@@ -66,7 +66,7 @@ class Links:
         self._resolver.keep(set(map(_place, wanted)))
         for address in wanted - self._dialled.keys() - self._undiallable:
             if address not in self._approaches:  # no wake-up needed: the loop runs at least ten times a second
-                self._approaches[address] = Approach(_place(address), self._keyring.ways, lambda: None)
+                self._approaches[address] = ConnectionAttempts(_place(address), self._keyring.ways, lambda: None)
             endpoint = self._resolver.endpoint(_place(address))
             if endpoint is None or not self._approaches[address].is_due():
                 continue
@@ -81,8 +81,8 @@ class Links:
             self._disconnect(self._dialled.pop(address))
         self._publish_handshake_failures()
 
-    def _end_vain_handshakes(self) -> None:
-        for address in [address for address in self._dialled if self._approaches[address].is_in_vain()]:
+    def _end_stalled_handshakes(self) -> None:
+        for address in [address for address in self._dialled if self._approaches[address].is_foreign_server()]:
             self._approaches[address].failed(denied=False)
             self._disconnect(self._dialled.pop(address))
 
@@ -95,7 +95,9 @@ class Links:
                 self._disconnect(self._dialled.pop(dialled.address))
 
     def _publish_handshake_failures(self) -> None:
-        self._keyring.rebuffs = {address: each.rebuff for address, each in self._approaches.items() if each.rebuff}
+        self._keyring.handshake_failures = {
+            address: each.handshake_failure for address, each in self._approaches.items() if each.handshake_failure
+        }
 
     def _connect(self, address: str, endpoint: str) -> Dialled:
         socket = self._context.socket(zmq.DEALER)

@@ -20,7 +20,7 @@ def test_a_benchmark_first_warns_that_its_events_are_permanent(
         raise RewindError("no more is wanted")
 
     monkeypatch.setattr(workloads, "opened", lambda *_: nullcontext(SimpleNamespace(nodes=[])))
-    monkeypatch.setattr(commands, "look_at_machine", break_off)
+    monkeypatch.setattr(commands, "sample_machine_load", break_off)
 
     code = cli.run([*options, "bench", "append"])
 

@@ -83,7 +83,7 @@ def test_others_that_keep_the_machine_busy_are_named(monkeypatch: pytest.MonkeyP
         pid = int(process.stdout.readline())
         process.wait()
         try:
-            load = machine.look_at_machine([], sample_s=0.5)
+            load = machine.sample_machine_load([], sample_s=0.5)
         finally:
             os.kill(pid, signal.SIGKILL)
 

@@ -19,9 +19,9 @@ def test_work_that_blocks_does_not_outlive_whoever_wanted_it() -> None:
     program = (
         "import asyncio, time\n"
         "from rewind.bench import worker_channel\n"
-        "worker_channel.END_PATIENCE_S = 0.1\n"
+        "worker_channel.EXIT_TIMEOUT_S = 0.1\n"
         "async def work(lines):\n"
-        "    worker_channel.tell_ready()\n"
+        "    worker_channel.send_ready()\n"
         "    time.sleep(600)\n"
         "asyncio.run(worker_channel.serve(work))\n"
     )

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, GATHER_US, SMALL_BYTES
-from rewind.core.writers import APPENDS_MIN, PATIENCE_US, PATIENCE_US_MAX
+from rewind.core.writer import BATCHES_IN_FLIGHT_MAX, BEHIND_US, LINGER_US, SMALL_BYTES
+from rewind.core.writers import APPENDS_MIN, ROUND_DELAY_US, ROUND_DELAY_US_MAX
 from rewind.packing import EVENT_BYTES
 
 
@@ -38,7 +38,7 @@ def test_one_at_a_time_leaves_at_once(lab: Any) -> None:
 def test_fewer_than_the_last_batch_held_wait_a_little_for_more(after_ten: Any) -> None:
     lab = after_ten
     early = lab.append("s")
-    lab.advance(GATHER_US - 1)
+    lab.advance(LINGER_US - 1)
     assert early not in lab.ended
 
     late = lab.append("s")
@@ -64,7 +64,7 @@ def test_as_many_as_the_last_batch_held_leave_at_once(after_ten: Any) -> None:
 def test_who_waited_once_does_not_wait_again(after_ten: Any) -> None:
     lab = after_ten
     lab.append("s")
-    lab.advance(GATHER_US)
+    lab.advance(LINGER_US)
     began_us = lab.now_us
 
     alone = lab.append("s")
@@ -81,11 +81,11 @@ def test_behind_a_batch_in_flight_fewer_wait_until_it_is_answered(after_ten: Any
     first = [lab.append("s") for _ in range(10)]
     lab.settle()
     second = lab.append("s")
-    lab.advance(GATHER_US * 2)
+    lab.advance(LINGER_US * 2)
     assert len(leader.held) == 1
 
     lab.resume(leader)
-    lab.advance(GATHER_US)
+    lab.advance(LINGER_US)
 
     assert all(append in lab.ended for append in (*first, second))
     assert batches(lab) == 2
@@ -126,7 +126,7 @@ def test_the_core_says_how_many_appends_it_waits_for_and_only_while_it_does(afte
     after_ten.settle()
     assert after_ten.core.missing() == {(first.origin.context, first.partition): 9}
 
-    after_ten.advance(GATHER_US)
+    after_ten.advance(LINGER_US)
 
     assert after_ten.core.missing() == {}
 
@@ -136,7 +136,7 @@ def test_appends_that_linger_keep_their_order(after_ten: Any) -> None:
     appends = []
     for _ in range(9):
         appends.append(lab.append("s"))
-        lab.advance(GATHER_US // 4)
+        lab.advance(LINGER_US // 4)
 
     lab.run(*appends)
 
@@ -164,7 +164,7 @@ def amid_a_round(make_lab: Any) -> Any:
 def test_small_batches_to_many_partitions_leave_when_all_before_them_are_answered(amid_a_round: Any) -> None:
     lab = amid_a_round
     appends = spread(lab, APPENDS_MIN)
-    lab.advance(2 * GATHER_US)
+    lab.advance(2 * LINGER_US)
     assert not lab.ended
 
     lab.resume(lab.cluster.nodes[0])
@@ -177,7 +177,7 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
     lab = amid_a_round
     for _ in range(BATCHES_IN_FLIGHT_MAX):
         spread(lab, 2 * APPENDS_MIN)
-        lab.advance(2 * APPENDS_MIN * PATIENCE_US - 1)
+        lab.advance(2 * APPENDS_MIN * ROUND_DELAY_US - 1)
         assert not lab.ended
         lab.advance(1)
         assert lab.ended
@@ -188,7 +188,7 @@ def test_a_silent_node_puts_off_two_rounds_for_a_moment_and_no_more(amid_a_round
     assert lab.ended
 
 
-@pytest.mark.parametrize(("sent", "patience_us"), [(APPENDS_MIN, BEHIND_US), (1000, PATIENCE_US_MAX)])
+@pytest.mark.parametrize(("sent", "patience_us"), [(APPENDS_MIN, BEHIND_US), (1000, ROUND_DELAY_US_MAX)])
 def test_the_round_delay_follows_what_was_sent_and_not_what_waits(make_lab: Any, sent: int, patience_us: int) -> None:
     lab = make_lab(partitions=16).connect()
     lab.run(*spread(lab, 2 * APPENDS_MIN))
@@ -206,7 +206,7 @@ def test_the_round_delay_follows_what_was_sent_and_not_what_waits(make_lab: Any,
 
 def test_appends_with_little_time_wait_for_no_round(amid_a_round: Any) -> None:
     for number in range(2 * APPENDS_MIN):
-        amid_a_round.append(f"s-{number}").timeout_us = PATIENCE_US_MAX
+        amid_a_round.append(f"s-{number}").timeout_us = ROUND_DELAY_US_MAX
 
     amid_a_round.settle()
 
@@ -222,6 +222,6 @@ def test_large_batches_wait_for_no_round(amid_a_round: Any) -> None:
 def test_few_appends_wait_for_no_round(amid_a_round: Any) -> None:
     spread(amid_a_round, 6)
 
-    amid_a_round.advance(GATHER_US)
+    amid_a_round.advance(LINGER_US)
 
     assert amid_a_round.ended

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from rewind import has_reached
 from rewind.core import fanout
 from rewind.core.feed import NOW
-from rewind.core.retrying import PATIENCE_US
-from rewind.core.subscriptions import DOUBT_US
+from rewind.core.retrying import WARN_AFTER_US
+from rewind.core.subscriptions import IDLE_CHECK_US
 from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
 from rewind.events import ANY, Event, NewEvent
 from rewind.tokens import read_token
@@ -162,7 +162,7 @@ def test_a_node_that_grants_a_smaller_window_is_not_taken_for_stuck(one: Any) ->
 
     add(one)
     add(one)
-    one.advance(2 * DOUBT_US)
+    one.advance(2 * IDLE_CHECK_US)
 
     assert len(heard(one, Subscribe)) == 1
 
@@ -223,9 +223,9 @@ def test_a_follower_outlasts_the_deadline_of_its_requests(crowded: Any, caplog: 
     crowded.lossy = set(crowded.at)
     watchers = [crowded.subscribe_stream("s") for _ in range(20)]
 
-    crowded.advance(3 * PATIENCE_US)
+    crowded.advance(3 * WARN_AFTER_US)
     crowded.lossy = set()
-    crowded.advance(PATIENCE_US)
+    crowded.advance(WARN_AFTER_US)
 
     assert [versions(watcher) for watcher in watchers] == [[1]] * 20
     assert caplog.text.count("cannot catch up") == 1
@@ -288,9 +288,9 @@ def test_many_feeds_that_fail_together_make_few_lines(lab: Any, caplog: pytest.L
 
     for _ in range(10):
         lab.subscribe()
-    lab.advance(PATIENCE_US + SECOND_US)
+    lab.advance(WARN_AFTER_US + SECOND_US)
     refuse(lab.cluster.nodes, None)
-    lab.advance(PATIENCE_US)
+    lab.advance(WARN_AFTER_US)
 
     lines = [record for record in caplog.records if "subscription" in record.message]
     assert [record.levelname for record in lines] == ["WARNING", "INFO"]

@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rewind.core.feed import NOW
-from rewind.core.retrying import PATIENCE_US
-from rewind.core.subscriptions import DOUBT_US, SILENT_US
+from rewind.core.retrying import WARN_AFTER_US
+from rewind.core.subscriptions import IDLE_CHECK_US, SILENT_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind.events import ANY, Context, NewEvent
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Refused
@@ -325,7 +325,7 @@ def test_a_replica_that_says_it_is_behind_is_left_for_another(one: Any) -> None:
     watcher = one.subscribe(after="cluster-1/1/1:5")
 
     add(one, 1)
-    one.advance(DOUBT_US - SECOND_US)
+    one.advance(IDLE_CHECK_US - SECOND_US)
 
     assert positions(watcher) == [6]
     assert serving(one) == [nodes[2]]
@@ -336,7 +336,7 @@ def test_no_replica_is_behind_a_position_that_is_yet_to_come(one: Any, caplog: p
     add(one, 1)
     watcher = one.subscribe(after=3)
 
-    one.advance(3 * DOUBT_US)
+    one.advance(3 * IDLE_CHECK_US)
     add(one, 3)
     one.settle()
 
@@ -354,7 +354,7 @@ def test_a_replica_that_stands_still_is_found_out(one: Any, caplog: pytest.LogCa
 
     node.newest_max = 3  # lives, talks, and has no idea
     add(one, 2)
-    one.advance(DOUBT_US + 5 * SECOND_US)
+    one.advance(IDLE_CHECK_US + 5 * SECOND_US)
 
     assert positions(watcher) == [1, 2, 3, 4, 5]
     assert "known to the leader and does not come" in caplog.text
@@ -364,7 +364,7 @@ def test_a_quiet_context_is_no_reason_to_move(one: Any) -> None:
     add(one, 3)
     one.subscribe()
 
-    one.advance(10 * DOUBT_US)
+    one.advance(10 * IDLE_CHECK_US)
 
     assert restarts(one) == 1
     assert sum(isinstance(message, GetPosition) for node in one.cluster.nodes for message in node.hears) >= 9
@@ -415,7 +415,7 @@ def test_a_failure_is_logged_while_it_lasts_and_when_it_is_over(one: Any, caplog
         node.feeds.ending = SubscriptionEnded(0, Code.NOT_READY, "no leader in sight")
         one.drop(node)
 
-    one.advance(PATIENCE_US - SECOND_US)
+    one.advance(WARN_AFTER_US - SECOND_US)
     early = [record for record in caplog.records if record.levelno == logging.WARNING]
     one.advance(2 * SECOND_US)
     warned = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]

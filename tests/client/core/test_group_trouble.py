@@ -9,7 +9,7 @@ from group_lab import add, positions, said
 
 from rewind.core.groups.claim import LEASE_TRUST_US
 from rewind.core.groups.member import FULL_US
-from rewind.core.retrying import PATIENCE_US, WARN_AGAIN_US
+from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, Refused
 from rewind_cluster.group_messages import (
@@ -68,7 +68,7 @@ def test_an_unheard_coordinator_is_logged_and_what_is_held_is_kept(
         node.answer = lambda message, _: [] if isinstance(message, AttendGroup) else None
 
     add(one, *"ab")
-    worker.work_for(PATIENCE_US + 5 * SECOND_US)
+    worker.work_for(WARN_AFTER_US + 5 * SECOND_US)
 
     assert positions(worker.taken) == [1, 2]
     assert worker.holds == [1]
@@ -87,7 +87,7 @@ def test_a_claim_that_another_holds_for_long_is_logged(
         )
     worker = make_worker(one)
 
-    worker.work_for(PATIENCE_US + 2 * SECOND_US)
+    worker.work_for(WARN_AFTER_US + 2 * SECOND_US)
     asked = len(said(one, ClaimGroup))
     for node in one.cluster.nodes:
         node.answer = None

@@ -16,7 +16,7 @@ from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.group_messages import GROUP_LEASE_US, GROUP_WINDOW, ClaimGroup, SettleGroup
 from rewind_cluster.group_records import Replay, pack_operation
 from rewind_cluster.records import iterate_body
-from rewind_node.partition.group_requests import GroupDesk
+from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.group_table import GroupTable
 
 SECOND_US = 1_000_000
@@ -41,7 +41,7 @@ class Leader:
         """Go on as a new leader that has only the stored state."""
         self.groups = GroupTable(self.groups.take_rows()[0])
         outbox: Any = SimpleNamespace(send=lambda _, answer: self._answers.append(answer))
-        self._desk = GroupDesk(self, outbox, lambda: None, lambda: self._lab.now_us, 0)
+        self._desk = GroupRequestHandler(self, outbox, lambda: None, lambda: self._lab.now_us, 0)
 
     @property
     def state(self) -> Any:

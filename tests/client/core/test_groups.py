@@ -6,7 +6,7 @@ from typing import Any
 from group_lab import add, places, positions, said
 
 from rewind.core.feed import NOW
-from rewind.core.groups.member import STOP_PATIENCE_US
+from rewind.core.groups.member import REVOKE_TIMEOUT_US
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
     AttendGroup,
@@ -231,7 +231,7 @@ def test_a_partition_changes_hands_in_the_end(lab: Any, make_worker: Any) -> Non
     taken = first.take()
     second = make_worker(lab)
 
-    second.work_for(STOP_PATIENCE_US + 3 * SECOND_US)
+    second.work_for(REVOKE_TIMEOUT_US + 3 * SECOND_US)
     late = [delivery for delivery in taken if not delivery.ack()]
 
     assert len(second.holds) == 2

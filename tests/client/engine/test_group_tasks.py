@@ -10,7 +10,7 @@ import pytest
 import rewind
 from rewind import NOW, NewEvent
 from rewind.aio.subscription import EVENTS_IN_A_ROW
-from rewind.engine.loop import HELD_UP_US
+from rewind.engine.loop import LOOP_BLOCKED_US
 from rewind.engine.thread import now_us
 from rewind_cluster.client_messages import AppendBatch
 from rewind_cluster.group_messages import ClaimGroup
@@ -199,7 +199,7 @@ def test_a_blocked_loop_is_logged(
         nonlocal ahead_us
         async with rewind.connect_async(server.addresses) as store:
             said = []
-            for held_up_us in (HELD_UP_US // 2, 8 * HELD_UP_US, 8 * HELD_UP_US):
+            for held_up_us in (LOOP_BLOCKED_US // 2, 8 * LOOP_BLOCKED_US, 8 * LOOP_BLOCKED_US):
                 await store.version("a")
                 ahead_us += held_up_us  # as if the work between two calls had taken so long
                 await store.version("a")
@@ -218,7 +218,7 @@ def test_a_blocked_loop_is_logged(
 def test_other_tasks_have_their_turn_between_events_that_take_long(
     server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind.aio.group.WITHOUT_WAITING_US", 0)  # whatever the work takes is long
+    monkeypatch.setattr("rewind.aio.group.YIELD_INTERVAL_US", 0)  # whatever the work takes is long
 
     async def run() -> list[int]:
         async with rewind.connect_async(server.addresses) as store, store.group("mailer") as group:

@@ -107,7 +107,7 @@ def test_a_signal_handler_reads_while_backpressure_blocks_its_thread(
         versions: list[int] = []
 
         def interrupted(room: InFlightLimit, append: Any) -> bool:
-            if store._engine._crowd and not versions:  # type: ignore[attr-defined] # the lock is held
+            if store._engine._blocked_count and not versions:  # type: ignore[attr-defined] # the lock is held
                 resume(server, leader)
                 signal.raise_signal(signal.SIGUSR1)
             return enter(room, append)

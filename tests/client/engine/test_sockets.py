@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import zmq
-from coming_and_going import ComingAndGoing
+from restartable_router import RestartableRouter
 
 from rewind.core.connection import Traffic
 from rewind.core.connections import Work
@@ -39,8 +39,8 @@ class Notes:
     def unreachable(self, address: str, why: str) -> None:
         self.obstacles[address] = why
 
-    def rebuffed(self, address: str, rebuff) -> bool:
-        self.rebuffs[address] = rebuff
+    def handshake_failed(self, address: str, handshake_failure) -> bool:
+        self.rebuffs[address] = handshake_failure
         return False
 
     def watch(self, traffic: Callable[[str], Traffic | None]) -> None:
@@ -82,14 +82,14 @@ class Client:
 
 
 @pytest.fixture
-def server() -> Iterator[ComingAndGoing]:
-    made = ComingAndGoing()
+def server() -> Iterator[RestartableRouter]:
+    made = RestartableRouter()
     yield made
     made.stop()
 
 
 @pytest.fixture
-def client(server: ComingAndGoing) -> Iterator[Client]:
+def client(server: RestartableRouter) -> Iterator[Client]:
     made = Client(server.address)
     made.until(lambda: made.notes.told == [f"connected {server.address}"])
     yield made
@@ -97,7 +97,7 @@ def client(server: ComingAndGoing) -> Iterator[Client]:
 
 
 def test_a_connection_that_dropped_is_replaced_and_nothing_stale_is_sent(
-    server: ComingAndGoing, client: Client
+    server: RestartableRouter, client: Client
 ) -> None:
     (first,) = client.notes.links
     server.stop()
@@ -113,7 +113,7 @@ def test_a_connection_that_dropped_is_replaced_and_nothing_stale_is_sent(
     assert len(client.notes.links) == 1
 
 
-def test_an_address_without_a_listener_keeps_its_socket_until_one_starts(server: ComingAndGoing) -> None:
+def test_an_address_without_a_listener_keeps_its_socket_until_one_starts(server: RestartableRouter) -> None:
     server.stop()
     client = Client(server.address)
     (first,) = client.notes.links
@@ -146,7 +146,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch, hosts: Callable[[str], list[str]]) 
 
 @pytest.mark.parametrize("hosts", [["::1", "127.0.0.1"], ["127.0.0.2", "127.0.0.1", "127.0.0.3"]])
 def test_every_address_of_a_name_is_tried_and_one_connection_stays(
-    server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch, hosts: list[str]
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch, hosts: list[str]
 ) -> None:
     resolve(monkeypatch, lambda _: hosts)
     client = Client(f"db.test:{server.port}")
@@ -160,7 +160,7 @@ def test_every_address_of_a_name_is_tried_and_one_connection_stays(
 
 
 def test_a_name_that_leads_elsewhere_by_now_is_followed(
-    server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts = ["127.0.0.2"]
     resolve(monkeypatch, lambda _: hosts)
@@ -177,7 +177,7 @@ def test_a_name_that_leads_elsewhere_by_now_is_followed(
 
 
 def test_of_a_name_with_many_addresses_each_has_its_turn(
-    server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resolve(monkeypatch, lambda _: ["127.0.0.1", "127.0.0.10", "127.0.0.11"])  # the first sorts last with its port
     monkeypatch.setattr(sockets, "ENDPOINTS_MAX", 1)
@@ -188,7 +188,7 @@ def test_of_a_name_with_many_addresses_each_has_its_turn(
     client.sockets.close()
 
 
-def test_a_slow_resolver_blocks_nothing(server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_resolver_blocks_nothing(server: RestartableRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     answered = threading.Event()
 
     def wait(_: str) -> list[str]:
@@ -211,7 +211,7 @@ def test_a_slow_resolver_blocks_nothing(server: ComingAndGoing, monkeypatch: pyt
 
 
 def test_a_name_for_which_there_is_no_thread_is_looked_up_later(
-    server: ComingAndGoing, monkeypatch: pytest.MonkeyPatch
+    server: RestartableRouter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -267,7 +267,7 @@ def test_an_attempt_that_nobody_answers_is_soon_followed_by_another(monkeypatch:
     assert client.notes.obstacles == {client.address: "no answer within 0.2 s"}
 
 
-def test_tcp_statistics_show_a_message_in_transit(server: ComingAndGoing, client: Client) -> None:
+def test_tcp_statistics_show_a_message_in_transit(server: RestartableRouter, client: Client) -> None:
     client.send(b"hello")
     route, _ = server.next()
     before = client.notes.traffic(client.address)

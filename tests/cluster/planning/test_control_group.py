@@ -37,7 +37,7 @@ def test_the_group_of_a_single_node_grows_to_five_voters_and_no_more():
     cluster = PlacedCluster(node("n1"))
     cluster.join(*nodes(6, 2))
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert len(membership.members) == 7
     assert voting(membership) == {"n1", "n2", "n3", "n4", "n5"}
@@ -48,7 +48,7 @@ def test_before_level_2_late_nodes_learn_and_never_vote():
     cluster.map.level = feature_levels.FIRST
     cluster.join(*nodes(2, 4))
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert len(membership.members) == 5
     assert voting(membership) == {"n1", "n2", "n3"}
@@ -57,7 +57,7 @@ def test_before_level_2_late_nodes_learn_and_never_vote():
 def test_a_silent_voter_is_replaced_and_does_not_get_its_vote_back():
     cluster = PlacedCluster(*nodes(3))
     cluster.join(node("n4"))
-    founded, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    founded, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     replaced, _ = arrive(cluster, founded, silent={"n2"})
     later, _ = arrive(cluster, replaced)
@@ -69,7 +69,7 @@ def test_a_silent_voter_is_replaced_and_does_not_get_its_vote_back():
 def test_a_silent_voter_stays_where_nobody_can_vote_for_it():
     cluster = PlacedCluster(*nodes(3))
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL), silent={"n2"})
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL), silent={"n2"})
 
     assert voting(membership) == {"n1", "n2", "n3"}
 
@@ -78,7 +78,7 @@ def test_a_silent_voter_stays_where_nobody_can_vote_for_it():
 def test_a_node_whose_removal_is_taken_back_at_the_last_moment_is_the_replica_that_it_was(name):
     cluster = PlacedCluster(*nodes(4), partitions=1)
     cluster.join(node("n5"))
-    before, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    before, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
     cluster.write(StateChange(name, NodeState.LEAVING))
     without, _ = arrive(cluster, before)
 
@@ -91,7 +91,7 @@ def test_a_node_whose_removal_is_taken_back_at_the_last_moment_is_the_replica_th
 
 def test_a_node_that_leaves_loses_its_vote_first_and_its_replica_when_it_is_empty():
     cluster = PlacedCluster(*nodes(4), partitions=1)
-    membership = cluster.map.founding.placement(CONTROL)
+    membership = cluster.map.bootstrap_record.placement(CONTROL)
     holder = cluster.map.placement(1).nodes[0]
 
     cluster.write(StateChange(holder, NodeState.LEAVING))
@@ -111,7 +111,7 @@ def test_a_node_that_leaves_votes_as_long_as_it_has_data_and_nobody_else_could(s
     cluster = PlacedCluster(*nodes(count))
     cluster.write(StateChange("n1", NodeState.LEAVING, successor))
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert voting(membership) == set(cluster.map.nodes)
 
@@ -123,7 +123,7 @@ def test_a_node_and_its_successor_count_as_one(name):
     if name != "n2":
         cluster.write(StateChange("n2", NodeState.LEAVING, "new"))
 
-    _, way = arrive(cluster, cluster.map.founding.placement(CONTROL), silent={"n2"})
+    _, way = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL), silent={"n2"})
 
     assert max(len(voters) for each in way for voters in each.electorates) == 3
     assert "n2" not in voting(way[-1])
@@ -134,7 +134,7 @@ def test_voters_are_in_different_zones_where_that_is_possible():
     cluster.join(*nodes(3, 2, zone="a"), node("n5", zone="b"))
     cluster.write(StateChange("n2", NodeState.LEAVING))
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert "n5" in voting(membership)
 
@@ -162,14 +162,14 @@ def voting_zones(cluster, membership):
 def test_votes_move_until_the_loss_of_a_zone_is_survived_where_data_partitions_survive_it(zones, replicas, expected):
     cluster = PlacedCluster(*zoned(zones), replicas=replicas)
 
-    membership, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    membership, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert voting_zones(cluster, membership) == expected
 
 
 def test_a_zone_that_was_away_gets_its_vote_back():
     cluster = PlacedCluster(*zoned("aaabc"))
-    spread, _ = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    spread, _ = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     away, _ = arrive(cluster, spread, silent={"n5"})
     back, _ = arrive(cluster, away)
@@ -184,6 +184,6 @@ def test_votes_come_to_rest_after_one_change_whatever_the_labels(seed):
     labels = [{key: random.choice("xyz") for key in ("zone", "rack") if random.random() < 0.9} for _ in range(8)]
     cluster = PlacedCluster(*(node(f"n{number}", **labels[number]) for number in range(random.randint(3, 8))))
 
-    _, way = arrive(cluster, cluster.map.founding.placement(CONTROL))
+    _, way = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL))
 
     assert sum(each.joint for each in way) <= 1

@@ -9,7 +9,7 @@ from placed_cluster import PlacedCluster, node
 from rewind_cluster.control_records import NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.planning.planner import plan
-from rewind_cluster.planning.reconfiguration import has_arrived, next_step
+from rewind_cluster.planning.reconfiguration import has_converged, next_step
 from rewind_cluster.raft.quorum import majority
 
 HOUR_US = 3_600_000_000
@@ -20,7 +20,7 @@ class Groups:
 
     def __init__(self, cluster):
         self.cluster = cluster
-        self.members = {each: cluster.map.founding.placement(each) for each in cluster.map.partitions}
+        self.members = {each: cluster.map.bootstrap_record.placement(each) for each in cluster.map.partitions}
         self.nodes = {}  # of all replicas that there ever were, by partition and replica ID
         self.logs = cluster.complete
         self.deleted = set()
@@ -61,7 +61,7 @@ class Groups:
             self.members[partition] = change
             assert not {(partition, replica) for replica in change.members} & self.deleted, "an ID is used again"
             assert self.can_commit()
-        elif partition in self.cluster.map.moving and has_arrived(membership, placement, ready):
+        elif partition in self.cluster.map.moving and has_converged(membership, placement, ready):
             self.cluster.settle(partition)
 
     def delete(self):

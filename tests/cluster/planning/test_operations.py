@@ -333,13 +333,13 @@ def test_old_nodes_that_are_dead_go_together():
 
 
 def test_an_upgraded_cluster_is_told_to_wait_for_its_level(cluster):
-    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.map = ClusterMap(cluster.map.bootstrap_record)
 
     assert "ten minutes" in refused(cluster, "balance")
 
 
 def test_an_upgraded_node_that_is_dead_holds_up_the_level_no_longer_once_it_is_removed(cluster):
-    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.map = ClusterMap(cluster.map.bootstrap_record)
     cluster.silent = {"n1": HOUR_US}
 
     changes = changes_for("node remove", {"node": "n1"}, cluster.situation)
@@ -350,7 +350,7 @@ def test_an_upgraded_node_that_is_dead_holds_up_the_level_no_longer_once_it_is_r
 
 @pytest.mark.parametrize(("verb", "more"), [("node remove", {}), ("node replace", {"successor": "n3"})])
 def test_the_level_is_not_raised_over_a_silent_node_unless_that_goes_too(cluster, verb, more):
-    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.map = ClusterMap(cluster.map.bootstrap_record)
     cluster.silent = {"n1": HOUR_US, "n2": HOUR_US}
 
     told = refused(cluster, verb, node="n1", **more)
@@ -363,7 +363,7 @@ def test_the_level_is_not_raised_over_a_silent_node_unless_that_goes_too(cluster
 
 
 def test_a_level_that_is_held_is_not_raised_by_a_removal(cluster):
-    cluster.map = ClusterMap(cluster.map.founding)
+    cluster.map = ClusterMap(cluster.map.bootstrap_record)
     cluster.silent = {"n1": HOUR_US}
 
     cluster.write(*changes_for("set", {"name": "hold-level", "value": "yes"}, cluster.situation))

@@ -283,9 +283,9 @@ def test_what_an_operator_has_placed_stays_until_the_next_event():
     cluster.run(Random(1))
 
     assert cluster.map.placement(1).nodes == by_hand.nodes
-    assert cluster.map.is_placed_by_hand(1)
+    assert cluster.map.is_pinned(1)
     cluster.join(node("n5"))
-    assert not cluster.map.is_placed_by_hand(1)
+    assert not cluster.map.is_pinned(1)
 
 
 @pytest.mark.parametrize("replicas", [1, 5])
@@ -297,7 +297,7 @@ def test_what_an_operator_has_placed_stays_so_with_another_number_of_replicas(re
     cluster.run(Random(1))
 
     assert len(cluster.map.placement(1).nodes) == replicas
-    assert cluster.map.is_placed_by_hand(1)
+    assert cluster.map.is_pinned(1)
 
 
 def test_a_plan_predicts_the_moves():

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from rewind_cluster.placements import Placement
-from rewind_cluster.planning.reconfiguration import has_arrived, next_step
+from rewind_cluster.planning.reconfiguration import has_converged, next_step
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
@@ -98,12 +98,12 @@ def test_a_replica_is_replaced_step_by_step():
         way.append(step)
 
     assert way == [members("123", "4", 7), joint("123", "124"), members("124", "", 7)]
-    assert has_arrived(membership, placement, ready("124"))
-    assert not has_arrived(membership, placement, ready("12"))
+    assert has_converged(membership, placement, ready("124"))
+    assert not has_converged(membership, placement, ready("12"))
 
 
 def test_a_group_that_grows_has_not_arrived_while_it_needs_its_old_majority():
-    assert not has_arrived(joint("1", "123"), placed("123"), ready("123"))
+    assert not has_converged(joint("1", "123"), placed("123"), ready("123"))
 
 
 def test_a_learner_without_the_log_keeps_all_waiting():
@@ -112,7 +112,7 @@ def test_a_learner_without_the_log_keeps_all_waiting():
 
 def test_a_placement_is_logged_even_if_no_member_changes():
     assert next_step(members("123"), placed("321"), ready("123"), LEADER) == members("123", "", 7)
-    assert not has_arrived(members("123"), placed("321"), ready("123"))
+    assert not has_converged(members("123"), placed("321"), ready("123"))
 
 
 @pytest.mark.parametrize("membership", [members("124", "", 8), joint("123", "124", 8)])

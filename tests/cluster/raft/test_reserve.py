@@ -7,10 +7,10 @@ import pytest
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import APPEND_ENTRIES_MAX, Append, Heartbeat
 from rewind_cluster.raft.options import RaftOptions
-from rewind_cluster.raft.reserve import HELD_BYTES_MAX, PATIENCE_US
+from rewind_cluster.raft.reserve import HELD_BYTES_MAX, REPLY_TIMEOUT_US
 
 HEARTBEAT_MS = RaftOptions().heartbeat_ms
-PATIENCE_MS = PATIENCE_US // 1000
+PATIENCE_MS = REPLY_TIMEOUT_US // 1000
 
 
 @pytest.fixture

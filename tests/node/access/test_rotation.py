@@ -10,7 +10,7 @@ import pytest
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.access.keys import ClusterKey, fingerprint, new_secret
 from rewind_cluster.access.users import LoadedFile
-from rewind_node.access.overview import key_attention, key_status, rebuff_lines, security_lines
+from rewind_node.access.overview import handshake_failure_lines, key_attention, key_status, security_lines
 from rewind_node.keys import key_file
 
 REPORTS_MS = 1200  # until every node has reported once more
@@ -178,12 +178,12 @@ def test_an_edited_file_is_judged_by_what_its_client_reports(three, servers, exp
 
 def test_only_members_that_refuse_need_attention_and_their_key_is_not_recommended(three):
     state, away = three.host.state, three.cluster.hosts[2]
-    state.keyring.rebuffs = {"former:7071": HandshakeFailure.OTHER_KEY}
+    state.keyring.handshake_failures = {"former:7071": HandshakeFailure.OTHER_KEY}
     assert key_attention(state) == []
 
     away.crash()
     three.cluster.turns(10)
-    state.keyring.rebuffs[away.peer_address] = HandshakeFailure.OTHER_KEY
+    state.keyring.handshake_failures[away.peer_address] = HandshakeFailure.OTHER_KEY
 
-    (line,) = rebuff_lines(state)
+    (line,) = handshake_failure_lines(state)
     assert line.endswith("if n3 still runs there, give both nodes this cluster's current key file")

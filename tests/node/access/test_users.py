@@ -170,7 +170,7 @@ def test_a_node_that_hears_its_leader_but_is_refused_by_it_is_not_ready(three):
     leader = three.cluster.await_leader(0).state.me
     state = next(host.state for host in three.cluster.hosts if host.state.me != leader)
     three.cluster.until(lambda: status(state)["ready"])
-    state.keyring.rebuffs = {leader.peer_address: HandshakeFailure.OTHER_KEY}
+    state.keyring.handshake_failures = {leader.peer_address: HandshakeFailure.OTHER_KEY}
     assert status(state)["ready"]
 
     state.peers.is_up = lambda node: node != leader.id

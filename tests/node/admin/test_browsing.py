@@ -18,8 +18,8 @@ from rewind_node.admin import lookup_client, lookup_execution
 from rewind_node.admin.browsing import PAGE
 from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.admin.lookup_client import LookupClient
-from rewind_node.admin.lookup_desk import LookupDesk
 from rewind_node.admin.lookup_execution import PREVIEW_BYTES
+from rewind_node.admin.lookup_scheduler import LookupScheduler
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindEvents, Found
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import BROWSING_MAX, Application, State
@@ -38,7 +38,7 @@ class Web:
         self.node, state = LookupClient(self.asked.append), State(lambda: 0.0)
         state.take(snapshot(host.state))
         self.app = Application(state, self.node, HttpOptions(), os.getpid())
-        self.desk = LookupDesk(host.state, self, lambda: host.cluster.now_us)
+        self.desk = LookupScheduler(host.state, self, lambda: host.cluster.now_us)
 
     def receive(self):
         asked, self.asked[:] = self.asked[:], []

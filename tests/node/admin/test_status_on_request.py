@@ -8,7 +8,7 @@ from http_by_hand import request
 
 from rewind_node.admin import routes
 from rewind_node.admin.lookup_client import LookupClient
-from rewind_node.admin.lookup_desk import LookupDesk
+from rewind_node.admin.lookup_scheduler import LookupScheduler
 from rewind_node.admin.process import snapshot
 from rewind_node.admin.routes import Application, State
 from rewind_node.config.options import HttpOptions
@@ -21,7 +21,7 @@ class Web:
         self.host, self.now_s, self.asked = host, 0.0, []
         self.state = State(lambda: self.now_s)
         self.app = Application(self.state, LookupClient(self.asked.append), HttpOptions(), os.getpid())
-        self.desk = LookupDesk(host.state, self, lambda: host.cluster.now_us)
+        self.desk = LookupScheduler(host.state, self, lambda: host.cluster.now_us)
         self.state.take({**snapshot(host.state), "status": {"attention": ["old"]}})
         self.now_s = age_s
         self.state.take(snapshot(host.state, with_status=False))

@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
-from strangers import peer_hello, peer_says, stranger
+from unknown_peers import peer_hello, send_as_peer, stranger
 
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import (
@@ -36,7 +36,7 @@ def test_a_hello_whose_versions_are_no_numbers_ends_the_connection_only(cluster)
     host = cluster.hosts[0]
 
     client.send_raw(host, [msgpack.packb((1, [[1]], "", "client", 0, {}, None))])
-    peer_says(host, (1, [[1]], "", stranger(), b"n", [], 1, 1, None, 0))
+    send_as_peer(host, (1, [[1]], "", stranger(), b"n", [], 1, 1, None, 0))
     refused, _ = client.await_message(lambda message: isinstance(message, Refused))
 
     assert refused.code in {"malformed", "version"}
@@ -69,7 +69,7 @@ def test_a_peer_whose_clock_is_at_the_end_of_time_stops_no_clock(cluster, named)
     client = cluster.client()
     client.append("order-1", named("a"), 0)
     for host in cluster.hosts:
-        peer_says(host, peer_hello(cluster, stranger(), clock=UINT_MAX))
+        send_as_peer(host, peer_hello(cluster, stranger(), clock=UINT_MAX))
     cluster.turns(1000)
 
     answer = client.append("order-1", named("b"), 1)
@@ -95,7 +95,7 @@ def test_a_report_of_nonsense_leaves_the_status_standing(cluster, row):
     node_id = cluster.hosts[1].node_id
     node = NodeInfo(node_id, "n2", "host2:7070", "host2:7071", "host2:7070", {}).pack()
 
-    peer_says(host, peer_hello(cluster, node), PeerStatus(host.state.cluster_id, 1, "up", [row], []))
+    send_as_peer(host, peer_hello(cluster, node), PeerStatus(host.state.cluster_id, 1, "up", [row], []))
     answer, _ = client.ask(host, GetStatus)
 
     assert isinstance(answer, StatusIs)
@@ -106,7 +106,7 @@ def test_a_report_of_nonsense_leaves_the_status_standing(cluster, row):
 )
 def test_a_node_that_cannot_be_one_never_gets_into_the_map(cluster, node):
     for host in cluster.hosts:
-        peer_says(host, peer_hello(cluster, node))
+        send_as_peer(host, peer_hello(cluster, node))
 
     cluster.turns(1000)
 
@@ -118,7 +118,7 @@ def test_the_map_takes_no_more_nodes_than_its_limit(cluster, monkeypatch):
     for number in range(10, 20):
         node = NodeInfo(f"{number:032x}", f"x{number}", "h:1", "h:2", "h:3", {}).pack()
         for host in cluster.hosts:
-            peer_says(host, peer_hello(cluster, node), route=b"%d" % number)
+            send_as_peer(host, peer_hello(cluster, node), route=b"%d" % number)
 
     cluster.turns(1000)
 
@@ -131,7 +131,7 @@ def test_reports_of_non_members_are_not_kept(cluster, monkeypatch):
     cluster.until(lambda: len(host.state.peers.reports) == 2)
     told = RaftBatch(host.state.cluster_id, 0, True, []), PeerStatus(host.state.cluster_id, 1, "up", [], [])
     for number in range(10, 20):
-        peer_says(host, peer_hello(cluster, stranger(f"x{number}", f"{number:032x}")), *told, route=b"%d" % number)
+        send_as_peer(host, peer_hello(cluster, stranger(f"x{number}", f"{number:032x}")), *told, route=b"%d" % number)
 
     cluster.turns(100)
 
@@ -143,9 +143,9 @@ def test_a_hello_that_contradicts_its_bootstrap_record_creates_no_cluster(make_c
     cluster = make_cluster(3)
     host = cluster.hosts[0]
     host.start()
-    founding = BootstrapRecord("other", 1, 1, (NodeInfo.unpack(stranger()),)).pack()
+    bootstrap_record = BootstrapRecord("other", 1, 1, (NodeInfo.unpack(stranger()),)).pack()
 
-    peer_says(host, peer_hello(cluster, stranger(), cluster_id="another", founding=founding))
+    send_as_peer(host, peer_hello(cluster, stranger(), cluster_id="another", bootstrap_record=bootstrap_record))
     cluster.turns(10)
 
     assert host.state.cluster_id == ""
@@ -184,7 +184,7 @@ def test_a_controller_survives_a_leadership_transfer_while_a_node_joins(cluster)
     leader = cluster.leader(0)
     others = [host for host in cluster.hosts if host is not leader]
     node = stranger()
-    peer_says(leader, peer_hello(cluster, node))
+    send_as_peer(leader, peer_hello(cluster, node))
     cluster.until(lambda: "9" * 32 in leader.state.map.nodes)
     for host in others:
         host.paused = True

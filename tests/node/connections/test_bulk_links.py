@@ -13,7 +13,7 @@ APPEND_REPLY, REJECTED = 4, 6  # an envelope's kind, and the place of the field 
 SLOW_TURNS = 5000  # five times the shortest election timeout
 
 
-class SlowLine:
+class SlowLink:
     """A line on which a large message holds up whatever comes after it on its connection, until it is let go."""
 
     def __init__(self, cluster):
@@ -58,7 +58,7 @@ class SlowLine:
 
 @pytest.fixture
 def line(cluster):
-    return SlowLine(cluster)
+    return SlowLink(cluster)
 
 
 @pytest.fixture

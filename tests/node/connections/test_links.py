@@ -2,7 +2,7 @@
 
 import pytest
 from appends_by_hand import AppendPart, AppendRequest
-from strangers import peer_hello, peer_says, stranger
+from unknown_peers import peer_hello, send_as_peer, stranger
 
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import Code
@@ -139,7 +139,7 @@ def test_a_node_speaks_for_its_own_replicas_alone(cluster, speaks_for, counts):
     term = raft.term
     vote, _ = pack_envelope(Envelope(1, ReplicaId(sender), raft.replica, Vote(term + 5, 99, term, False, True)))
 
-    peer_says(host, peer_hello(cluster, node), RaftBatch(host.state.cluster_id, 0, False, [vote]))
+    send_as_peer(host, peer_hello(cluster, node), RaftBatch(host.state.cluster_id, 0, False, [vote]))
     cluster.turns(2)
 
     assert (raft.term > term) == counts

@@ -4,7 +4,7 @@ import pytest
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PEER_CODEC, PeerStatus
-from rewind_node.connections.peers import REASON_SHOWN_MAX, REASONS_TOLD_MAX
+from rewind_node.connections.peers import REASON_SHOWN_MAX, REASONS_REPORTED_MAX
 from rewind_node.health.readiness import confirmation_lifetime_us
 from rewind_node.health.status import status
 
@@ -27,18 +27,18 @@ def test_every_node_shows_which_nodes_are_not_ready_and_why(cluster):
 
 
 def test_a_node_that_keeps_clients_out_is_not_ready_and_says_why(cluster):
-    crowded = cluster.hosts[2].core
-    cluster.until(lambda: status(crowded.state)["ready"])
+    out_of_descriptors = cluster.hosts[2].core
+    cluster.until(lambda: status(out_of_descriptors.state)["ready"])
 
-    crowded.set_crowded(True)
-    while_crowded = status(crowded.state)
-    crowded.set_crowded(False)
+    out_of_descriptors.set_out_of_descriptors(True)
+    while_crowded = status(out_of_descriptors.state)
+    out_of_descriptors.set_out_of_descriptors(False)
 
     assert not while_crowded["ready"]
     assert while_crowded["reasons"] == [
         "too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE"
     ]
-    assert status(crowded.state)["ready"]
+    assert status(out_of_descriptors.state)["ready"]
 
 
 def test_nobody_knows_why_a_node_that_is_down_would_not_be_ready(cluster):
@@ -79,7 +79,7 @@ def test_of_many_long_reasons_a_few_are_kept_and_cut(cluster):
     cluster.until(lambda: reasons_by(host)[other.name] == [])
     says(host, other, ["x" * 4000] * 100)
 
-    assert reasons_by(host)[other.name] == ["x" * REASON_SHOWN_MAX] * REASONS_TOLD_MAX
+    assert reasons_by(host)[other.name] == ["x" * REASON_SHOWN_MAX] * REASONS_REPORTED_MAX
 
 
 def says(host, other, reasons):

@@ -14,7 +14,7 @@ from rewind_node.base.exits import UsageError
 from rewind_node.local import local_cluster
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.dev import Watch
-from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeEndedError, NotReadyError, complaint_of
+from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, NotReadyError, readiness_problem
 
 FAKE_NODE = (sys.executable, str(Path(__file__).parent / "programs" / "fake_node.py"))
 PATIENCE_S = 30.0
@@ -49,7 +49,7 @@ def test_every_node_is_a_process_with_its_own_ports(cluster: LocalCluster) -> No
     assert [node.port for node in cluster.nodes] == [base, base + 100, base + 200]
     assert len({node.pid for node in cluster.nodes}) == 3
     assert cluster.servers == f"127.0.0.1:{base},127.0.0.1:{base + 100},127.0.0.1:{base + 200}"
-    assert all(complaint_of(node) is None for node in cluster.nodes)
+    assert all(readiness_problem(node) is None for node in cluster.nodes)
 
 
 def test_the_pid_is_the_node_s_own_and_no_wrapper_s(cluster: LocalCluster) -> None:
@@ -108,7 +108,7 @@ def test_a_node_that_exits_is_reported_with_its_code_and_last_log_line(
         monkeypatch.setenv("FAKE_NODE", fate)
         cluster.start_node(node)
 
-    with pytest.raises(NodeEndedError, match="n2 ended with exit code 3: rewind-node: --listen") as caught:
+    with pytest.raises(NodeExitedError, match="n2 ended with exit code 3: rewind-node: --listen") as caught:
         cluster.wait_ready()
     assert caught.value.code == 3
 
@@ -118,7 +118,7 @@ def test_a_node_that_is_not_ready_in_time_is_reported_with_its_reasons(
 ) -> None:
     monkeypatch.setenv("FAKE_NODE", "unready")
     cluster.start()
-    eventually(lambda: complaint_of(cluster.nodes[0]) == "waits for n2; waits for n3")
+    eventually(lambda: readiness_problem(cluster.nodes[0]) == "waits for n2; waits for n3")
 
     with pytest.raises(NotReadyError, match="n1 is not ready after 0 s: waits for n2; waits for n3"):
         cluster.wait_ready(0)

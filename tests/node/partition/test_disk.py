@@ -1,7 +1,7 @@
 """Full disks and corrupt data."""
 
 import pytest
-from damage_by_hand import flip
+from corruption_by_hand import flip
 
 from rewind_cluster.client_messages import Code
 from rewind_node.health.status import status
@@ -120,7 +120,7 @@ def test_a_replica_whose_vote_is_corrupt_never_votes_again(cluster, named):
     cluster.turns(5000)
 
     assert cluster.leader(partition) is None
-    assert victim.state.repairs[partition].hopeless
+    assert victim.state.repairs[partition].unrepairable
     assert any("must be replaced" in line for line in status(victim.state)["reasons"])
 
 
@@ -180,7 +180,7 @@ def test_a_replica_whose_state_is_lost_with_its_key_never_votes_again_and_its_no
     cluster.turns(5000)
 
     assert list(victim.state.repairs) == [partition]
-    assert victim.state.repairs[partition].hopeless
+    assert victim.state.repairs[partition].unrepairable
     assert victim.state.control is not None
     assert cluster.leader(partition) is None
     assert any("must be replaced" in line for line in status(victim.state)["reasons"])

@@ -8,7 +8,7 @@ from groups_by_hand import CONTEXT, GROUP, Member, Operator
 from rewind_cluster.client_messages import Code, CreateContext
 from rewind_cluster.group_messages import (
     COORDINATED_MAX,
-    COORDINATOR_PATIENCE_US,
+    COORDINATOR_GRACE_US,
     MEMBER_EXPIRY_US,
     MEMBERS_MAX,
     WANTED_CHARACTERS_MAX,
@@ -22,7 +22,7 @@ from rewind_cluster.group_messages import (
 from rewind_cluster.names import slot
 from rewind_node.partition.group_coordinator import Coordinator, assign
 
-PATIENCE_TURNS = COORDINATOR_PATIENCE_US // 1000
+PATIENCE_TURNS = COORDINATOR_GRACE_US // 1000
 EXPIRY_TURNS = MEMBER_EXPIRY_US // 1000
 PARTITIONS = 5
 
@@ -190,7 +190,7 @@ def test_a_members_reported_partitions_count_only_within_its_context():
 
 OLD, NEW, OTHER = [["Ordered"], "order-"], [["Cancelled", "Ordered"], ""], [["Ordered", "Paid"], ""]
 EVERYTHING = [None, ""]
-LATER_US = COORDINATOR_PATIENCE_US
+LATER_US = COORDINATOR_GRACE_US
 
 
 @pytest.mark.parametrize(

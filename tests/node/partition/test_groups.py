@@ -19,7 +19,7 @@ from rewind_cluster.records import iterate_body, unpack_record
 from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_groups
 from rewind_node.partition.applying import EventIndex
-from rewind_node.partition.group_requests import GroupDesk
+from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.storage.layout import SPACE, group_key, pack_group
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
@@ -387,10 +387,10 @@ def test_a_request_during_a_leadership_transfer_is_refused_or_accepted_and_never
     replica = leader.state.replicas[partition]
     follower = next(host for host in cluster.hosts if host is not leader)
     member.client.hello(follower)
-    heir = follower.state.replicas[partition].raft.replica
+    transfer_target = follower.state.replicas[partition].raft.replica
     fields = (GROUP, member.epoch, [[1, 3]], [], [], [], False, member.client.deadline_us)
     member.client.send(leader, SettleGroup(98, partition, CONTEXT, *fields))
-    leader.inbox.append(lambda _: replica.raft.transfer(heir, cluster.now_us))
+    leader.inbox.append(lambda _: replica.raft.transfer(transfer_target, cluster.now_us))
     member.client.send(leader, SettleGroup(99, partition, CONTEXT, *fields))
 
     answers = [
@@ -432,7 +432,7 @@ def test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended(app
     if applied:
         record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
         index.groups.apply(applied, unpack_record(record).payload, lambda _: EVENTS)
-    desk = GroupDesk(index, outbox, lambda: None, lambda: 0, 0)
+    desk = GroupRequestHandler(index, outbox, lambda: None, lambda: 0, 0)
 
     for message in (settlement(7), settlement(7, [1, 2])):
         desk.settle(client, message)
@@ -450,7 +450,7 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
     record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
     index.groups.apply(7, unpack_record(record).payload, lambda _: EVENTS)
     index.applied, now_us = 7, 0
-    desk = GroupDesk(index, outbox, lambda: None, lambda: now_us, inherited)
+    desk = GroupRequestHandler(index, outbox, lambda: None, lambda: now_us, inherited)
     now_us = GROUP_LEASE_US
     if is_claimed:
         desk.claim(client, ClaimGroup(1, 1, CONTEXT, GROUP, b"o" * 16, 0, 5, 0))
@@ -463,7 +463,7 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
 def test_a_settlement_of_an_unapplied_claim_counts_as_a_heartbeat():
     index, client = EventIndex(1, Store(MemoryEngine()), 0), Client(b"route", "test", 0)
     now_us = 0
-    desk = GroupDesk(index, Outbox({}), lambda: None, lambda: now_us, 7)
+    desk = GroupRequestHandler(index, Outbox({}), lambda: None, lambda: now_us, 7)
     now_us = GROUP_LEASE_US // 2
 
     desk.settle(client, settlement(7))

@@ -1,7 +1,7 @@
 """Tracking marks: set with their events or not at all, once, and the same on each replica whatever happens to it."""
 
 import pytest
-from damage_by_hand import flip
+from corruption_by_hand import flip
 from msgspec.structs import replace
 from runs_by_hand import answers, run_of, send
 

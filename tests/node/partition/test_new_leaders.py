@@ -166,7 +166,9 @@ def test_a_node_that_stops_transfers_leadership_to_a_responsive_follower(cluster
     client = cluster.client()
     for number in range(1, 31):
         client.append("order-1", named(f"late{number}"), number)
-        cluster.turns(10)  # it is hung for less than an election timeout, and lacks less than `HEIR_LAG_MAX` entries
+        cluster.turns(
+            10
+        )  # it is hung for less than an election timeout, and lacks less than `CAUGHT_UP_LAG_MAX` entries
 
     began_us = cluster.now_us
     leader.core.drain()

@@ -161,7 +161,7 @@ def test_a_node_that_joins_later_says_that_it_holds_no_events(cluster):
     late = cluster.add_host("n4")
 
     late.start()
-    cluster.until(lambda: late.state.founding)
+    cluster.until(lambda: late.state.bootstrap_record)
 
     assert "it waits for the others to give it replicas" in late.state.joining
 
@@ -172,7 +172,7 @@ def test_a_node_joins_if_its_number_of_partitions_matches_or_is_not_given(cluste
 
     late.start(partitions=partitions)
 
-    cluster.until(lambda: late.state.founding)
+    cluster.until(lambda: late.state.bootstrap_record)
 
 
 def test_a_node_that_was_meant_for_another_cluster_exits_and_leaves_no_trace(cluster):
@@ -209,8 +209,8 @@ def test_two_nodes_that_advertise_one_address_do_not_bootstrap_and_both_are_name
 
     obstacles = founder.obstacles(frozenset(seeds[:1]), {"b:7071": copied})
 
-    assert founder.may_found(frozenset(seeds[:1]), {"b:7071": right})
-    assert not founder.may_found(frozenset(seeds[:1]), {"b:7071": copied})
+    assert founder.can_bootstrap(frozenset(seeds[:1]), {"b:7071": right})
+    assert not founder.can_bootstrap(frozenset(seeds[:1]), {"b:7071": copied})
     assert [line.partition(": ")[0] for line in obstacles] == [
         "nodes a, b say that they are at one address, a:7070",
         "nodes a, b say that they are at one address, a:7071",

@@ -5,8 +5,8 @@ from msgspec import structs
 
 from rewind_cluster.client_messages import Code
 from rewind_cluster.peer_messages import PEER_CODEC, PeerHello
-from rewind_node.connections.peers import Speaker
-from rewind_node.peers.clone_detection import APART_US, LONE_US, is_elder, lift_note
+from rewind_node.connections.peers import Incarnation
+from rewind_node.peers.clone_detection import APART_US, LONE_US, clear_clone_mark, is_older
 from rewind_node.storage.errors import DataDirectoryInUseError
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
@@ -128,7 +128,7 @@ def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, mo
     other.inbox.append(lambda core: core.peer_protocol.received(b"\0late", [late]))
     cluster.turns(2000)
 
-    assert other.state.peers.speakers[host.node_id].nonce == host.state.nonce
+    assert other.state.peers.incarnations[host.node_id].nonce == host.state.nonce
     assert all_reach(cluster, host.node_id)
 
 
@@ -203,15 +203,15 @@ def test_machines_made_from_one_image_do_not_bootstrap_and_all_but_one_exit(make
     cluster.turns(3000)
 
     (left,) = (host for host in cluster.hosts if host.node is not None)
-    assert left.state.founding is None
+    assert left.state.bootstrap_record is None
 
 
 def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monkeypatch):
     original, other, third = cluster.hosts
     cluster.turns(3000)
     for host in (other, third):
-        speaker = host.state.peers.speakers[original.node_id]
-        host.state.peers.speakers[original.node_id] = Speaker(speaker.nonce, speaker.node, None, 0)
+        incarnation = host.state.peers.incarnations[original.node_id]
+        host.state.peers.incarnations[original.node_id] = Incarnation(incarnation.nonce, incarnation.node, None, 0)
     monkeypatch.setattr(original.core.peer_protocol, "_introduce", first_release(original))
     monkeypatch.setattr("rewind_node.peers.clone_detection.CloneDetector.meet", lambda *_: None)
     twin = clone(cluster, original)
@@ -230,15 +230,15 @@ def first_release(host):
 
 def test_of_two_members_exactly_one_is_older_and_a_non_member_never_is():
     claims = (b"a", 0), (b"b", 9 * APART_US), (b"c", APART_US), (b"d", APART_US + 5)
-    never, first, second, same = (Speaker(nonce, None, member_us, 0) for nonce, member_us in claims)
-    silent = Speaker(b"e", None, None, 0)
+    never, first, second, same = (Incarnation(nonce, None, member_us, 0) for nonce, member_us in claims)
+    silent = Incarnation(b"e", None, None, 0)
 
-    assert is_elder(first, second)
-    assert is_elder(second, never)
-    assert is_elder(second, same)
-    assert not is_elder(same, second)
-    assert not any(is_elder(never, other) for other in (never, first, second))
-    assert not any(is_elder(silent, other) or is_elder(other, silent) for other in (never, first))
+    assert is_older(first, second)
+    assert is_older(second, never)
+    assert is_older(second, same)
+    assert not is_older(same, second)
+    assert not any(is_older(never, other) for other in (never, first, second))
+    assert not any(is_older(silent, other) or is_older(other, silent) for other in (never, first))
 
 
 def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(make_cluster, named):
@@ -269,7 +269,7 @@ def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
         twin.start()
     original.crash()
 
-    lift_note(Store(twin.engine))
+    clear_clone_mark(Store(twin.engine))
     twin.start()
 
     cluster.until(lambda: all_reach(cluster, original.node_id))
@@ -279,7 +279,7 @@ def test_a_hello_with_an_invalid_record_does_not_stop_a_node_that_probes_its_sen
     host, other = cluster.hosts[:2]
     cluster.turns(3000)
     hello = other.core.peer_protocol._introduce(PeerHello)
-    odd = structs.replace(hello, nonce=b"odd", cluster_id="", founding=b"no record")
+    odd = structs.replace(hello, nonce=b"odd", cluster_id="", bootstrap_record=b"no record")
     other.paused = True
     host.inbox.append(lambda core: core.peer_protocol.received(b"\0odd", [PEER_CODEC.encode(odd)]))
     cluster.turns(3)

@@ -202,6 +202,8 @@ def test_the_bootstrap_record_spreads_the_first_voters_of_partition_0_over_zones
     )
     plan = Plan(tuple(each.peer_address for each in (me, *others)), 2, 3)
 
-    founding = Bootstrapper(me, plan).found({each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id")
+    bootstrap_record = Bootstrapper(me, plan).found(
+        {each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id"
+    )
 
-    assert set(founding.places(CONTROL).nodes) == {"n1", "n3", "n4"}
+    assert set(bootstrap_record.places(CONTROL).nodes) == {"n1", "n3", "n4"}

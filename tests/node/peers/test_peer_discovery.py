@@ -1,7 +1,7 @@
 """Nodes that come back under other addresses: they find each other, and the map says where each is."""
 
 import pytest
-from strangers import peer_hello, peer_says
+from unknown_peers import peer_hello, send_as_peer
 
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.client_messages import Code
@@ -111,7 +111,7 @@ def test_reported_addresses_count_only_for_members(cluster):
     moved = [["9" * 32, "stranger:1"], [host.node_id, "self:1"], [third.node_id, "third:1"]]
 
     told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, moved)
-    peer_says(host, peer_hello(cluster, node), told)
+    send_as_peer(host, peer_hello(cluster, node), told)
     cluster.until(lambda: "third:1" in host.state.peers.links)
 
     assert not {"stranger:1", "self:1"} & host.state.peers.links.keys()
@@ -126,7 +126,7 @@ def test_nonsense_about_other_nodes_ends_the_connection_only(cluster, nonsense):
     node = NodeInfo(other.node_id, other.name, other.address, other.peer_address, other.address, {}).pack()
     told = PeerStatus(host.state.cluster_id, 1, "up", [], [], 0, **nonsense)
 
-    peer_says(host, peer_hello(cluster, node), told)
+    send_as_peer(host, peer_hello(cluster, node), told)
     cluster.turns(5)
 
     assert b"\0stranger" not in host.state.peers.routes

@@ -95,12 +95,12 @@ def test_a_stable_node_gets_an_assigned_leadership_at_once(make_cluster):
     cluster.turns(8000)
     control = cluster.leader(CONTROL).state.control
     leader = cluster.leader(1)
-    heir = next(host for host in cluster.hosts if host is not leader)
-    nodes = [heir.node_id, *(host.node_id for host in cluster.hosts if host is not heir)]
+    transfer_target = next(host for host in cluster.hosts if host is not leader)
+    nodes = [transfer_target.node_id, *(host.node_id for host in cluster.hosts if host is not transfer_target)]
 
     control.change(lambda: [PlacementChange(1, tuple(nodes), (), by_hand=True)], lambda *_: None)
 
-    cluster.until(lambda: cluster.leader(1) is heir, 2000)
+    cluster.until(lambda: cluster.leader(1) is transfer_target, 2000)
 
 
 @pytest.mark.usefixtures("soon")

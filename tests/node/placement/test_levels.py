@@ -2,7 +2,7 @@
 
 import msgpack
 import pytest
-from damage_by_hand import flip
+from corruption_by_hand import flip
 
 from rewind_cluster import feature_levels
 from rewind_cluster.client_messages import Operate, OperateDone
@@ -20,7 +20,7 @@ from rewind_node.storage.layout import RAFT, U16
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
     """Let the level rise after three seconds of all being well."""
-    monkeypatch.setattr(controller, "RISE_AFTER_US", 3_000_000)
+    monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 3_000_000)
 
 
 def restart(cluster, host, level):
@@ -111,7 +111,7 @@ def test_a_replica_that_has_lost_its_vote_does_not_hold_down_the_level_that_repl
     old, new = cluster.await_leader(CONTROL).state, damaged if on_controller else cluster.hosts[1]
     old.touch(old.control).raft.transfer(new.state.control.raft.replica, cluster.now_us)
     cluster.until(lambda: cluster.leader(CONTROL) is new)
-    assert damaged.state.repairs[1].hopeless
+    assert damaged.state.repairs[1].unrepairable
 
     cluster.until(lambda: 1 in damaged.state.replicas and not status(damaged.state)["attention"], 10_000)
 
@@ -134,7 +134,7 @@ def test_a_lost_vote_in_partition_0_or_a_running_repair_holds_the_level_down(mak
 
     cluster.turns(8000)
 
-    assert damaged.state.repairs[partition].hopeless == (partition == CONTROL)
+    assert damaged.state.repairs[partition].unrepairable == (partition == CONTROL)
     assert other.state.map.possible_level() == feature_levels.PLACES
     assert other.state.map.level == feature_levels.FIRST
 

@@ -105,18 +105,18 @@ def test_an_outgoing_leader_leaves_even_without_a_transfer_target_with_disk_spac
 @pytest.mark.parametrize("heir_is", ["drained", "full"])
 def test_an_outgoing_leader_does_not_transfer_to_a_node_that_would_transfer_back(elastic, heir_is):
     leader, comer, term = elastic.await_leader(1), elastic.hosts[3], raft_of(elastic).term
-    heir, other = (host for host in elastic.hosts[:3] if host is not leader)
+    transfer_target, other = (host for host in elastic.hosts[:3] if host is not leader)
     if heir_is == "drained":
-        changes = [StateChange(heir.node_id, NodeState.DRAINED)]
+        changes = [StateChange(transfer_target.node_id, NodeState.DRAINED)]
         elastic.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
-    heir.full = heir_is == "full"
+    transfer_target.full = heir_is == "full"
     elastic.turns(1500)
-    elastic.cut(heir, comer)
+    elastic.cut(transfer_target, comer)
 
-    place(elastic, heir, other, comer)
+    place(elastic, transfer_target, other, comer)
     elastic.turns(4000)
 
-    assert voters(elastic) == {heir, other, comer}
+    assert voters(elastic) == {transfer_target, other, comer}
     assert raft_of(elastic).term == term + 1
 
 

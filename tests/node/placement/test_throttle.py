@@ -64,8 +64,8 @@ def move(make_cluster, named, monkeypatch):
     move = Move(make_cluster(4, partitions=2, level=feature_levels.PLACES).start(), named)
     turn_took = RebalanceThrottle.turn_took
 
-    def slowly(chores, _):
-        turn_took(chores, SLICE_US if chores._sliced and chores._state is move.slow.state else 0)
+    def slowly(throttle, _):
+        turn_took(throttle, SLICE_US if throttle._sliced and throttle._state is move.slow.state else 0)
 
     monkeypatch.setattr(RebalanceThrottle, "turn_took", slowly)
     return move
@@ -91,7 +91,7 @@ def test_a_catch_up_does_not_pause_while_clients_are_idle(move, slow):
     move.cluster.until(lambda: move.copied >= EVENTS, 2 * EVENTS)
     move.cluster.until(lambda: not move.slow.state.map.moving)
 
-    assert move.slow.core.chores._share._served_us < began_us, "what the move has logged was no client's"
+    assert move.slow.core.throttle._share._served_us < began_us, "what the move has logged was no client's"
 
 
 def test_voters_are_even_for_a_few_messages_only_and_the_controller_hears_of_the_end_at_once(move):

@@ -123,7 +123,7 @@ class Damaged:
                 self.load()
             except DamagedError as error:
                 repairs.append(self._repair_once(str(error)))
-                if repairs[-1].hopeless:
+                if repairs[-1].unrepairable:
                     return repairs
             else:
                 return repairs
@@ -131,7 +131,7 @@ class Damaged:
 
     def _repair_once(self, reason: str) -> Repair:
         repair = Repair(self.store, PARTITION, reason)
-        while not (repair.done or repair.hopeless):
+        while not (repair.done or repair.unrepairable):
             repair.work()
             if repair.wanted is not None:
                 first = repair.wanted
@@ -171,7 +171,7 @@ def test_an_entry_whose_key_is_corrupt_is_put_back_and_what_it_hid_is_read_again
     repairs = damaged.repair()
 
     assert repairs
-    assert not any(repair.hopeless for repair in repairs)
+    assert not any(repair.unrepairable for repair in repairs)
     assert damaged.read() == [entry.data for entry in damaged.entries]
     assert [key for key, _ in damaged.store.engine.scan("log:1", b"", b"\xff" * 9)] == [
         U64.pack(number + 1) for number in range(ENTRIES)
@@ -269,7 +269,7 @@ def test_a_log_that_lost_keys_and_bodies_of_its_last_entries_is_repaired_whole_o
         damaged.load()
     repairs = damaged.repair()
 
-    if lost > 1 and repairs[-1].hopeless:  # several damaged keys can be equal to those of sound rows
+    if lost > 1 and repairs[-1].unrepairable:  # several damaged keys can be equal to those of sound rows
         return
     assert repairs[-1].done
     assert damaged.load().last_index == count
@@ -290,7 +290,7 @@ def test_a_log_whose_last_page_hides_rows_is_not_taken_for_shorter(
     repairs = damaged.repair()
 
     assert len(rows) == count - hidden
-    assert repairs[-1].hopeless
+    assert repairs[-1].unrepairable
     assert "must be replaced" in repairs[-1].told
 
 
@@ -305,7 +305,7 @@ def test_a_log_of_which_another_number_of_rows_was_counted_is_given_up(
         damaged.load()
     repairs = damaged.repair()
 
-    assert [repair.hopeless for repair in repairs] == [True]
+    assert [repair.unrepairable for repair in repairs] == [True]
 
 
 def test_a_log_whose_last_key_and_number_of_rows_agree_on_a_shorter_one_is_not_believed(
@@ -319,7 +319,7 @@ def test_a_log_whose_last_key_and_number_of_rows_agree_on_a_shorter_one_is_not_b
         damaged.load()
     repairs = damaged.repair()
 
-    assert [repair.hopeless for repair in repairs] == [True]
+    assert [repair.unrepairable for repair in repairs] == [True]
 
 
 def test_an_end_that_is_truly_gone_is_fetched_up_to_what_was_applied(damaged: Damaged) -> None:

@@ -66,7 +66,7 @@ def repaired(repair: Repair, entries: list[Entry]) -> Repair:
     """Work on a repair, with a leader that has all entries, until it ends."""
     for _ in range(SLICES_MAX):
         repair.work()
-        if repair.done or repair.hopeless:
+        if repair.done or repair.unrepairable:
             return repair
         if repair.wanted is not None:
             repair.received(repair.wanted, [entry.data for entry in entries[repair.wanted - 1 :]])
@@ -87,7 +87,7 @@ def test_a_replica_one_of_whose_pages_cannot_be_found_is_given_up(
     after = store.replica_state(PARTITION)
     store.engine.close()
 
-    assert repair.hopeless
+    assert repair.unrepairable
     assert repair.told.endswith("must be replaced under a new ID")
     assert after is not None
     assert (after.replica, after.term, after.vote) == (STATE.replica, STATE.term, STATE.vote)
@@ -113,11 +113,11 @@ def test_a_replica_that_cannot_take_what_its_leader_sends_is_given_up_and_the_le
     engine.commit()
     engine.broken = True
     repair = Repair(store, PARTITION, "damaged")
-    repair._met = 150  # the rows around it are in order
+    repair._last_corrupt = 150  # the rows around it are in order
 
     repaired(repair, entries)
 
-    assert repair.hopeless
+    assert repair.unrepairable
 
 
 def test_rows_that_cannot_be_put_where_they_belong_stay_where_they_were(

@@ -57,7 +57,7 @@ def test_a_corrupt_key_loses_one_state_and_leaves_the_others_to_be_found_and_wri
     flip_key(path, partition, bit)
     store = open_store(path)
 
-    store.mend_states()
+    store.repair_states()
 
     assert store.partitions() == others
     assert store.stateless_partitions() == [partition]
@@ -79,7 +79,7 @@ def test_of_two_sound_states_of_one_replica_neither_is_taken(path: Path) -> None
     twice = {int.from_bytes(key) for key, _ in rows if sum(other == key for other, _ in rows) == 2}
     assert twice
 
-    store.mend_states()
+    store.repair_states()
 
     assert store.stateless_partitions() == sorted({middle, *twice})
     assert all(store.replica_state(number) is None for number in twice)
@@ -93,7 +93,7 @@ def test_states_in_order_are_left_as_they_are_though_one_of_them_is_corrupt(path
     store.engine.put("raft", [(U16.pack(3), bytes(value))])
     store.commit()
 
-    store.mend_states()
+    store.repair_states()
 
     assert not store.engine.dirty
     assert store.stateless_partitions() == [3]

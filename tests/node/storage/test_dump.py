@@ -15,7 +15,7 @@ from segments_by_hand import put_segment, segments_of
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
-from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, bring_to_format
+from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, init_or_check_format
 from rewind_node.storage.dump import dump
 from rewind_node.storage.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
 from rewind_node.storage.layout import format_row
@@ -383,7 +383,7 @@ def test_a_corrupt_format_is_reported_and_the_rest_is_dumped(directory: Path) ->
 def test_a_dump_of_a_lost_table_goes_on_with_the_other_partitions(tmp_path: Path, entries: list[Entry]) -> None:
     (tmp_path / "shard-0").mkdir()
     engine = LmdbEngine.open(tmp_path / "shard-0")
-    bring_to_format(engine)
+    init_or_check_format(engine)
     store = Store(engine)
     for partition in (1, 2):
         store.put_replica_state(partition, STATE)

@@ -162,7 +162,7 @@ def repaired(store: Store, entries: list[Entry]) -> Repair:
     repair = Repair(store, 1, "damaged")
     for _ in range(1000):
         repair.work()
-        if repair.done or repair.hopeless:
+        if repair.done or repair.unrepairable:
             return repair
         if repair.wanted is not None:
             repair.received(repair.wanted, [entry.data for entry in entries[repair.wanted - 1 :]][:1])

@@ -46,7 +46,7 @@ def catalogued(engine: Tables) -> list[bytes]:
 
 def tidy(segments: StreamSegments, rows: int = 20) -> int:
     slices = 0
-    while segments.untidy:
+    while segments.needs_compaction:
         segments.tidy(rows)
         slices += 1
     return slices
@@ -397,7 +397,7 @@ def test_a_filter_holds_what_stored_ones_hold() -> None:
 
 def test_none_is_known_only_of_streams_without_a_row(filled: StreamSegments) -> None:
     def none_of(context: int, *streams: str) -> bool:
-        return filled.hold_none_of(context, streams, checksums_of(streams))
+        return filled.contains_none_of(context, streams, checksums_of(streams))
 
     assert none_of(1, "x", "s0", "sb")
     assert not none_of(1, "x", "s1", "sb")

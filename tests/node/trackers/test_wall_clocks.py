@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_node.trackers.wall_clocks import AHEAD_MAX_US, SIGHTINGS_MIN, WallClocks
+from rewind_node.trackers.wall_clocks import AHEAD_MAX_US, CHECKS_AHEAD_MIN, WallClocks
 
 DAY_US = 86_400_000_000
 RIGHT_US = 1_750_000_000_000_000
@@ -53,7 +53,7 @@ def test_a_node_that_reports_no_clock_is_ignored() -> None:
 def test_a_clock_is_reported_as_ahead_after_several_consecutive_checks() -> None:
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
 
-    for _ in range(SIGHTINGS_MIN - 1):
+    for _ in range(CHECKS_AHEAD_MIN - 1):
         known.look()
     early = known.ahead_us("node-0")
     known.look()
@@ -63,7 +63,7 @@ def test_a_clock_is_reported_as_ahead_after_several_consecutive_checks() -> None
 
 def test_a_corrected_clock_is_no_longer_reported() -> None:
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
-    for _ in range(SIGHTINGS_MIN):
+    for _ in range(CHECKS_AHEAD_MIN):
         known.look()
 
     known.heard("node-0", RIGHT_US, NOW_US, RIGHT_US << 12)

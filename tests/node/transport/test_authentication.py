@@ -10,7 +10,7 @@ import pytest
 import zmq
 from structlog.testing import capture_logs
 
-from rewind_cluster.access.dialling import Approach, Curve, HandshakeFailure, Port, look
+from rewind_cluster.access.dialling import ConnectionAttempts, Curve, HandshakeFailure, Port, look
 from rewind_cluster.access.keys import ClusterKey, KeyPair
 from rewind_cluster.access.users import Access
 from rewind_node.keys.keyring import Keyring, Stage
@@ -54,7 +54,7 @@ class Ports:
         """Dial and send; return something that shows whether the connection has ended."""
         dealer = self.context.socket(zmq.DEALER)
         dealer.set(zmq.RECONNECT_IVL, -1)
-        Approach(address, lambda: [way], print).prepare(dealer)
+        ConnectionAttempts(address, lambda: [way], print).prepare(dealer)
         monitor = dealer.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         self.stack.callback(dealer.disable_monitor)
         self.dealers += [dealer, monitor]
@@ -184,7 +184,7 @@ def test_a_plain_link_ends_when_the_cluster_is_secure_and_is_not_dialled_again(p
 
     ports.keyring.stage = Stage.SECURE
 
-    ports.until(lambda: list(ports.keyring.rebuffs.values()) == [HandshakeFailure.PLAIN], plain)
+    ports.until(lambda: list(ports.keyring.handshake_failures.values()) == [HandshakeFailure.PLAIN], plain)
     assert not ports.up
 
 
@@ -194,10 +194,12 @@ def test_a_link_by_a_secret_ends_with_it_and_comes_back_with_it(make_ports):
     ports.until(lambda: ports.up, old)
 
     ports.keyring.keys = (KEY,)
-    ports.until(lambda: list(ports.keyring.rebuffs.values()) == [HandshakeFailure.OTHER_KEY] and not ports.up, old)
+    ports.until(
+        lambda: list(ports.keyring.handshake_failures.values()) == [HandshakeFailure.OTHER_KEY] and not ports.up, old
+    )
     ports.keyring.keys = (KEY, OTHER)
 
-    ports.until(lambda: ports.up and not ports.keyring.rebuffs, old)
+    ports.until(lambda: ports.up and not ports.keyring.handshake_failures, old)
 
 
 def test_an_unknown_key_gets_through_to_be_asked_to_wait_while_the_users_are_not_current(ports):

@@ -11,7 +11,7 @@ import pytest
 import structlog
 import structlog.testing
 import zmq
-from coming_and_going import PATIENCE_MS, ComingAndGoing
+from restartable_router import TIMEOUT_MS, RestartableRouter
 
 from rewind_node.connections.frames import BULK_SUFFIX
 from rewind_node.transport.transport import CLIENT_BACKLOG_BYTES, Transport
@@ -44,21 +44,21 @@ class Linked:
 
 
 @pytest.fixture
-def peer() -> Iterator[ComingAndGoing]:
-    made = ComingAndGoing()
+def peer() -> Iterator[RestartableRouter]:
+    made = RestartableRouter()
     yield made
     made.stop()
 
 
 @pytest.fixture
-def linked(peer: ComingAndGoing) -> Iterator[Linked]:
+def linked(peer: RestartableRouter) -> Iterator[Linked]:
     made = Linked(peer.address)
     made.until(lambda: made.told == ["up"])
     yield made
     made.transport.close()
 
 
-def test_a_link_that_dropped_is_redialled_and_nothing_stale_is_sent(peer: ComingAndGoing, linked: Linked) -> None:
+def test_a_link_that_dropped_is_redialled_and_nothing_stale_is_sent(peer: RestartableRouter, linked: Linked) -> None:
     peer.stop()
     linked.send(b"stale")  # nobody knows of the drop yet
 
@@ -71,12 +71,12 @@ def test_a_link_that_dropped_is_redialled_and_nothing_stale_is_sent(peer: Coming
     assert peer.next()[1:] == [b"fresh"]
 
 
-def test_what_came_before_a_drop_is_handed_over_before_it(peer: ComingAndGoing, linked: Linked) -> None:
+def test_what_came_before_a_drop_is_handed_over_before_it(peer: RestartableRouter, linked: Linked) -> None:
     linked.send(b"hello")
     route, _ = peer.next()
 
     peer.router.send_multipart([route, b"last", b"words"])
-    peer.router.close(PATIENCE_MS)
+    peer.router.close(TIMEOUT_MS)
     monitor = linked.transport._links._dialled[peer.address].monitor
     assert select.select([monitor], [], [], PATIENCE_S)[0], "both are there"
     linked.until(lambda: "down" in linked.told)
@@ -96,7 +96,7 @@ def test_an_address_that_cannot_be_dialled_is_reported_again_when_it_is_wanted_a
     assert [line["event"] for line in told] == ["cannot dial an address"] * 2
 
 
-def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_one(peer: ComingAndGoing) -> None:
+def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_one(peer: RestartableRouter) -> None:
     transport = Transport("127.0.0.1:0", "127.0.0.1:0")
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with Path("/dev/null").open() as newest:
@@ -114,7 +114,7 @@ def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_o
     assert (missing, dialled) == (set(), {peer.address})
 
 
-def test_a_link_follows_its_name_to_another_address(peer: ComingAndGoing, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_link_follows_its_name_to_another_address(peer: RestartableRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = iter(["127.0.0.2"])  # where nobody listens
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", (next(hosts, "127.0.0.1"), 0))])
     linked = Linked(f"b.example:{peer.port}")
@@ -126,7 +126,7 @@ def test_a_link_follows_its_name_to_another_address(peer: ComingAndGoing, monkey
     linked.transport.close()
 
 
-def test_a_bulk_link_is_a_second_connection_to_the_same_address(peer: ComingAndGoing, linked: Linked) -> None:
+def test_a_bulk_link_is_a_second_connection_to_the_same_address(peer: RestartableRouter, linked: Linked) -> None:
     bulk = Linked(peer.address + BULK_SUFFIX)
     bulk.until(lambda: bulk.told == ["up"])
 

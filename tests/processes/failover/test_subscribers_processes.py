@@ -11,7 +11,7 @@ import time
 import click
 import pytest
 from real_cluster import RealCluster
-from watching import TYPES, AsyncWatcher, Load, Watcher, Wish, check, watching
+from watching import TYPES, AsyncWatcher, Load, Watcher, WatchSpec, check, watching
 
 import rewind
 
@@ -22,11 +22,11 @@ KILLS = int(os.environ.get("SOAK_KILLS", "2"))
 AT_HEAD_S = 1.0 if SOAKING else 15.0  # short runs share their machine with other tests
 RATE = 150  # events a second in each context: the nodes and all clients share the machine
 BETWEEN_S = 1.0
-WATCHERS: list[tuple[type[Watcher], Wish]] = [
-    (AsyncWatcher, Wish("default")),
-    (Watcher, Wish("default", types=TYPES[:1], prefix="even-")),
-    (Watcher, Wish("journal")),
-    (AsyncWatcher, Wish("journal", types=TYPES[1:], slow=True)),
+WATCHERS: list[tuple[type[Watcher], WatchSpec]] = [
+    (AsyncWatcher, WatchSpec("default")),
+    (Watcher, WatchSpec("default", types=TYPES[:1], prefix="even-")),
+    (Watcher, WatchSpec("journal")),
+    (AsyncWatcher, WatchSpec("journal", types=TYPES[1:], slow=True)),
 ]
 
 

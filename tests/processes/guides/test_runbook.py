@@ -17,11 +17,11 @@ from urllib.error import HTTPError
 
 import pytest
 from chaos.disks import LoopDisk
+from chaos.faults.environment_faults import crowded
 from chaos.faults.kinds import World
-from chaos.faults.surroundings_faults import crowded
-from chaos.machines import Scratch, Shape, machines, missing_means, start_nodes
-from chaos.nodes import DISK_ENDS, ChaosNode
-from chaos.wishes import MARKER, new_event
+from chaos.machines import Scratch, Shape, machines, missing_capabilities, start_nodes
+from chaos.nodes import DISK_EXIT_CODES, ChaosNode
+from chaos.workload_data import MARKER, new_event
 
 import rewind
 from rewind_node.local import local_cluster
@@ -110,7 +110,7 @@ def holds(text: str, line: str) -> bool:
 @contextmanager
 def broken_cluster(base: Path) -> Iterator[Broken]:
     with Scratch(base) as scratch:
-        assert missing_means(scratch) == {}, "this needs root, and what .ci/run installs"
+        assert missing_capabilities(scratch) == {}, "this needs root, and what .ci/run installs"
         with machines(SEED, Shape(clients=1), scratch / "runbook", {}) as world:
             start_nodes(world)
             broken = Broken(world)
@@ -130,7 +130,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broken]:
 def cluster(shared: Broken) -> Broken:
     """Return the shared cluster once it is ready, ignoring its earlier log lines."""
     for node in shared.world.cluster.nodes:
-        shared.until(lambda node=node: shared.world.cluster.complaint_of(node) is None, f"{node.name} is ready")  # type: ignore[misc]
+        shared.until(lambda node=node: shared.world.cluster.readiness_problem(node) is None, f"{node.name} is ready")  # type: ignore[misc]
     shared.begin()
     return shared
 
@@ -166,7 +166,7 @@ def test_a_power_failure_matches_the_runbook(cluster: Broken) -> None:
     cluster.append(9)
     cluster.shows("power: log of n3")
     cluster.until(lambda: not node.running, "n3 is down")  # it logs the reason before it exits
-    assert node.exit_code() in DISK_ENDS
+    assert node.exit_code() in DISK_EXIT_CODES
     cluster.shows("power: status by n2")
     cluster.begin()
     node.disk.restore_power()
@@ -218,7 +218,7 @@ def test_damaged_data_matches_the_runbook(cluster: Broken) -> None:
 def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(tmp_path: Path) -> None:
     with broken_cluster(tmp_path) as cluster:
         node = cluster.node("n1")
-        node.excuses |= DISK_ENDS
+        node.excuses |= DISK_EXIT_CODES
         cluster.world.cluster.hold(node)
         cluster.until(lambda: not node.running, "n1 is down")
         node.disk.truncate(0.5)

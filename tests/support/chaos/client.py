@@ -22,12 +22,12 @@ from typing import Any
 
 import rewind
 from chaos.consumers import Consumer, Member, Subscriber, remember_memberships
+from chaos.group_requests import overhear
 from chaos.journal import Journal
-from chaos.overheard import overhear
 from chaos.plants import having
 from chaos.shells import AsyncioShell, BlockingShell, Job, Shell, run_asyncio, run_blocking
-from chaos.wishes import CONTEXTS, GROUPS
-from chaos.work import Beliefs, Worker
+from chaos.work import Knowledge, Worker
+from chaos.workload_data import CONTEXTS, GROUPS
 from rewind import RewindError
 
 CLIENTS_MAX = 1000  # client IDs in one process
@@ -86,7 +86,7 @@ class Process:
                 await asyncio.sleep(RETRY_S)
 
     def _jobs(self, shells: dict[str, Shell]) -> Sequence[Job]:
-        beliefs = {name: Beliefs() for name in CONTEXTS}
+        beliefs = {name: Knowledge() for name in CONTEXTS}
         jobs: list[Job] = []
         for number in range(WORKERS):
             client, random = self._client + number, Random(f"{self._seed}/{number}")

@@ -14,12 +14,12 @@ from typing import Any
 
 from histories.group_history import ACK, NACK
 from histories.recording import scanned_event, seen_event
-from simulator.clients.fates import fate_of
+from simulator.clients.delivery_results import fate_of
 
 from chaos.journal import Journal
 from chaos.shells import Shell, origin_of, partitions_of
-from chaos.wishes import FILTERS, LAST, Group
 from chaos.work import now_us
+from chaos.workload_data import FILTERS, LAST, Group
 from rewind import NOW, DeadlineExceeded, Overloaded, RewindError, Unavailable
 from rewind.core.groups.requests import PendingMember
 from rewind.tokens import make_token, read_checkpoint

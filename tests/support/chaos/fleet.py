@@ -12,7 +12,7 @@ from signal import SIGCONT, SIGSTOP
 
 from chaos.client import CLIENTS_MAX
 from chaos.network import Network
-from chaos.wishes import WITHOUT_MARKS
+from chaos.workload_data import WITHOUT_MARKS
 from rewind_node.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]

@@ -11,8 +11,8 @@ from histories.recording import append_done, part_of
 
 import rewind
 from chaos.journal import Journal
-from chaos.wishes import CONTEXTS, GROUPS, ORDERED_CONTEXT, last_events, new_event
 from chaos.work import now_us
+from chaos.workload_data import CONTEXTS, GROUPS, ORDERED_CONTEXT, last_events, new_event
 from rewind import ANY, NewEvent, RewindError
 
 CLIENT = 1
@@ -76,7 +76,7 @@ class HarnessClient:
             thread.join()
         return served
 
-    def say_last(self, timeout_s: float) -> bool:
+    def append_final_events(self, timeout_s: float) -> bool:
         """Append the final events that subscribers wait for, and return whether all were acknowledged."""
         return all(
             self.append(context, stream, event, timeout_s)

@@ -18,7 +18,7 @@ from typing import NamedTuple, Self
 
 from chaos.faults.kinds import World
 from chaos.nodes import ChaosNode
-from chaos.places import Status
+from chaos.placement import Status
 from rewind_node.base.exits import RemovedNodeError
 
 DELAY_S = 10.0  # as deploy/HEALTH.md states it

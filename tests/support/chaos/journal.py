@@ -15,7 +15,13 @@ from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from histories.group_history import GroupSaid, Handed, MemberDone, packed_said, unpacked_said
+from histories.group_history import (
+    GroupRequestDone,
+    MemberDone,
+    RecordedDelivery,
+    pack_group_request,
+    unpack_group_request,
+)
 from histories.history import (
     AppendDone,
     EventContent,
@@ -49,12 +55,12 @@ class Journal:
         with self._lock:  # a line can exceed the size of an atomic write, and lines must not interleave
             os.write(self._file, line)
 
-    def said(self, client: int, index: int, said: GroupSaid) -> None:
+    def said(self, client: int, index: int, said: GroupRequestDone) -> None:
         """Record a consumer group request when it is sent."""
         who = client, index, said.context, said.partition, said.begun_us
-        self.write("said", *who, packed_said(said.said))
+        self.write("said", *who, pack_group_request(said.said))
 
-    def answered(self, client: int, index: int, said: GroupSaid) -> None:
+    def answered(self, client: int, index: int, said: GroupRequestDone) -> None:
         """Record the reply to a consumer group request."""
         self.write("answered", client, index, said.ended_us, said.taken, said.epoch, said.attempts, said.refused)
 
@@ -92,12 +98,12 @@ class _OpenMember:
     max_attempts: int
     types: tuple[str, ...] | None
     prefix: str
-    handed: defaultdict[int, list[Handed]] = field(default_factory=lambda: defaultdict(list))
+    handed: defaultdict[int, list[RecordedDelivery]] = field(default_factory=lambda: defaultdict(list))
     ended_us: int = 0
 
 
 @dataclass(slots=True)
-class Told:
+class Journaled:
     """The contents of all journals. `surprises`: errors that no fault explains. `counts`: by kind and outcome."""
 
     history: History = field(default_factory=History)
@@ -110,9 +116,9 @@ class Told:
         return sum(count for kind, count in self.counts.items() if not kind.startswith("event"))
 
 
-def read_journals(paths: Iterable[Path]) -> Told:
+def read_journals(paths: Iterable[Path]) -> Journaled:
     """Read the journals of a run."""
-    told = Told()
+    told = Journaled()
     for path in paths:
         _Reader(told).read(path)
     return told
@@ -121,14 +127,14 @@ def read_journals(paths: Iterable[Path]) -> Told:
 class _Reader:
     """Reads one process's journal."""
 
-    def __init__(self, told: Told) -> None:
+    def __init__(self, told: Journaled) -> None:
         self._told = told
         self._appends: dict[Tag, AppendDone] = {}
         self._raised: dict[Tag, tuple[str, int]] = {}  # the tracking mark of an append, and its new value
         self._stale: dict[Tag, int] = {}  # the value that refused it
         self._scans: dict[Tag, _OpenScan] = {}
         self._members: dict[Tag, _OpenMember] = {}
-        self._said: dict[Tag, GroupSaid] = {}
+        self._said: dict[Tag, GroupRequestDone] = {}
 
     def read(self, path: Path) -> None:
         with path.open("rb") as lines:
@@ -247,14 +253,14 @@ class _Reader:
     def handed(self, fields: Line) -> None:
         client, number, partition, *delivery = fields
         member = self._members[client, number]
-        member.handed[partition].append(Handed(*delivery))
+        member.handed[partition].append(RecordedDelivery(*delivery))
         member.ended_us = delivery[-1]
 
     def verdict(self, fields: Line) -> None:
         """Read an ack, nack or park. It counts even if the process was killed, because it may have been sent."""
-        client, number, partition, place, verdict, told_us = fields
+        client, number, partition, place, verdict, verdict_us = fields
         handed = self._members[client, number].handed[partition]
-        handed[place] = handed[place]._replace(verdict=verdict, told_us=told_us, counts=True)
+        handed[place] = handed[place]._replace(verdict=verdict, verdict_us=verdict_us, counts=True)
         self._told.counts[f"delivery {verdict}"] += 1
 
     def in_vain(self, fields: Line) -> None:
@@ -271,14 +277,16 @@ class _Reader:
 
     def said(self, fields: Line) -> None:
         client, index, context, partition, begun_us, said = fields
-        self._said[client, index] = GroupSaid(client, index, context, partition, begun_us, None, unpacked_said(said))
+        self._said[client, index] = GroupRequestDone(
+            client, index, context, partition, begun_us, None, unpack_group_request(said)
+        )
 
     def answered(self, fields: Line) -> None:
         client, index, ended_us, taken, epoch, attempts, refused = fields
         said = self._said[client, index]
         who = said.client, said.number, said.context, said.partition, said.begun_us
         told = tuple((position, count) for position, count in attempts)
-        self._said[client, index] = GroupSaid(*who, ended_us, said.said, taken, epoch, told, refused)
+        self._said[client, index] = GroupRequestDone(*who, ended_us, said.said, taken, epoch, told, refused)
 
 
 def _contents(events: Iterable[Line]) -> tuple[EventContent, ...]:

@@ -13,7 +13,7 @@ from chaos import clocks, disks, network
 from chaos.clocks import Clock
 from chaos.commands import CommandError, run, try_all
 from chaos.disks import LoopDisk, MemoryDisk, PlainDisk
-from chaos.faults.kinds import Means, World
+from chaos.faults.kinds import Capability, World
 from chaos.fleet import Fleet
 from chaos.network import Network
 from chaos.nodes import ChaosNode, Cluster
@@ -53,14 +53,14 @@ class Shape:
     zones: str = ""
 
 
-def missing_means(directory: Path) -> dict[Means, str]:
+def missing_capabilities(directory: Path) -> dict[Capability, str]:
     """Try each capability in a directory, and return the missing ones with the reasons."""
     found = {
-        Means.NAMESPACES: network.why_unavailable(),
-        Means.MOUNT: disks.why_no_memory_disk(directory),
-        Means.LOOP_DISK: disks.why_no_loop_disk(directory),
-        Means.SHIM: clocks.why_unavailable(directory),
-        Means.STRACE: _why_no_strace(),
+        Capability.NAMESPACES: network.why_unavailable(),
+        Capability.MOUNT: disks.why_no_memory_disk(directory),
+        Capability.LOOP_DISK: disks.why_no_loop_disk(directory),
+        Capability.SHIM: clocks.why_unavailable(directory),
+        Capability.STRACE: _why_no_strace(),
     }
     return {means: why for means, why in found.items() if why}
 
@@ -99,7 +99,9 @@ def remove(directory: Path) -> None:
 
 
 @contextmanager
-def machines(seed: int, shape: Shape, directory: Path, missing: dict[Means, str], bug: str = "") -> Iterator[World]:
+def machines(
+    seed: int, shape: Shape, directory: Path, missing: dict[Capability, str], bug: str = ""
+) -> Iterator[World]:
     """Create the machines in a new directory. Processes started on them are killed when the context exits."""
     directory.mkdir()
     with ExitStack() as stack:
@@ -110,15 +112,15 @@ def _build(
     seed: int,
     shape: Shape,
     directory: Path,
-    missing: dict[Means, str],
+    missing: dict[Capability, str],
     stack: ExitStack,
     bug: str,
 ) -> World:
     """Make the machines."""
     names = [f"n{number + 1}" for number in range(shape.nodes + shape.spares)]
     clients = [f"c{number + 1}" for number in range(shape.clients)]
-    net = None if Means.NAMESPACES in missing else stack.enter_context(Network([*names, *clients]))
-    shim = None if Means.SHIM in missing else clocks.compile_shim(directory)
+    net = None if Capability.NAMESPACES in missing else stack.enter_context(Network([*names, *clients]))
+    shim = None if Capability.SHIM in missing else clocks.compile_shim(directory)
     base = PORT if net is not None else free_port_base(len(names))
     random = Random(f"disks/{seed}")
     initial = names[: shape.nodes]
@@ -148,10 +150,10 @@ def _build(
     return World(cluster, fleet, net, lambda _: None)
 
 
-def _disk(path: Path, missing: dict[Means, str], *, in_memory: bool) -> PlainDisk:
-    if Means.LOOP_DISK not in missing and not in_memory:
+def _disk(path: Path, missing: dict[Capability, str], *, in_memory: bool) -> PlainDisk:
+    if Capability.LOOP_DISK not in missing and not in_memory:
         return LoopDisk(path, path.with_suffix(".img"))
-    return PlainDisk(path) if Means.MOUNT in missing else MemoryDisk(path)
+    return PlainDisk(path) if Capability.MOUNT in missing else MemoryDisk(path)
 
 
 def start_nodes(world: World) -> None:
@@ -160,7 +162,7 @@ def start_nodes(world: World) -> None:
     for node in cluster.members:
         cluster.start(node)
     give_up = time.monotonic() + READY_S
-    while complaints := [f"{node.name}: {why}" for node in cluster.members if (why := cluster.complaint_of(node))]:
+    while complaints := [f"{node.name}: {why}" for node in cluster.members if (why := cluster.readiness_problem(node))]:
         if time.monotonic() > give_up or cluster.breakdowns:
             raise NotServingError("; ".join([*cluster.breakdowns, *complaints]))
         cluster.supervise()

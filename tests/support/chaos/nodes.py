@@ -28,7 +28,7 @@ from chaos.disks import PlainDisk
 from chaos.network import Network
 from rewind_node.base.exits import RemovedNodeError
 from rewind_node.local import local_cluster
-from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, complaint_of
+from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
 from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.errors import StorageError
 
@@ -39,10 +39,10 @@ READ_S = 5.0  # for the log reader to finish after its node has exited
 READER = ("/bin/cat",)
 QUARANTINE = "a replica is damaged and under quarantine"
 HOPELESS = "must be replaced under a new ID"  # in the message of a replica that cannot be repaired
-DISK_ENDS = frozenset({StorageError.exit_code})
+DISK_EXIT_CODES = frozenset({StorageError.exit_code})
 ABORTED = frozenset({-6, -7, -11})  # SIGABRT, SIGBUS, SIGSEGV: how LMDB crashes on corrupt pages
-DAMAGE_ENDS = DISK_ENDS | ABORTED
-STARTS_IN_VAIN_MAX = 5  # of a corrupted node; after that, it will fail at every start
+CORRUPTION_EXIT_CODES = DISK_EXIT_CODES | ABORTED
+FAILED_STARTS_MAX = 5  # of a corrupted node; after that, it will fail at every start
 FAILED_START_S = 5.0  # an exit within this time counts as a failed start
 
 
@@ -96,11 +96,11 @@ class ChaosNode(LocalNode):
         """Whether it has a process that has not ended."""
         return self.process is not None and self.process.poll() is None
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of its log, once that is whole."""
         if not self.running:
             self.wait_for_log()
-        return LocalNode.last_words(self)
+        return LocalNode.last_log_line(self)
 
     def wait_for_log(self) -> None:
         """Wait until the log file of a node that has exited is complete."""
@@ -233,7 +233,7 @@ class Cluster:
         node.held -= 1
         node.ended_s = 0.0  # long ago: it starts at once
 
-    def begin_anew(self, node: ChaosNode) -> None:
+    def start_empty(self, node: ChaosNode) -> None:
         """Give a node without a process an empty disk; it starts as soon as nothing keeps it down."""
         assert not node.running
         node.disk.empty()
@@ -275,15 +275,15 @@ class Cluster:
     def _record_exit(self, node: ChaosNode) -> None:
         code = node.exit_code()
         assert code is not None
-        text = f"{node.name} ended with exit code {code}: {node.last_words()}"
-        if code not in node.excuses and not (node.damaged and code in DAMAGE_ENDS):
+        text = f"{node.name} ended with exit code {code}: {node.last_log_line()}"
+        if code not in node.excuses and not (node.damaged and code in CORRUPTION_EXIT_CODES):
             self.breakdowns.append(text)
             return
         self.ends.append(text)
         node.spare = code == RemovedNodeError.code  # no supervisor starts it again
         failed_start = node.damaged and time.monotonic() < node.started_s + FAILED_START_S
         node.failed_starts = node.failed_starts + 1 if failed_start else 0
-        if node.failed_starts >= STARTS_IN_VAIN_MAX:
+        if node.failed_starts >= FAILED_STARTS_MAX:
             node.lost = f"{text}, long after bits of its data file had been flipped"
 
     def stop(self) -> None:
@@ -321,9 +321,9 @@ class Cluster:
     # Queries.
 
     @staticmethod
-    def complaint_of(node: ChaosNode) -> str | None:
+    def readiness_problem(node: ChaosNode) -> str | None:
         """Return why a node is not ready, None if it is."""
-        return complaint_of(node)
+        return readiness_problem(node)
 
     @staticmethod
     def status_of(node: ChaosNode) -> dict[str, Any] | None:
@@ -335,9 +335,9 @@ class Cluster:
         except (OSError, ValueError, HTTPException):
             return None
 
-    def hopeless(self, node: ChaosNode) -> set[int]:
+    def unrepairable(self, node: ChaosNode) -> set[int]:
         """Return the partitions whose replica on a node says that it must be replaced."""
-        return hopeless_in(self.complaint_of(node) or "")
+        return unrepairable_in(self.readiness_problem(node) or "")
 
     @staticmethod
     def quarantines(node: ChaosNode) -> list[str]:
@@ -358,7 +358,7 @@ class Cluster:
         return {row["partition"]: row["leader"] for row in status["partitions"]} if status else {}
 
 
-def hopeless_in(complaint: str) -> set[int]:
+def unrepairable_in(complaint: str) -> set[int]:
     """Return the partitions whose replica must be replaced, according to a node's `/readyz` text."""
     lines = re.split(r"; (?=partition \d+: )", complaint)
     return {int(line.split()[1].rstrip(":")) for line in lines if line.startswith("partition ") and HOPELESS in line}

@@ -9,16 +9,16 @@ from collections.abc import Iterable, Sequence
 from random import Random
 
 from chaos.faults.disk_faults import KINDS as DISK_KINDS
-from chaos.faults.kinds import Fault, Kind, Means
+from chaos.faults.environment_faults import KINDS as ENVIRONMENT_KINDS
+from chaos.faults.kinds import Capability, Fault, Kind
 from chaos.faults.lasting_faults import KINDS as LASTING_KINDS
 from chaos.faults.moving_faults import KINDS as MOVING_KINDS
 from chaos.faults.network_faults import KINDS as NETWORK_KINDS
 from chaos.faults.other_faults import KINDS as OTHER_KINDS
 from chaos.faults.process_faults import KINDS as PROCESS_KINDS
 from chaos.faults.process_faults import ROLLING
-from chaos.faults.surroundings_faults import KINDS as SURROUNDINGS_KINDS
 
-KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *SURROUNDINGS_KINDS)  # all that can be short
+KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *ENVIRONMENT_KINDS)  # all that can be short
 ALL_KINDS = (*KINDS, *MOVING_KINDS, *LASTING_KINDS)
 WARM_UP_S = 3.0
 GAPS_S = (0.5, 4.0)
@@ -28,7 +28,7 @@ SHORT_GAPS_S = (0.1, 0.8)
 SHORT_OVERLAP_CHANCE = 0.6
 
 
-def available(kinds: Iterable[Kind], missing: dict[Means, str]) -> list[Kind]:
+def available(kinds: Iterable[Kind], missing: dict[Capability, str]) -> list[Kind]:
     """Return the kinds of fault that need nothing that this machine lacks."""
     return [kind for kind in kinds if kind.needs not in missing]
 
@@ -73,7 +73,7 @@ def scripted(seed: int, course: Iterable[tuple[float, str, float]]) -> list[Faul
     ]
 
 
-def there_and_back(seed: int) -> list[Fault]:
+def rolling_upgrade(seed: int) -> list[Fault]:
     """Return a run in which all nodes are upgraded one by one, rolled back, and upgraded again."""
     up, back = ROLLING
     kinds = enumerate((up, back, up), start=1)

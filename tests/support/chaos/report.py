@@ -15,8 +15,8 @@ from typing import Any
 
 from histories.history import Outcome
 
-from chaos.faults.kinds import Fault, Means
-from chaos.journal import Told
+from chaos.faults.kinds import Capability, Fault
+from chaos.journal import Journaled
 from chaos.verdict import Finding, Verdict
 
 AFTER_US = 5_000_000  # the bound within which the cluster must serve again: until then a fault is to blame
@@ -83,7 +83,7 @@ class Row:
         return cls(*counted, Counter(data["outcomes"]), data["worst_write_gap_s"], Counter(data["found"]))
 
 
-def rows_of(faults: Iterable[Fault], told: Told, findings: Sequence[Finding], partitions: int) -> dict[str, Row]:
+def rows_of(faults: Iterable[Fault], told: Journaled, findings: Sequence[Finding], partitions: int) -> dict[str, Row]:
     """Return the rows of one run, by the kind of fault."""
     acknowledged: dict[int, list[int]] = {partition: [] for partition in range(1, partitions + 1)}
     for append in told.history.appends:
@@ -157,7 +157,7 @@ def _rounded(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds, 2)
 
 
-def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[str, Any]:
+def summary(runs: Sequence[dict[str, Any]], missing: dict[Capability, str]) -> dict[str, Any]:
     """Return the totals of all runs."""
     rows: dict[str, Row] = {}
     for run in runs:
@@ -183,7 +183,7 @@ def summary(runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> dict[s
     }
 
 
-def write(path: Path, runs: Sequence[dict[str, Any]], missing: dict[Means, str]) -> None:
+def write(path: Path, runs: Sequence[dict[str, Any]], missing: dict[Capability, str]) -> None:
     """Write a report atomically."""
     beside = path.with_suffix(".new")
     document = {"summary": summary(runs, missing), "runs": list(runs)}

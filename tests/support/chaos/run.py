@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from chaos.faults.kinds import Fault, Means, World
+from chaos.faults.kinds import Capability, Fault, World
 from chaos.harness_client import HarnessClient
 from chaos.health import HealthWatch
 from chaos.machines import Shape, machines, start_nodes
@@ -18,7 +18,7 @@ def play(
     faults: Sequence[Fault],
     shape: Shape,
     directory: Path,
-    missing: dict[Means, str],
+    missing: dict[Capability, str],
     log: Callable[[str], None],
     bug: str = "",
 ) -> tuple[Verdict, World]:

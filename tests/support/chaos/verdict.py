@@ -15,9 +15,9 @@ from histories.logs import StoredLog
 
 from chaos.faults.kinds import World
 from chaos.harness_client import HarnessClient
-from chaos.holdings import read_holding
-from chaos.journal import Told, read_journals
-from chaos.places import Status, misplaced, voters_of
+from chaos.journal import Journaled, read_journals
+from chaos.placement import Status, misplaced, voters_of
+from chaos.stored_data import read_stored_data
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageError
 
@@ -57,7 +57,7 @@ class Verdict:
     """The result of a run."""
 
     findings: list[Finding] = field(default_factory=list)
-    told: Told = field(default_factory=Told)
+    told: Journaled = field(default_factory=Journaled)
     serves_s: float | None = None
     caught_up_s: float | None = None
     latent: list[str] = field(default_factory=list)  # injected corruption that no node has read
@@ -118,7 +118,7 @@ def _check_clients(verdict: Verdict, world: World, client: HarnessClient, time_f
     supervise, request = world.cluster.supervise, world.fleet.request
     for name in request("stop", "stopped", CALLS_END_S * time_factor, supervise):
         verdict.found("call never ends", f"client {name} has not ended its calls {CALLS_END_S:.0f} s after the end")
-    if not client.say_last(LAST_S * time_factor):
+    if not client.append_final_events(LAST_S * time_factor):
         verdict.found("partition does not serve", "the last events of the run were not taken")
     for name in request("arrive", "arrived", ARRIVE_S * time_factor, supervise):
         verdict.found("consumer stays behind", f"client {name}: {ARRIVE_S:.0f} s after the last event")
@@ -136,7 +136,7 @@ def _check_all_well(verdict: Verdict, world: World, time_factor: float) -> None:
     cluster, give_up = world.cluster, time.monotonic() + CATCH_UP_S * time_factor
     for node in cluster.alive:
         while lines := _attention(world, cluster.status_of(node)):
-            if cluster.mixed or any(each.lost or cluster.hopeless(each) for each in world.damaged):
+            if cluster.mixed or any(each.lost or cluster.unrepairable(each) for each in world.damaged):
                 return
             if time.monotonic() > give_up:
                 verdict.found("never well", f"{node.name} says: {'; '.join(lines)}")
@@ -179,7 +179,7 @@ def _behind(verdict: Verdict, world: World, since_s: float) -> Iterator[str]:
     commits: dict[int, int] = {}
     applied: list[tuple[str, int, int | None]] = []
     for node in world.cluster.alive:
-        hopeless = world.cluster.hopeless(node) if node in world.damaged else set()
+        unrepairable = world.cluster.unrepairable(node) if node in world.damaged else set()
         asked_s = time.monotonic()
         status = world.cluster.status_of(node)
         if status is None or asked_s - status["age_ms"] / 1000 < since_s:
@@ -190,7 +190,7 @@ def _behind(verdict: Verdict, world: World, since_s: float) -> Iterator[str]:
         for row in status["partitions"]:
             verdict.placed[row["partition"]] = voters_of(row)
             own = [each["applied"] for each in row["replicas"] if each["node"] == node.name]
-            if row["partition"] not in hopeless:
+            if row["partition"] not in unrepairable:
                 applied += [(node.name, row["partition"], each) for each in own]
             commits[row["partition"]] = max(commits.get(row["partition"], 0), row["commit"] or 0)
     for name, partition, own in applied:
@@ -205,7 +205,7 @@ def _check(verdict: Verdict, world: World, journals: list[Path]) -> None:
     logs: list[StoredLog] = []
     for node in world.cluster.alive:
         try:
-            held = read_holding(node)
+            held = read_stored_data(node)
         except (StorageError, DamagedError) as error:
             text = f"what {node.name} holds cannot be read: {error}"
             if node in world.damaged:  # injected corruption, on a page that the node never read

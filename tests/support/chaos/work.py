@@ -17,7 +17,7 @@ from histories.recording import append_done, part_of, scanned_event, seen_event
 
 from chaos.journal import Journal, fields_of
 from chaos.shells import Shell, origin_of, partitions_of
-from chaos.wishes import (
+from chaos.workload_data import (
     CONTEXTS,
     FILTERS,
     HOT,
@@ -62,7 +62,7 @@ def now_us() -> int:
 
 
 @dataclass(slots=True)
-class Beliefs:
+class Knowledge:
     """The workers' shared knowledge of a context: stream versions, and the newest token of each partition."""
 
     versions: dict[str, int] = field(default_factory=dict)
@@ -84,7 +84,7 @@ class Worker:
         self,
         client: int,
         shells: dict[str, Shell],
-        beliefs: dict[str, Beliefs],
+        beliefs: dict[str, Knowledge],
         journal: Journal,
         random: Random,
         pause_s: float,

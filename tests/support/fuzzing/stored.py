@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 from hypothesis import strategies as st
 
-from fuzzing.material import NUMBERS, RAW_VALUES, UINT_MAX, VALUES, mutations, raw_array
+from fuzzing.strategies import NUMBERS, RAW_VALUES, UINT_MAX, VALUES, mutations, raw_array
 from rewind_cluster.records import VERSION_MAX, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 
 STREAMS = st.text("abcä€", min_size=1, max_size=9)

@@ -36,9 +36,9 @@ from histories.history import AppendDone, History, Outcome, ReadDone, ScanDone
 from histories.idempotency import as_conditional, check_idempotent
 from histories.logs import StoredEntry, StoredLog
 from histories.marking import check_marks
-from histories.reading import Readings
+from histories.reading import ReadChecks
 from histories.replicas import check_replicas, copies_of, final_log
-from histories.scanning import Scans
+from histories.scanning import ScanChecks
 from histories.stored import Stored
 from histories.timeline import Bounds, Timeline
 from histories.violations import Kind, Violation
@@ -83,8 +83,8 @@ class _Partition:
         self._acknowledged = [append for append in appends if append.outcome is Outcome.OK]
         known = Appends(appends)
         self._stored = stored = Stored(partition, known.with_contents(final), known.count_parts)
-        readings = Readings(stored, history.reads)
-        scans = Scans(stored, history.scans)
+        readings = ReadChecks(stored, history.reads)
+        scans = ScanChecks(stored, history.scans)
         refusals = [bounds_of_refusal(append, stored) for append in appends if append.outcome is Outcome.REFUSED]
         refused = [bounds for bounds in refusals if isinstance(bounds, Bounds)]
         answered = [bounds_of_acknowledgement(append, stored) for append in self._acknowledged]

@@ -15,10 +15,10 @@ NACK = "nack"
 PARK = "park"
 
 
-class Handed(NamedTuple):
+class RecordedDelivery(NamedTuple):
     """One delivery to an application.
 
-    `verdict`: the application's final ack, nack or park, "" for none; `told_us`: its time; `counts`: that call's
+    `verdict`: the application's final ack, nack or park, "" for none; `verdict_us`: its time; `counts`: that call's
     result. `retry_after_us`: the delay of a nack. `kept`: the cluster had the feature level to store that delay.
     """
 
@@ -30,7 +30,7 @@ class Handed(NamedTuple):
     replayed: bool
     at_us: int
     verdict: str = ""
-    told_us: int = 0
+    verdict_us: int = 0
     counts: bool = False
     retry_after_us: int = 0
     kept: bool = False
@@ -53,7 +53,7 @@ class MemberDone:
     member: str
     start: int
     max_attempts: int
-    handed: tuple[Handed, ...] = ()
+    handed: tuple[RecordedDelivery, ...] = ()
     types: tuple[str, ...] | None = None
     prefix: str = ""
 
@@ -62,7 +62,7 @@ Said = Claim | Settle | Reset | Replay
 
 
 @dataclass(frozen=True, slots=True)
-class GroupSaid:
+class GroupRequestDone:
     """One group request to a partition's leader, as the log would record it, and its response.
 
     `ended_us` is None if there was no response or the outcome is in doubt. `taken`: it was accepted. `refused`: this
@@ -85,14 +85,14 @@ class GroupSaid:
 _SAID: dict[str, type[Any]] = {each.__name__: each for each in (Claim, Settle, Reset, Replay)}
 
 
-def packed_said(said: Said) -> list[Any]:
+def pack_group_request(said: Said) -> list[Any]:
     """Return a request as a JSON value."""
     fields = [field.hex() if isinstance(field, bytes) else field for field in said]
     return [type(said).__name__, *fields]
 
 
-def unpacked_said(packed: list[Any]) -> Said:
-    """Return the request that `packed_said` has encoded."""
+def unpack_group_request(packed: list[Any]) -> Said:
+    """Return the request that `pack_group_request` has encoded."""
     name, *fields = packed
     if name == "Claim":
         fields[2] = bytes.fromhex(fields[2])

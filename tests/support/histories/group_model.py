@@ -1,8 +1,8 @@
 """A reference model of consumer group state, independent of the node's `group_state` and kept position by position.
 
 The final log determines which claims were granted, in what order, and which settlements count: those with the newest
-epoch, until it is released or reset. All other group checks compare with this model. A `Reign` is the record of one
-granted claim.
+epoch, until it is released or reset. All other group checks compare with this model. A `GrantedClaim` is the record of
+one granted claim.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ Key = tuple[int, str]  # context and group
 
 
 @dataclass(slots=True)
-class Reign:
+class GrantedClaim:
     """One granted claim: its initial state and everything that happened under it.
 
     `checkpoint`, `settled`, `failed`: the initial state. `parks`: the positions that it parked. `usurped`: the epoch of
@@ -32,7 +32,7 @@ class Reign:
     checkpoint: int
     settled: frozenset[int]
     failed: dict[int, int]
-    usurped: int
+    replaced: int
     backlogged: frozenset[int] = frozenset()
     given_back: dict[int, int] = field(default_factory=dict)
     newly: list[set[int]] = field(default_factory=list)
@@ -154,7 +154,7 @@ class GroupModel:
     """All groups of one partition. `views` holds snapshots of them at the log indexes in `looks`."""
 
     def __init__(self, entries: Sequence[StoredEntry], looks: Iterable[int]) -> None:
-        self.reigns: dict[Key, dict[int, Reign]] = {}  # by epoch
+        self.reigns: dict[Key, dict[int, GrantedClaim]] = {}  # by epoch
         self.operations: dict[Key, list[Operation]] = {}  # all in the log, valid or not
         self.views: dict[int, GroupViews] = {}
         self._groups: dict[Key, Group] = {}
@@ -178,7 +178,7 @@ class GroupModel:
         if index in wanted:
             self.views[index] = {key: group.view() for key, group in sorted(self._groups.items())}
 
-    def reign(self, key: Key, epoch: int) -> Reign | None:
+    def reign(self, key: Key, epoch: int) -> GrantedClaim | None:
         """Return the claim that was granted with this epoch, or None."""
         return self.reigns.get(key, {}).get(epoch)
 
@@ -221,7 +221,7 @@ class GroupModel:
         vanished = group.owner not in ("", member)
         if vanished and group.epoch != claim.from_epoch:
             return
-        usurped = group.epoch if vanished else 0
+        replaced = group.epoch if vanished else 0
         self._end(key, group.epoch, index, claim)
         group.owner, group.epoch, group.max_attempts = member, index, claim.max_attempts
         if vanished:
@@ -230,13 +230,13 @@ class GroupModel:
         group.sequence = group.blocked_below = 0
         failed = {position: attempts for position, (attempts, _) in group.failed.items()}
         checkpoint = group.checkpoint
-        self.reigns.setdefault(key, {})[index] = Reign(
+        self.reigns.setdefault(key, {})[index] = GrantedClaim(
             index,
             claim,
             checkpoint,
             frozenset(group.settled),
             failed,
-            usurped,
+            replaced,
             frozenset(self._backlogged(key, group)),
             dict(group.given_back),
         )

@@ -18,9 +18,9 @@ If a member crashes before it sends a settlement, its successor redelivers those
 
 from collections.abc import Sequence
 
-from histories.group_history import GroupSaid, Handed, MemberDone
-from histories.group_model import GroupModel, Key, Reign
-from histories.handing import EVER_US, Life, Problem, befores
+from histories.deliveries import EVER_US, ClaimDeliveries, Problem, predecessors
+from histories.group_history import GroupRequestDone, MemberDone, RecordedDelivery
+from histories.group_model import GrantedClaim, GroupModel, Key
 from histories.logs import StoredEntry, StoredLog
 from histories.scanning import ContextLog
 from histories.stored import Stored
@@ -41,7 +41,7 @@ class Groups:
         replicas: Sequence[StoredLog],
         stored: Stored,
         members: Sequence[MemberDone],
-        said: Sequence[GroupSaid],
+        said: Sequence[GroupRequestDone],
         *,
         steady: bool,
         timely: bool = False,
@@ -50,7 +50,7 @@ class Groups:
         self._model = GroupModel(entries, [log.committed for log in replicas])
         self._contexts: dict[int, ContextLog] = {}
         self._stored = stored
-        self._lives: dict[tuple[Key, int], Life] = {}  # by epoch
+        self._lives: dict[tuple[Key, int], ClaimDeliveries] = {}  # by epoch
         self._said = sorted(said, key=lambda each: each.begun_us)
         self._sent = {repr(each.said): each for each in reversed(self._said) if isinstance(each.said, Settle)}
         self._claims_us = {each.epoch: each.begun_us for each in said}  # when claims were sent, by their epochs
@@ -68,7 +68,7 @@ class Groups:
                 lives = {epoch: other for (group, epoch), other in self._lives.items() if group == key}
                 self._report(life.early_problem(lives), life.done)
 
-    def _report(self, problem: Problem | None, *operations: MemberDone | GroupSaid) -> None:
+    def _report(self, problem: Problem | None, *operations: MemberDone | GroupRequestDone) -> None:
         if problem is not None:
             self.violations.append(Violation(*problem, operations))
 
@@ -85,7 +85,7 @@ class Groups:
 
     # Responses of the cluster.
 
-    def _check_said(self, each: GroupSaid) -> None:
+    def _check_said(self, each: GroupRequestDone) -> None:
         said = each.said
         key = (said.context, said.group)
         if each.ended_us is None or each.refused:
@@ -98,7 +98,7 @@ class Groups:
             self._report((Kind.LOST_ACKNOWLEDGEMENT, f"{said} was acknowledged, but is not in the log"), each)
 
     def _check_refused(self) -> None:
-        copies: dict[str, list[GroupSaid]] = {}
+        copies: dict[str, list[GroupRequestDone]] = {}
         for each in self._said:
             copies.setdefault(_as_sent(each.said), []).append(each)
         logged = {_as_sent(operation) for each in self._model.operations.values() for operation in each}
@@ -109,7 +109,7 @@ class Groups:
     def _logged(self, key: Key) -> list[Operation]:
         return self._model.operations.get(key, [])
 
-    def _grant_problem(self, each: GroupSaid, key: Key, claim: Claim) -> Problem | None:
+    def _grant_problem(self, each: GroupRequestDone, key: Key, claim: Claim) -> Problem | None:
         reign = self._model.reign(key, each.epoch)
         if reign is None or reign.claim.member != claim.member:
             return (
@@ -123,7 +123,7 @@ class Groups:
             )
         return None
 
-    def _settle_problem(self, each: GroupSaid, key: Key, settle: Settle) -> Problem | None:
+    def _settle_problem(self, each: GroupRequestDone, key: Key, settle: Settle) -> Problem | None:
         reign = self._model.reign(key, settle.epoch)
         if each.taken:
             if reign is not None and any(taken == settle for _, taken in reign.settles):
@@ -139,7 +139,7 @@ class Groups:
             return Kind.FENCING, f"the claim with epoch {settle.epoch} was reported as ended, but nothing had ended it"
         return None
 
-    def _ended_us(self, reign: Reign) -> int:
+    def _ended_us(self, reign: GrantedClaim) -> int:
         """Return when the request that ended a claim was sent, 0 if that is unknown."""
         ended_by = reign.ended_by
         if ended_by is None:
@@ -150,13 +150,15 @@ class Groups:
 
     # Deliveries to members.
 
-    def _life(self, key: Key, epoch: int, done: MemberDone) -> Life | None:
+    def _life(self, key: Key, epoch: int, done: MemberDone) -> ClaimDeliveries | None:
         """Return a member's deliveries under a claim, or None if the claim was not granted to it."""
         life = self._lives.get((key, epoch))
         reign = self._model.reign(key, epoch)
         if life is None and reign is not None and reign.claim.member.hex() == done.member:
             wanted = self._context(key[0]).wanted(done.types, done.prefix)
-            life = self._lives[key, epoch] = Life(done, reign, befores([] if wanted is None else wanted.events))
+            life = self._lives[key, epoch] = ClaimDeliveries(
+                done, reign, predecessors([] if wanted is None else wanted.events)
+            )
         return life if life is not None and life.done.member == done.member else None
 
     def _context(self, context: int) -> ContextLog:
@@ -172,7 +174,7 @@ class Groups:
             problem = problem or found
         self._report(problem, done)
 
-    def _check_delivery(self, key: Key, done: MemberDone, handed: Handed) -> Problem | None:
+    def _check_delivery(self, key: Key, done: MemberDone, handed: RecordedDelivery) -> Problem | None:
         what = f"position {handed.position} was handed out under epoch {handed.epoch}"
         life = self._life(key, handed.epoch, done)
         if life is None:
@@ -195,7 +197,7 @@ class Groups:
 
     # Settlements under a claim.
 
-    def _check_life(self, key: Key, life: Life, *, steady: bool) -> None:
+    def _check_life(self, key: Key, life: ClaimDeliveries, *, steady: bool) -> None:
         reign, done = life.reign, life.done
         if reign.claim.start != done.start:
             text = f"a member whose group begins after position {done.start} has claimed from {reign.claim.start} on"
@@ -203,14 +205,14 @@ class Groups:
         self._report(next(life.settlement_problems(self._sent), None), done)
         if reign.released:
             self._report(life.release_problem(), done)
-        usurped = self._lives.get((key, reign.usurped))
-        if steady and usurped is not None and usurped.handed and life.handed:
-            last, first = usurped.handed[-1], life.handed[0]
+        replaced = self._lives.get((key, reign.replaced))
+        if steady and replaced is not None and replaced.handed and life.handed:
+            last, first = replaced.handed[-1], life.handed[0]
             if last.at_us > first.at_us:
                 text = (
-                    f"epoch {reign.usurped} handed out position {last.position} after epoch {reign.epoch} had begun to"
+                    f"epoch {reign.replaced} handed out position {last.position} after epoch {reign.epoch} had begun to"
                 )
-                self._report((Kind.FENCING, text), usurped.done, done)
+                self._report((Kind.FENCING, text), replaced.done, done)
 
 
 def _as_sent(operation: Operation) -> str:

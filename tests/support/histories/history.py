@@ -15,7 +15,13 @@ from enum import StrEnum
 from itertools import chain
 from typing import Any, NamedTuple
 
-from histories.group_history import GroupSaid, Handed, MemberDone, packed_said, unpacked_said
+from histories.group_history import (
+    GroupRequestDone,
+    MemberDone,
+    RecordedDelivery,
+    pack_group_request,
+    unpack_group_request,
+)
 
 ANY = -1  # `expected` of an append that takes whatever version the stream has
 
@@ -218,7 +224,7 @@ class ContextDone:
     event: ContextEvent
 
 
-Operation = AppendDone | ReadDone | ScanDone | MemberDone | GroupSaid | MarkDone | ContextDone
+Operation = AppendDone | ReadDone | ScanDone | MemberDone | GroupRequestDone | MarkDone | ContextDone
 
 
 @dataclass(slots=True)
@@ -229,7 +235,7 @@ class History:
     reads: list[ReadDone] = field(default_factory=list)
     scans: list[ScanDone] = field(default_factory=list)
     members: list[MemberDone] = field(default_factory=list)
-    said: list[GroupSaid] = field(default_factory=list)
+    said: list[GroupRequestDone] = field(default_factory=list)
     marks: list[MarkDone] = field(default_factory=list)
     contexts: list[ContextDone] = field(default_factory=list)
 
@@ -278,8 +284,8 @@ class History:
 
 def _line(kind: str, operation: Operation) -> str:
     fields = {each.name: getattr(operation, each.name) for each in dataclasses.fields(operation)}
-    if isinstance(operation, GroupSaid):
-        fields["said"] = packed_said(operation.said)
+    if isinstance(operation, GroupRequestDone):
+        fields["said"] = pack_group_request(operation.said)
     return json.dumps({"kind": kind} | fields, separators=(",", ":"), ensure_ascii=False)  # named tuples are arrays
 
 
@@ -317,13 +323,13 @@ def _scan(fields: dict[str, Any]) -> ScanDone:
 
 def _member(fields: dict[str, Any]) -> MemberDone:
     types = fields["types"]
-    handed = tuple(Handed(*each) for each in fields["handed"])
+    handed = tuple(RecordedDelivery(*each) for each in fields["handed"])
     return MemberDone(**fields | {"handed": handed, "types": None if types is None else tuple(types)})
 
 
-def _said(fields: dict[str, Any]) -> GroupSaid:
+def _said(fields: dict[str, Any]) -> GroupRequestDone:
     attempts = tuple((position, count) for position, count in fields["attempts"])
-    return GroupSaid(**fields | {"said": unpacked_said(fields["said"]), "attempts": attempts})
+    return GroupRequestDone(**fields | {"said": unpack_group_request(fields["said"]), "attempts": attempts})
 
 
 _OF_FIELDS: dict[str, Callable[[dict[str, Any]], Operation]] = {

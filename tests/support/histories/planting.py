@@ -29,7 +29,7 @@ OPERATIONS = 400
 PARTITION = 1  # all mutations are made in this partition
 CLIENT = 99  # none of the model's
 LATE_US = 10_000_000  # all that the model does has ended by then
-STRANGER = EventContent("f" * 32, "0" * 16)  # none of the model's events
+UNKNOWN_EVENT = EventContent("f" * 32, "0" * 16)  # none of the model's events
 
 
 Plant = Callable[["Case"], None]

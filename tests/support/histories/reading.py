@@ -12,7 +12,7 @@ from histories.timeline import Bounds
 from histories.violations import Kind, Violation
 
 
-class Readings:
+class ReadChecks:
     """All reads of one partition, checked one by one. `bounds` are those of linearizable ones, `shown` of all."""
 
     def __init__(self, stored: Stored, reads: Sequence[ReadDone]) -> None:

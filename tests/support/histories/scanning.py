@@ -72,7 +72,7 @@ class ContextLog:
         return Wanted(events, [event.position for event in events])
 
 
-class Scans:
+class ScanChecks:
     """All scans of one partition, checked one by one. `bounds` are those of linearizable answers, `shown` of all."""
 
     def __init__(self, stored: Stored, scans: Sequence[ScanDone]) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from histories.group_history import GroupSaid, MemberDone
+from histories.group_history import GroupRequestDone, MemberDone
 from histories.history import ANY, AppendDone, ContextDone, MarkDone, Operation, Part, ReadDone, ScanDone
 
 
@@ -62,7 +62,7 @@ def describe(operation: Operation) -> str:
         text = _append(operation)
     elif isinstance(operation, MemberDone):
         text = f"member {operation.member} of group {operation.group}: {len(operation.handed)} deliveries"
-    elif isinstance(operation, GroupSaid):
+    elif isinstance(operation, GroupRequestDone):
         text = f"{operation.said}: {_answer(operation)}"
     elif isinstance(operation, MarkDone):
         asked = f"raise mark {operation.name!r} to {operation.value}" if operation.value else f"mark {operation.name!r}"
@@ -74,7 +74,7 @@ def describe(operation: Operation) -> str:
     return f"{who}, partition {operation.partition}, context {operation.context}: {text}"
 
 
-def _answer(said: GroupSaid) -> str:
+def _answer(said: GroupRequestDone) -> str:
     if said.ended_us is None:
         return "no answer"
     if said.refused:

@@ -6,7 +6,7 @@ from rewind.core.groups.member import LocalMember
 from rewind.core.groups.report import Reporting
 from rewind.core.groups.window import Window
 from rewind_node.partition.group_coordinator import Coordinator
-from rewind_node.partition.group_requests import GroupDesk
+from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.group_state import GroupState, _union
 from rewind_node.partition.group_table import GroupTable
 
@@ -47,7 +47,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                GroupDesk._is_over,
+                GroupRequestHandler._is_over,
                 """
                 - return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
                 + return False
@@ -64,7 +64,7 @@ PLANTS = (
         ("crashes", "elections", "cuts", "stragglers"),
         (
             Change(
-                GroupDesk._is_over,
+                GroupRequestHandler._is_over,
                 """
                 - return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
                 + return state.epoch != settle.epoch or released
@@ -236,7 +236,7 @@ PLANTS = (
         ("crashes", "cuts", "elections", "stragglers"),
         (
             Change(
-                GroupDesk.settle,
+                GroupRequestHandler.settle,
                 """
                   else:
                 +     if known:
@@ -255,7 +255,7 @@ PLANTS = (
         ("crashes", "cuts", "elections", "stragglers"),
         (
             Change(
-                GroupDesk.resign,
+                GroupRequestHandler.resign,
                 """
                 - for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.gathered)):
                 + for code, waiting in ((Code.NOT_LEADER, logged), (Code.NOT_LEADER, self.gathered)):

@@ -53,9 +53,9 @@ PLANTS = (
                 """,
             ),
             Change(
-                CloneDetector._is_elder_than_speaker,
+                CloneDetector._is_older_than_incarnation,
                 """
-                - if speaker is None or speaker.nonce == message.nonce:
+                - if incarnation is None or incarnation.nonce == message.nonce:
                 + if True:
                 """,
             ),
@@ -72,7 +72,7 @@ PLANTS = (
             Change(
                 CloneDetector._end,
                 """
-                - if for_good and not self._is_alone:
+                - if permanent and not self._is_alone:
                 + if False:
                 """,
             ),

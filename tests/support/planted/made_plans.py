@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 from simulator.faults import outages
-from simulator.forsaken import forsaken_leaders
 from simulator.plan import Fault, Operation, Plan
+from simulator.two_leaders import two_leaders_plan
 
 
 def plan_of(*faults: Fault, **shape: int) -> Plan:
     """Return a plan with these faults alone, for four nodes and one partition that is appended to all the time."""
-    plan = forsaken_leaders()
+    plan = two_leaders_plan()
     elastic = replace(plan.shape, **{"nodes": 4, "elastic": True, "miniature": True, **shape})
     return replace(plan, shape=elastic, faults=faults, operations=plan.operations[::5])
 
@@ -28,7 +28,7 @@ def fault(at_s: float, kind: str, host: int = 0, for_s: float = 0, choice: int =
 
 def consumers(*, deadly: int) -> Plan:
     """Return a plan without faults, for one polling member that is restarted often and has a small window."""
-    plan = forsaken_leaders()
+    plan = two_leaders_plan()
     parts = [[f"account-{number}", 2, "any"] for number in range(6)]
     appends = [
         replace(

@@ -12,7 +12,7 @@ from rewind_cluster.raft.membership import Membership
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import pass_on_log
 from rewind_node.peers.joining import judge
-from rewind_node.placement.reconfiguration import follow_places
+from rewind_node.placement.reconfiguration import follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion, keep_id
 from rewind_node.placement.replica_progress import complete_replicas
 from rewind_node.trackers.failure_detector import FailureDetector
@@ -55,7 +55,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                follow_places,
+                follow_placements,
                 """
                 - for partition in state.map.moving:
                 + for partition in state.map.partitions:
@@ -140,7 +140,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                PeerProtocol.turn_out,
+                PeerProtocol.forget_removed_node,
                 """
                 - if state.me.id in state.map.removed:
                 + if False:

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from rewind_cluster import feature_levels
-from simulator import miniatures, short_runs
+from simulator import short_runs, small_runs
 from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
 from simulator.clients.tenants import draw_tenant_operations
-from simulator.faults import crossfires, elastic, outages
+from simulator.faults import during_joint_consensus, elastic, outages
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
@@ -115,8 +115,8 @@ def _shape_of(seed: int, flavour: Flavour) -> Shape:
     elif not shape.memberships:
         (old_level,) = random.choices(list(OLD_LEVELS), list(OLD_LEVELS.values()))
         shape = replace(shape, elastic=True, old_level=old_level)
-    if seed >= miniatures.FIRST_SEED:
-        shape = miniatures.miniature_shape(source(seed, "miniature shape"), shape)
+    if seed >= small_runs.FIRST_SEED:
+        shape = small_runs.small_shape(source(seed, "miniature shape"), shape)
     if seed >= short_runs.FIRST_SEED:
         shape = short_runs.short_shape(source(seed, "short shape"), shape, short_runs.theme_of(seed))
     return replace(shape, zones=random.choice(ZONES), ntp=random.random() < NTP_CHANCE) if shape.elastic else shape
@@ -136,9 +136,9 @@ def _all_faults(seed: int, shape: Shape, ordinary: list[Fault]) -> list[Fault]:
         return short_runs.draw_short_faults(source(seed, "short"), shape, short_runs.theme_of(seed), ordinary)
     if not shape.miniature:
         return ordinary + elastic.draw_elastic_faults(source(seed, "elastic"), shape)
-    faults = miniatures.draw_miniature_faults(source(seed, "miniature"), shape, ordinary)
-    if seed >= crossfires.FIRST_SEED:
-        faults += miniatures.draw_crossfires(source(seed, "crossfires"), shape)
+    faults = small_runs.draw_small_run_faults(source(seed, "miniature"), shape, ordinary)
+    if seed >= during_joint_consensus.FIRST_SEED:
+        faults += small_runs.draw_joint_consensus_faults(source(seed, "crossfires"), shape)
     return faults
 
 

@@ -15,18 +15,18 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.exits import NodeExit, RemovedNodeError
 from rewind_node.config.options import Plan
-from rewind_node.core.node import FOUNDING_KEY, Node
+from rewind_node.core.node import BOOTSTRAP_RECORD_KEY, Node
 from rewind_node.loop import SPACE_INTERVAL_US, Stopping, turn
 from rewind_node.server import NODE_ID_KEY
-from rewind_node.storage.data_directory import bring_to_format
+from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.errors import StorageError
 from rewind_node.storage.layout import NODE, unseal
 from rewind_node.storage.store import Store
-from simulator.carrier import SimulatedTransport
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
-from simulator.hurry import MINIATURE_OPTIONS
 from simulator.machine import Machine
 from simulator.randomness import source
+from simulator.short_timeouts import SMALL_RUN_OPTIONS
+from simulator.simulated_transport import SimulatedTransport
 
 if TYPE_CHECKING:
     from simulator.connection import Connection, Frames
@@ -103,16 +103,20 @@ class Host(Machine):
     @property
     def lost(self) -> bool:
         """Whether this host's replicas are permanently lost, because it was wiped after the bootstrap."""
-        founding = self.world.founding
-        return self.wiped > 0 and founding is not None and self.node_id not in {node.id for node in founding.nodes}
+        bootstrap_record = self.world.bootstrap_record
+        return (
+            self.wiped > 0
+            and bootstrap_record is not None
+            and self.node_id not in {node.id for node in bootstrap_record.nodes}
+        )
 
     @property
-    def founding(self) -> BootstrapRecord | None:
+    def bootstrap_record(self) -> BootstrapRecord | None:
         """This host's bootstrap record, whether it is up or down."""
         if self.node is not None:
-            return self.node.state.founding
-        sealed = self.engine.get(NODE, FOUNDING_KEY.encode()) if NODE in self.engine.tables() else None
-        return None if sealed is None else BootstrapRecord.unpack(unseal(NODE, FOUNDING_KEY.encode(), sealed))
+            return self.node.state.bootstrap_record
+        sealed = self.engine.get(NODE, BOOTSTRAP_RECORD_KEY.encode()) if NODE in self.engine.tables() else None
+        return None if sealed is None else BootstrapRecord.unpack(unseal(NODE, BOOTSTRAP_RECORD_KEY.encode(), sealed))
 
     # Up and down.
 
@@ -139,7 +143,7 @@ class Host(Machine):
 
     def _make_node(self) -> Node:
         world, random = self.world, self.random
-        bring_to_format(self.engine)
+        init_or_check_format(self.engine)
         store = Store(self.engine)
         stored = store.node_value(NODE_ID_KEY)
         if stored is None:
@@ -159,7 +163,7 @@ class Host(Machine):
             ),
             Plan(self.seeds or world.seeds, world.shape.partitions, world.shape.replication_factor),
             store,
-            MINIATURE_OPTIONS if world.shape.miniature else RaftOptions(),
+            SMALL_RUN_OPTIONS if world.shape.miniature else RaftOptions(),
             nonce=random.randbytes(16),
             pid=self.starts,
             pick=random.randint,

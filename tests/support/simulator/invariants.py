@@ -35,7 +35,7 @@ from simulator.findings import (
     Finding,
 )
 from simulator.host import Host
-from simulator.hurry import MINIATURE_LAG_MAX
+from simulator.short_timeouts import SMALL_RUN_LAG_MAX
 from simulator.world import World
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class Invariants:
         self._last: dict[tuple[FaultyEngine, int], ReplicaId] = {}  # in service, by disk and partition
         self._repairing: dict[Host, tuple[int, set[int]]] = {}  # partitions under repair after the last turn, by start
         self._level = 0
-        self._lag_max = MINIATURE_LAG_MAX if world.shape.miniature else LAG_MAX
+        self._lag_max = SMALL_RUN_LAG_MAX if world.shape.miniature else LAG_MAX
 
     @property
     def findings(self) -> list[Finding]:
@@ -149,7 +149,7 @@ class Invariants:
         for place in here.items():
             self._last[host.engine, place[0]] = place[1]
             disk = self._disks.setdefault(place, host.engine)
-            if disk is not host.engine and self._world.founding is not None:
+            if disk is not host.engine and self._world.bootstrap_record is not None:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]}, which was on another disk")
             if place in self._gone:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]} again, which was withdrawn")
@@ -275,7 +275,7 @@ class Invariants:
     def _decision(self, state: State, control: ControlPartition) -> Decision:
         """Return the state at the moment a controller logs an entry, computed without the planner's code."""
         cluster_map, raft = control.map, control.raft
-        silent = set(state.silences.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
+        silent = set(state.failure_detector.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
         stuck = silent | state.peers.full | ({state.me.id} if state.storage_full else set())
         intended = _intended(cluster_map)
         coming = {
@@ -309,7 +309,7 @@ class Invariants:
 
         copies = list(decision.copies)
         for new in sorted(_intended(cluster_map) - decision.intended):
-            if cluster_map.is_placed_by_hand(new.partition):
+            if cluster_map.is_pinned(new.partition):
                 continue  # what an operator asks for does not wait
             if new.replica == cluster_map.settled(new.partition).replicas.get(new.node):
                 continue  # a move that is taken back copies nothing

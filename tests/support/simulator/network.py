@@ -110,7 +110,7 @@ class Network:
             self._cuts.pop(pair, None)
         self._recheck(sender, receiver)
 
-    def mend_all(self) -> None:
+    def heal_all_cuts(self) -> None:
         """Take all cuts away."""
         self._cuts.clear()
         self._blocks.clear()

@@ -21,7 +21,7 @@ class Shape:
     `late_nodes` are not among the seeds and start later. `duration_us` is the time from the start to the last fault.
     `memberships`: replicas of data partitions are added and removed meanwhile, as a controller would. `elastic`: the
     shipped controller does that itself, with `simulator.faults.elastic`; `old_level`: the feature level that its nodes
-    begin with, 0 for the current one. `miniature`: see `simulator.miniatures`; `short`: `simulator.short_runs`.
+    begin with, 0 for the current one. `miniature`: see `simulator.small_runs`; `short`: `simulator.short_runs`.
     `zones`: over how many zones the hosts are spread, 0 for no labels. `ntp`: wall clocks begin nearly equal.
     """
 

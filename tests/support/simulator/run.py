@@ -13,10 +13,10 @@ from simulator.clients.workload import Workload
 from simulator.faults.kinds import apply
 from simulator.findings import Finding, of_exception, of_violation
 from simulator.health import Health
-from simulator.hurry import hurried
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.plan import Plan
+from simulator.short_timeouts import hurried
 from simulator.verdict import Verdict
 from simulator.world import World
 

@@ -1,6 +1,6 @@
 """Short runs: the cheapest seeds, for campaigns of many thousands. Seeds from `FIRST_SEED` on are short runs.
 
-They are miniatures (`simulator.miniatures`) at the current feature level. Each has one theme:
+They are miniatures (`simulator.small_runs`) at the current feature level. Each has one theme:
 
 * `outage`: one fault that outlasts the delay of the health signals (`simulator.faults.outages`);
 * `disks`: three nodes, of which some get new disks in quick succession;
@@ -14,7 +14,7 @@ from dataclasses import replace
 from random import Random
 
 from rewind_cluster import feature_levels
-from simulator import miniatures
+from simulator import small_runs
 from simulator.faults import outages
 from simulator.plan import Fault, Shape
 
@@ -45,9 +45,9 @@ def short_shape(random: Random, shape: Shape, theme: str) -> Shape:
 
 def draw_short_faults(random: Random, shape: Shape, theme: str, ordinary: list[Fault]) -> list[Fault]:
     """Return the faults of a theme, with a few ordinary ones."""
-    faults = miniatures.draw_miniature_faults(random, shape, ordinary)
+    faults = small_runs.draw_small_run_faults(random, shape, ordinary)
     if theme == "moves":
-        return faults + miniatures.draw_crossfires(random, shape)[:1]
+        return faults + small_runs.draw_joint_consensus_faults(random, shape)[:1]
     upgrades = [fault for fault in faults if fault.kind == "upgrade"]
     if theme == "outage":
         others = [fault for fault in faults if fault.kind != "upgrade"] + ordinary[:3]

@@ -17,9 +17,10 @@ from rewind_cluster.names import CONTROL
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.storage.layout import LOG_PREFIX, RAFT
 from simulator.clients.workload import Workload
+from simulator.convergence import unsettled
 from simulator.faults.elastic import newest_map, settle_down
 from simulator.faults.kinds import heal_all
-from simulator.faults.promises import may_lose, partition_of
+from simulator.faults.tolerance import may_lose, partition_of
 from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
@@ -35,7 +36,6 @@ from simulator.findings import (
 from simulator.health import attention, is_ready
 from simulator.machines import Host
 from simulator.plan import Plan
-from simulator.settling import unsettled
 from simulator.world import World
 
 # The longest timeout, 8 s, three times for an append that is made again twice, and once more to open the contexts.
@@ -109,7 +109,9 @@ class Verdict:
         """
         world = self._world
         founded = all(
-            host.node is not None and host.node.state.founding is not None for host in world.hosts if host.is_seed
+            host.node is not None and host.node.state.bootstrap_record is not None
+            for host in world.hosts
+            if host.is_seed
         )
         if founded and may_lose(world, sender) and may_lose(world, receiver):
             world.note("kept-cut", sender=sender.name, receiver=receiver.name)
@@ -152,7 +154,7 @@ class Verdict:
     def _see_health(self) -> None:
         world = self._world
         if self._cut_pair:
-            world.network.mend_all()
+            world.network.heal_all_cuts()
             self._cut_pair = set()
             self._see_settling()
             self._see_catching_up()

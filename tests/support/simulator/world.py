@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 START_US_MAX = 300_000  # the seeds are started by hand, one after the other
 LATE_START_US = (1_500_000, 8_000_000)
-MINIATURE_LATE_START_US = (2_000_000, 5_000_000)
+SMALL_RUN_LATE_START_US = (2_000_000, 5_000_000)
 SHORT_LATE_START_US = (2_000_000, 3_500_000)
 SPARES = 1  # machines of an elastic cluster that stand empty, until an old disk is put into one
 LOOK_US = 10_000  # how often a condition is looked at
@@ -65,7 +65,7 @@ class World:
 
     def start(self) -> None:
         """Start the seeds and the clients, one shortly after the other, and later the late nodes."""
-        late_us = MINIATURE_LATE_START_US if self.shape.miniature else LATE_START_US
+        late_us = SMALL_RUN_LATE_START_US if self.shape.miniature else LATE_START_US
         late_us = SHORT_LATE_START_US if self.shape.short else late_us
         for host in self.hosts[: self.shape.nodes + self.shape.late_nodes]:
             start_us = (0, START_US_MAX) if host.is_seed else late_us
@@ -134,10 +134,10 @@ class World:
     # Views.
 
     @property
-    def founding(self) -> BootstrapRecord | None:
+    def bootstrap_record(self) -> BootstrapRecord | None:
         """The cluster's bootstrap record, as soon as a host has it."""
-        found = (host.founding for host in self.hosts)
-        return next((founding for founding in found if founding is not None), None)
+        found = (host.bootstrap_record for host in self.hosts)
+        return next((bootstrap_record for bootstrap_record in found if bootstrap_record is not None), None)
 
     @property
     def level(self) -> int:

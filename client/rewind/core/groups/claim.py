@@ -417,7 +417,7 @@ class PartitionClaim:
         `replays`: the parked positions whose replay is requested and not acknowledged. `asked_us`: when it was sent.
         """
         report = self.reporting.confirmed()
-        self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_told(each)}
+        self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_reported(each)}
         self.replaying.difference_update(report.replayed)
         for attempt in report.attempts:
             self._returned(attempt)
@@ -472,7 +472,7 @@ class PartitionClaim:
         """Return when the core must next process this claim."""
         if self.wants_reads:
             return 0
-        if self.reporting.under_way is not None:
+        if self.reporting.in_flight is not None:
             return self._next_tick_us()
         report_due_us = min(self.reporting.due_us, self.release_due_us)
         return min(self._next_tick_us(), max(report_due_us, self.reporting.not_before_us))

@@ -179,7 +179,7 @@ class Deliveries:
         if claim.is_ours(said_us):
             return True
         may_be_told = self.error is None and self.claims.get(claim.partition) is claim
-        return None if may_be_told else claim.in_doubt or claim.reporting.under_way is not None
+        return None if may_be_told else claim.in_doubt or claim.reporting.in_flight is not None
 
     def _touch(self, claim: PartitionClaim) -> None:
         """Wake the core if the claim is due earlier than scheduled."""

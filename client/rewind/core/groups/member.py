@@ -25,7 +25,7 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
 
-STOP_PATIENCE_US = 5_000_000  # for the application to settle its events when a partition is revoked
+REVOKE_TIMEOUT_US = 5_000_000  # for the application to settle its events when a partition is revoked
 AGAIN_US = 200_000  # retry delay after a failure; up to twice that for a claim that another member holds
 FULL_US = 30_000_000  # a full window in which nothing is settled for so long is worth a warning
 REPLAYS_MAX = 16  # parked events that are read or in hand at once, of one partition
@@ -220,7 +220,7 @@ class LocalMember:
 
     def _tend(self, held: PartitionClaim, now_us: int) -> None:
         if held.stop_by_us is None and held.partition not in self._assigned:
-            held.stop(now_us if self.leaving else now_us + STOP_PATIENCE_US, now_us)
+            held.stop(now_us if self.leaving else now_us + REVOKE_TIMEOUT_US, now_us)
         if held.stop_by_us is not None:
             self._unfollow(held)
         else:
@@ -230,7 +230,7 @@ class LocalMember:
         if held.tick(now_us):
             self.deliveries.mark(held)
         self._read_evicted(held, now_us)
-        if held.reporting.under_way is None and held.due_us() <= now_us:
+        if held.reporting.in_flight is None and held.due_us() <= now_us:
             self._settle(held, now_us)
         held.looked_for_us = held.due_us()
 

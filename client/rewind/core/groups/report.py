@@ -48,7 +48,7 @@ class Reporting:
 
     def __init__(self, now_us: int, backlogs: list[Backlog]) -> None:
         self.keeps_waits = False  # the cluster has the feature level for delays and backlogs
-        self.under_way: Report | None = None
+        self.in_flight: Report | None = None
         self.not_before_us = 0  # the last one failed, and the next should not go out earlier
         self._settled = Intervals()
         self._attempts: dict[int, Attempt] = {}
@@ -72,7 +72,7 @@ class Reporting:
         """Whether there are outcomes to report beyond the report in flight."""
         return bool(self._settled or self._attempts or self._parks or self._replayed or self._delays)
 
-    def is_told(self, position: int) -> bool:
+    def is_reported(self, position: int) -> bool:
         """Return whether a position has no unreported outcome."""
         return not (position in self._settled or position in self._attempts or position in self._parks)
 
@@ -118,18 +118,18 @@ class Reporting:
 
         It has the `backlogs` as they are now, so the cluster never has a range without the backlogs that it covers.
         """
-        assert self.under_way is None
-        self.under_way = Report(
+        assert self.in_flight is None
+        self.in_flight = Report(
             self._settled.take(SETTLE_RANGES_MAX),
             _take(self._attempts, SETTLE_ATTEMPTS_MAX),
             _take(self._parks, SETTLE_PARKS_MAX),
             sorted(self._replayed)[:SETTLE_REPLAYS_MAX],
             self._take_waits(now_us, blocked_below, backlogs) if self.keeps_waits else None,
         )
-        self._replayed.difference_update(self.under_way.replayed)
+        self._replayed.difference_update(self.in_flight.replayed)
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
         self._news_due_us = now_us if self.has_news else NEVER_US
-        return self.under_way
+        return self.in_flight
 
     def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
         # The cluster drops the delay of a position whose failure has not been reported.
@@ -144,7 +144,7 @@ class Reporting:
 
     def confirmed(self) -> Report:
         """Record that the report in flight was accepted, and return it."""
-        report, self.under_way = self.under_way, None
+        report, self.in_flight = self.in_flight, None
         assert report is not None
         return report
 

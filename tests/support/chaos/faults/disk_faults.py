@@ -14,9 +14,9 @@ from random import Random
 from signal import SIGKILL, SIGTERM
 
 from chaos.disks import LoopDisk
-from chaos.faults.kinds import Course, Kind, Means, World, names
-from chaos.nodes import DISK_ENDS, ChaosNode
-from chaos.wishes import MARKER
+from chaos.faults.kinds import Capability, Course, Kind, World, names
+from chaos.nodes import DISK_EXIT_CODES, ChaosNode
+from chaos.workload_data import MARKER
 from rewind_node.local.parent_death import dying_with_this_process
 from rewind_node.storage.disk_reserve import DISK_RESERVE_BYTES_MIN, DISK_RESERVE_SHARE
 
@@ -46,7 +46,7 @@ def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: fl
     for node in nodes:
         size_bytes = shutil.disk_usage(node.disk.path).total
         reserve_bytes = max(size_bytes // DISK_RESERVE_SHARE, DISK_RESERVE_BYTES_MIN)
-        node.excuses |= DISK_ENDS
+        node.excuses |= DISK_EXIT_CODES
         node.disk.fill(int(reserve_bytes * random.choice(LEFT_SHARES)))
     world.note(f"the disks of {names(nodes)} are full")
     yield seconds
@@ -55,7 +55,7 @@ def fill_disks(world: World, random: Random, nodes: list[ChaosNode], seconds: fl
     world.note(f"the disks of {names(nodes)} have space again")
     yield EXIT_S
     for node in nodes:
-        node.excuses -= DISK_ENDS
+        node.excuses -= DISK_EXIT_CODES
 
 
 def _power(world: World, nodes: list[ChaosNode], seconds: float) -> Course:
@@ -136,7 +136,9 @@ def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str,
 
 def fail_sync(world: World, random: Random, seconds: float) -> Course:
     """Make one sync fail, after which the disk cannot be trusted."""
-    yield from _inject(world, world.pick(random), seconds, f"error=EIO:when={random.randint(*NTH_SYNC)}", DISK_ENDS)
+    yield from _inject(
+        world, world.pick(random), seconds, f"error=EIO:when={random.randint(*NTH_SYNC)}", DISK_EXIT_CODES
+    )
 
 
 def delay_sync(world: World, random: Random, seconds: float) -> Course:
@@ -148,7 +150,7 @@ def delay_sync(world: World, random: Random, seconds: float) -> Course:
 def kill_at_sync(world: World, random: Random, seconds: float) -> Course:
     """Kill a node during a commit, just before the sync."""
     injected = f"error=EIO:signal=KILL:when={random.randint(*NTH_SYNC)}"
-    yield from _inject(world, world.pick(random), seconds, injected, frozenset({-9}) | DISK_ENDS)
+    yield from _inject(world, world.pick(random), seconds, injected, frozenset({-9}) | DISK_EXIT_CODES)
 
 
 # Corruption.
@@ -180,7 +182,7 @@ def flip(world: World, random: Random, _: float) -> Course:
     give_up = well_s = time.monotonic() + REPAIR_S
     while time.monotonic() < min(give_up, well_s + WELL_S):
         yield POLL_S
-        is_well = node.running and world.cluster.complaint_of(node) is None
+        is_well = node.running and world.cluster.readiness_problem(node) is None
         well_s = min(well_s, time.monotonic()) if is_well else give_up
         own_ends = [text for text in world.cluster.ends[ends:] if text.startswith(f"{node.name} ended")]
         if len(own_ends) >= 2:
@@ -201,19 +203,19 @@ def truncate(world: World, random: Random, _: float) -> Course:
     shutil.copyfile(node.disk.data_file, kept)
     length = node.disk.truncate(random.uniform(0.05, 0.95))
     world.note(f"the data file of {node.name} is cut short to {length} bytes")
-    node.excuses |= DISK_ENDS
+    node.excuses |= DISK_EXIT_CODES
     world.cluster.release(node)
     give_up = time.monotonic() + REPAIR_S
     while time.monotonic() < give_up and not _has_exited_or_is_ready(world, node):
         yield POLL_S
     node.held += 1
-    node.excuses -= DISK_ENDS
+    node.excuses -= DISK_EXIT_CODES
     if node.running:
         world.note(f"{node.name} runs: what was cut off was not in use")
     else:
-        world.note(f"{node.name} says: {node.last_words()}")
-        if "cut short" not in node.last_words() and not node.unread:
-            world.cluster.breakdowns.append(f"{node.name}, whose file was cut short, said: {node.last_words()}")
+        world.note(f"{node.name} says: {node.last_log_line()}")
+        if "cut short" not in node.last_log_line() and not node.unread:
+            world.cluster.breakdowns.append(f"{node.name}, whose file was cut short, said: {node.last_log_line()}")
         shutil.copyfile(kept, node.disk.data_file)
     kept.unlink()
     world.cluster.release(node)
@@ -223,17 +225,17 @@ def _has_exited_or_is_ready(world: World, node: ChaosNode) -> bool:
     """Return whether a node has either exited or become ready."""
     if node.process is not None and not node.running and node.ended_s:
         return True
-    return node.running and world.cluster.complaint_of(node) is None
+    return node.running and world.cluster.readiness_problem(node) is None
 
 
 KINDS = (
-    Kind("full disk", "disk", (3, 8), fill, Means.MOUNT),
-    Kind("power cut of one", "disk", (1, 4), cut_power_of_one, Means.LOOP_DISK),
-    Kind("power cut of all", "disk", (0.5, 3), cut_power_of_all, Means.LOOP_DISK),
-    Kind("frozen disk", "disk", (2, 6), freeze, Means.LOOP_DISK),
-    Kind("sync fails", "disk", (3, 6), fail_sync, Means.STRACE),
-    Kind("syncs delayed", "disk", (3, 6), delay_sync, Means.STRACE),
-    Kind("killed at a sync", "disk", (3, 6), kill_at_sync, Means.STRACE),
+    Kind("full disk", "disk", (3, 8), fill, Capability.MOUNT),
+    Kind("power cut of one", "disk", (1, 4), cut_power_of_one, Capability.LOOP_DISK),
+    Kind("power cut of all", "disk", (0.5, 3), cut_power_of_all, Capability.LOOP_DISK),
+    Kind("frozen disk", "disk", (2, 6), freeze, Capability.LOOP_DISK),
+    Kind("sync fails", "disk", (3, 6), fail_sync, Capability.STRACE),
+    Kind("syncs delayed", "disk", (3, 6), delay_sync, Capability.STRACE),
+    Kind("killed at a sync", "disk", (3, 6), kill_at_sync, Capability.STRACE),
     Kind("bits flipped", "disk", (1, 2), flip),
     Kind("data file cut short", "disk", (1, 2), truncate),
 )

@@ -17,7 +17,7 @@ from chaos.nodes import ChaosNode, Cluster
 Course = Generator[float, None, None]
 
 
-class Means(StrEnum):
+class Capability(StrEnum):
     """A capability that some faults require, and that a machine or a run can lack."""
 
     NAMESPACES = "network namespaces"
@@ -73,7 +73,7 @@ class Kind:
     area: str
     seconds: tuple[float, float]
     course: Callable[[World, Random, float], Course]
-    needs: Means | None = None
+    needs: Capability | None = None
 
 
 @dataclass(slots=True)

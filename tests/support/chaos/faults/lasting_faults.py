@@ -3,7 +3,7 @@
 import time
 from random import Random
 
-from chaos.faults.kinds import Course, Kind, Means, World
+from chaos.faults.kinds import Capability, Course, Kind, World
 from chaos.faults.moving_faults import expendable, replace_disk
 from chaos.faults.network_faults import Cut, chain, hold, one_way
 from chaos.nodes import ChaosNode
@@ -54,9 +54,9 @@ def refill_slowly(world: World, random: Random, seconds: float) -> Course:
 
 
 KINDS = (
-    Kind("cannot dial out", "network", LASTING_S, cannot_dial, Means.NAMESPACES),
-    Kind("lasting one-way cut", "network", LASTING_S, one_way, Means.NAMESPACES),
-    Kind("lasting non-transitive cut", "network", LASTING_S, chain, Means.NAMESPACES),
-    Kind("far behind", "network", LASTING_S, fall_behind, Means.NAMESPACES),
-    Kind("disk lost, refilled slowly", "disk", LASTING_S, refill_slowly, Means.MOVES),
+    Kind("cannot dial out", "network", LASTING_S, cannot_dial, Capability.NAMESPACES),
+    Kind("lasting one-way cut", "network", LASTING_S, one_way, Capability.NAMESPACES),
+    Kind("lasting non-transitive cut", "network", LASTING_S, chain, Capability.NAMESPACES),
+    Kind("far behind", "network", LASTING_S, fall_behind, Capability.NAMESPACES),
+    Kind("disk lost, refilled slowly", "disk", LASTING_S, refill_slowly, Capability.MOVES),
 )

@@ -14,10 +14,10 @@ from random import Random
 from typing import NamedTuple
 
 from chaos.faults.disk_faults import fill_disks
-from chaos.faults.kinds import Course, Kind, Means, World
+from chaos.faults.kinds import Capability, Course, Kind, World
 from chaos.faults.network_faults import halves
 from chaos.nodes import ChaosNode
-from chaos.places import Status, misplaced, movers
+from chaos.placement import Status, misplaced, movers
 from rewind_node.base.exits import RemovedNodeError
 from rewind_node.local.parent_death import dying_with_this_process
 
@@ -94,7 +94,7 @@ def replace_disk(world: World, node: ChaosNode, seconds: float) -> Course:
     world.note(f"{node.name} is killed and has lost its disk")
     yield seconds
     world.cluster.release(node)
-    world.cluster.begin_anew(node)
+    world.cluster.start_empty(node)
     world.note(f"{node.name} starts with an empty disk")
 
     def complaint(status: Status) -> str:
@@ -112,7 +112,7 @@ def _add(world: World) -> ChaosNode | None:
     if node is None:
         world.note("no machine is spare")
         return None
-    world.cluster.begin_anew(node)
+    world.cluster.start_empty(node)
     world.note(f"{node.name} joins")
     return node
 
@@ -259,8 +259,8 @@ def hinder_movers(world: World, random: Random, _: float) -> Course:
 
 
 KINDS = (
-    Kind("disk lost", "disk", (1, 5), lose_disk, Means.MOVES),
-    Kind("node added, one removed", "disk", (10, 20), add_and_remove, Means.MOVES),
-    Kind("killed while replicas move", "disk", (15, 30), kill_movers, Means.MOVES),
-    Kind("hindered while replicas move", "disk", (15, 30), hinder_movers, Means.MOVES),
+    Kind("disk lost", "disk", (1, 5), lose_disk, Capability.MOVES),
+    Kind("node added, one removed", "disk", (10, 20), add_and_remove, Capability.MOVES),
+    Kind("killed while replicas move", "disk", (15, 30), kill_movers, Capability.MOVES),
+    Kind("hindered while replicas move", "disk", (15, 30), hinder_movers, Capability.MOVES),
 )

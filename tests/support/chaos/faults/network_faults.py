@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from random import Random
 
-from chaos.faults.kinds import Course, Kind, Means, World, names
+from chaos.faults.kinds import Capability, Course, Kind, World, names
 from chaos.nodes import ChaosNode
 
 FLAP_S = 1.0
@@ -124,7 +124,7 @@ def slow(world: World, random: Random, seconds: float) -> Course:
 
 
 def _kind(name: str, seconds: tuple[float, float], course: object) -> Kind:
-    return Kind(name, "network", seconds, course, Means.NAMESPACES)  # type: ignore[arg-type] # each is a course
+    return Kind(name, "network", seconds, course, Capability.NAMESPACES)  # type: ignore[arg-type] # each is a course
 
 
 KINDS = (

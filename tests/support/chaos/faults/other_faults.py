@@ -3,7 +3,7 @@
 from random import Random
 
 from chaos.clocks import RIGHT
-from chaos.faults.kinds import Course, Kind, Means, World
+from chaos.faults.kinds import Capability, Course, Kind, World
 
 DAY_S = 86_400
 FAST = 3 * RIGHT
@@ -71,9 +71,9 @@ def replace(world: World, random: Random, seconds: float) -> Course:
 
 
 KINDS = (
-    Kind("wall clock jumps", "clock", (3, 8), jump, Means.SHIM),
-    Kind("clock three times too fast", "clock", (3, 8), speed_up_clock, Means.SHIM),
+    Kind("wall clock jumps", "clock", (3, 8), jump, Capability.SHIM),
+    Kind("clock three times too fast", "clock", (3, 8), speed_up_clock, Capability.SHIM),
     Kind("client paused", "client", (2, 8), pause),
-    Kind("client cut off", "client", (2, 8), cut_off, Means.NAMESPACES),
+    Kind("client cut off", "client", (2, 8), cut_off, Capability.NAMESPACES),
     Kind("client killed", "client", (0.1, 2), replace),
 )

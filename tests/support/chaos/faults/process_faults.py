@@ -79,7 +79,7 @@ def restart_in_turn(world: World, _: Random, seconds: float) -> Course:
         cluster.hold(node, SIGTERM)
         cluster.release(node)
         give_up = time.monotonic() + READY_S
-        while complaint := "it does not stop" if node.process is before else cluster.complaint_of(node):
+        while complaint := "it does not stop" if node.process is before else cluster.readiness_problem(node):
             if time.monotonic() > give_up:
                 cluster.breakdowns.append(f"{node.name} is not ready {READY_S:.0f} s after SIGTERM: {complaint}")
                 return

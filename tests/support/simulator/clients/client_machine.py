@@ -9,7 +9,7 @@ from rewind.core.append import Append
 from rewind.core.core import Core
 from rewind.core.requests import Call, Request
 from rewind.engine.calls import Calls
-from rewind.engine.thread import hand_on
+from rewind.engine.thread import deliver_to_consumers
 from rewind_cluster.client_messages import CLIENT_CODEC, Hello, Welcome
 from rewind_cluster.wire import PROTOCOL_VERSIONS, Frame
 from simulator.connection import DIALLER, Dial, Frames
@@ -141,7 +141,7 @@ class ClientMachine(Machine):
         for address, messages in work.send:
             self._send(address, messages)
         self.busy_us = self.world.now_us + TURN_US
-        hand_on(work)
+        deliver_to_consumers(work)
         for call in work.completed:
             self._complete(call)
         if core is self.core:  # else a callback has restarted this program

@@ -10,7 +10,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
-from histories.group_history import ACK, NACK, Handed, MemberDone
+from histories.group_history import ACK, NACK, MemberDone, RecordedDelivery
 from histories.history import ScanDone
 from histories.recording import seen_event
 
@@ -20,7 +20,7 @@ from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import MemberSpec, PendingMember
 from rewind.core.requests import Call
 from rewind_cluster.group_messages import GROUP_WINDOW, MEMBER_BYTES
-from simulator.clients.fates import DEADLY, Fate, fate_of
+from simulator.clients.delivery_results import DEADLY, Fate, fate_of
 from simulator.clients.recording import Tag
 from simulator.plan import Operation
 
@@ -195,7 +195,7 @@ class Life:
         self._visiting = False
         self._in_hand = 0
         self._batch_size = 0
-        self._handed: dict[int, list[Handed]] = {partition: [] for partition in who.starts}
+        self._handed: dict[int, list[RecordedDelivery]] = {partition: [] for partition in who.starts}
         machine = application.machine
         self._groups = machine.core.groups
         self.deliveries = Deliveries(
@@ -240,7 +240,7 @@ class Life:
         attempt = held.attempts + 1
         place = len(self._handed[partition])
         self._handed[partition].append(
-            Handed(held.claim.epoch, held.position, seen.id, seen.digest, attempt, held.replayed, now_us)
+            RecordedDelivery(held.claim.epoch, held.position, seen.id, seen.digest, attempt, held.replayed, now_us)
         )
         application.saw(self._who.origin.context, partition, held.position)
         self._in_hand += 1
@@ -282,7 +282,7 @@ class Life:
             return
         handed = self._handed[held.claim.partition]
         now_us = self._application.world.now_us
-        handed[place] = handed[place]._replace(verdict=fate.verdict, told_us=now_us, counts=counts)
+        handed[place] = handed[place]._replace(verdict=fate.verdict, verdict_us=now_us, counts=counts)
         if fate.verdict == NACK:
             handed[place] = handed[place]._replace(
                 retry_after_us=fate.retry_after_us, kept=held.claim.reporting.keeps_waits
@@ -294,7 +294,7 @@ class Life:
         """End with an exception. The history has a failure only of an event that was a batch of its own."""
         if self._batch_size == 1:
             handed, now_us = self._handed[held.claim.partition], self._application.world.now_us
-            handed[place] = handed[place]._replace(verdict=NACK, told_us=now_us, counts=not held.claim.lost)
+            handed[place] = handed[place]._replace(verdict=NACK, verdict_us=now_us, counts=not held.claim.lost)
         self.deliveries.suspect("a row is refused")
         self._worker.raised(self)
 

@@ -44,7 +44,7 @@ BEGINNINGS = ("start", "now", "kept")
 
 OPERATIONS_MIN = 310
 OPERATIONS_MAX = 420
-MINIATURE_DIVISOR = 5  # of these, for `simulator.miniatures`
+SMALL_RUN_DIVISOR = 5  # of these, for `simulator.small_runs`
 BURSTS = 6
 BURST_WIDTH_US = 150_000
 TAIL_US = 4_000_000  # operations go on for so long after the last fault
@@ -98,7 +98,7 @@ TIMEOUT_WEIGHTS = (1, 2, 4, 5, 3)
 
 def draw_operations(random: Random, shape: Shape) -> list[Operation]:
     """Return a run's operations in the order of their times."""
-    count = random.randint(OPERATIONS_MIN, OPERATIONS_MAX) // (MINIATURE_DIVISOR if shape.miniature else 1)
+    count = random.randint(OPERATIONS_MIN, OPERATIONS_MAX) // (SMALL_RUN_DIVISOR if shape.miniature else 1)
     end_us = shape.duration_us + (0 if shape.short else TAIL_US)
     bursts_us = [random.randint(FIRST_US, end_us) for _ in range(BURSTS)]
     drawn: list[Drawn] = []

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from uuid import UUID
 
-from histories.group_history import GroupSaid, MemberDone
+from histories.group_history import GroupRequestDone, MemberDone
 from histories.history import AppendDone, ContextDone, MarkDone, Outcome, Part, ReadDone, ScanDone, SeenEvent
 from histories.recording import append_done, part_of, seen_event
 
@@ -86,7 +86,7 @@ class Records:
     reads: list[ReadDone] = field(default_factory=list)
     scans: list[ScanDone] = field(default_factory=list)
     members: list[MemberDone] = field(default_factory=list)
-    said: list[GroupSaid] = field(default_factory=list)
+    said: list[GroupRequestDone] = field(default_factory=list)
     marks: list[MarkDone] = field(default_factory=list)
     contexts: list[ContextDone] = field(default_factory=list)
     operations: dict[Tag, Operation] = field(default_factory=dict)

@@ -12,8 +12,8 @@ from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.applications import Application
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.group_operations import has_groups
+from simulator.clients.group_traffic import GroupTrafficRecorder
 from simulator.clients.operations import TENANT, streams_of
-from simulator.clients.overhearing import Eavesdropper
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Records
@@ -46,7 +46,7 @@ class Workload:
             self._applications.append(Application(world, machine, recorder, pinned, everybody, plan.seed))
 
     def _overhear(self, machine: ClientMachine, recorder: Recorder) -> None:
-        eavesdropper = Eavesdropper(self.records.said, lambda: self._world.now_us, lambda: recorder.client)
+        eavesdropper = GroupTrafficRecorder(self.records.said, lambda: self._world.now_us, lambda: recorder.client)
         machine.overhear = eavesdropper.overhear
 
     def begin(self) -> None:

@@ -1,1 +1,1 @@
-"""Fault injection. Begin with `kinds.py`, then `misfortunes.py`."""
+"""Fault injection. Begin with `kinds.py`, then `fault_actions.py`."""

@@ -15,7 +15,7 @@ from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.core.replicas import create_replica
 from rewind_node.partition.replica import Replica
-from simulator.faults.promises import has_majority, is_missing
+from simulator.faults.tolerance import has_majority, is_missing
 from simulator.host import Host
 from simulator.world import World
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from simulator.faults import changes
-from simulator.faults.promises import memberships
+from simulator.faults.tolerance import memberships
 
 if TYPE_CHECKING:
-    from simulator.faults.misfortunes import Misfortune
+    from simulator.faults.fault_actions import ActiveFault
     from simulator.host import Host
 
 
@@ -21,7 +21,7 @@ class Contest:
 
     LASTS_US = 4_000_000  # beyond what the fault says: elections take their time
 
-    def __init__(self, it: "Misfortune") -> None:
+    def __init__(self, it: "ActiveFault") -> None:
         self.world = it.world
         self.random = it.random
         self.partition = it.random.randint(1, it.world.shape.partitions)
@@ -64,7 +64,7 @@ class Contest:
         return mend
 
 
-class Hounding(Contest):
+class ElectionFaults(Contest):
     """Faults that hit a candidate, a new leader or another host right after it campaigns or wins.
 
     In runs with membership changes, a new leader is asked for one before it has committed anything. The `revolving`

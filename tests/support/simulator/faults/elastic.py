@@ -18,8 +18,8 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
 from rewind_node.placement.controller import current_situation
-from simulator.faults.misfortunes import Misfortune
-from simulator.faults.promises import may_lose, may_lose_at_once
+from simulator.faults.fault_actions import ActiveFault
+from simulator.faults.tolerance import may_lose, may_lose_at_once
 from simulator.host import Host
 from simulator.world import World
 
@@ -97,15 +97,15 @@ def order(world: World, verb: str, arguments: Mapping[str, str]) -> bool:
     return True
 
 
-def _order(it: Misfortune, verb: str, **arguments: str) -> None:
+def _order(it: ActiveFault, verb: str, **arguments: str) -> None:
     if not order(it.world, verb, arguments):
         it.left_out("nobody leads partition 0")
 
 
-def leave(it: Misfortune) -> None:
+def leave(it: ActiveFault) -> None:
     """Remove a node, or let another that is there replace it."""
     seeds = [host for host in it.world.hosts if host.is_seed and host is not it.host]
-    if it.host.is_seed and not all(host.founding and host.node_id in active_nodes(it.world) for host in seeds):
+    if it.host.is_seed and not all(host.bootstrap_record and host.node_id in active_nodes(it.world) for host in seeds):
         it.left_out("clients that start anew would find nobody")
         return
     others = [node for node in active_nodes(it.world) if node != it.host.node_id]
@@ -115,14 +115,14 @@ def leave(it: Misfortune) -> None:
         _order(it, "node remove", node=it.host.node_id)
 
 
-def drain(it: Misfortune) -> None:
+def drain(it: ActiveFault) -> None:
     """Drain a node, and take that back after a while."""
     node = it.host.node_id
     _order(it, "node drain", node=node)
     it.finally_(lambda: order(it.world, "node undrain", {"node": node}) and None)
 
 
-def rearrange(it: Misfortune) -> None:
+def rearrange(it: ActiveFault) -> None:
     """Move a replica or transfer a leadership by operator command."""
     cluster_map, active = newest_map(it.world), active_nodes(it.world)
     if cluster_map is None or not active:
@@ -136,7 +136,7 @@ def rearrange(it: Misfortune) -> None:
         _order(it, "partition move", partition=str(partition), source=it.random.choice(nodes), target=node)
 
 
-def move_if_idle(it: Misfortune) -> None:
+def move_if_idle(it: ActiveFault) -> None:
     """Move a replica by operator command, if none is moving and one can."""
     cluster_map = newest_map(it.world)
     if cluster_map is None or cluster_map.level < feature_levels.PLACES or cluster_map.moving:
@@ -148,7 +148,7 @@ def move_if_idle(it: Misfortune) -> None:
         _order(it, "partition move", partition=str(partition), source=source, target=target)
 
 
-def impatience(it: Misfortune) -> None:
+def impatience(it: ActiveFault) -> None:
     """Set `replace-after` to a few seconds."""
     _order(it, "set", name="replace-after", value=f"{it.random.randint(3, 6)}s")
 
@@ -156,10 +156,10 @@ def impatience(it: Misfortune) -> None:
 # Node faults.
 
 
-def replace_disk(it: Misfortune, down_us: int | None = None) -> None:
+def replace_disk(it: ActiveFault, down_us: int | None = None) -> None:
     """Restart a host with an empty disk under the same name. The old disk is kept."""
     host = it.host
-    if host.founding is None or it.world.founding is None:
+    if host.bootstrap_record is None or it.world.bootstrap_record is None:
         it.left_out("no cluster has been founded on it")
     elif host.node_id not in active_nodes(it.world):
         it.left_out("the cluster does not know it, or not any more")
@@ -173,7 +173,7 @@ def replace_disk(it: Misfortune, down_us: int | None = None) -> None:
         host.stay_down(it.fault.for_us if down_us is None else down_us)
 
 
-def old_disk(it: Misfortune) -> None:
+def old_disk(it: ActiveFault) -> None:
     """Put a disk that was taken away into a machine of its own, and start that."""
     spares = [host for host in it.world.hosts if not host.starts and host.number >= _drawn_hosts(it.world)]
     if not it.world.old_disks or not spares:
@@ -188,7 +188,7 @@ def _drawn_hosts(world: World) -> int:
     return world.shape.nodes + world.shape.late_nodes
 
 
-def crash_controller(it: Misfortune) -> None:
+def crash_controller(it: ActiveFault) -> None:
     """Crash the leader of partition 0 within the turn in which it logs its next record."""
     world, leader = it.world, it.world.leader(CONTROL)
     if leader is None or leader.node is None or leader.node.state.control is None:
@@ -212,7 +212,7 @@ def crash_controller(it: Misfortune) -> None:
     world.turned.append(look)
 
 
-def outrun(it: Misfortune) -> None:
+def outrun(it: ActiveFault) -> None:
     """Change a partition's placement, then transfer its leadership to a node that has not seen the change."""
     world, partition = it.world, it.random.randint(1, it.world.shape.partitions)
     controller, leader, cluster_map = world.leader(CONTROL), world.leader(partition), newest_map(world)
@@ -255,7 +255,7 @@ def outrun(it: Misfortune) -> None:
     look()
 
 
-def upgrade(it: Misfortune) -> None:
+def upgrade(it: ActiveFault) -> None:
     """Stop a node, and start a program that knows all levels."""
     upgrade_host(it.host)
 
@@ -299,7 +299,7 @@ def _replace_damaged_disk(world: World) -> None:
     """Give an empty disk to a node whose replica of partition 0 cannot be repaired, as the runbook says."""
     for host in world.hosts:
         repair = host.node.state.repairs.get(CONTROL) if host.node is not None else None
-        if repair is not None and repair.hopeless and may_lose(world, host):
+        if repair is not None and repair.unrepairable and may_lose(world, host):
             host.wipe(rename=world.level < feature_levels.PLACES)
             host.stay_down(UPGRADE_US)
             return

@@ -17,7 +17,7 @@ from runs_by_hand import run_of
 from rewind_cluster.batches import pack_runs
 from rewind_cluster.client_messages import ANY_VERSION, AppendBatch
 from rewind_cluster.names import SLOTS, slot
-from simulator.faults.misfortunes import Misfortune
+from simulator.faults.fault_actions import ActiveFault
 from simulator.host import Host
 from simulator.plan import Fault
 from simulator.world import World
@@ -49,7 +49,7 @@ def _draw(random: Random, hosts: int, duration_us: int, kind: str) -> Fault:
     return Fault(at_us, kind, tuple(nodes), for_us, random.getrandbits(32))
 
 
-def borrow(it: Misfortune) -> None:
+def borrow(it: ActiveFault) -> None:
     """Append to unused streams with the sequence numbers of a client's next appends."""
     client = it.random.choice(it.world.clients)
     epoch = it.random.randrange(1 << 20)
@@ -69,7 +69,7 @@ def _stream_in(world: World, partition: int) -> str:
     return next(name for name in names if slot(name) * partitions // SLOTS + 1 == partition)
 
 
-def copy(it: Misfortune) -> None:
+def copy(it: ActiveFault) -> None:
     """Start a clone of a host's disk beside it, at its own addresses."""
     if not _is_known(it.world, it.host):
         it.left_out("not everybody knows the original")
@@ -79,10 +79,10 @@ def copy(it: Misfortune) -> None:
     it.finally_(twin.retire)
 
 
-def move(it: Misfortune) -> None:
+def move(it: ActiveFault) -> None:
     """Restart hosts at other addresses; the old machine can start again too, with the old disk."""
     for host in it.hosts:
-        if host.founding is None or not host.up:
+        if host.bootstrap_record is None or not host.up:
             it.left_out("it is down, or no cluster has been founded on it")
         elif [other for other in it.world.hosts if other.is_seed and not other.moves] == [host]:
             it.left_out("clients would find nobody")
@@ -90,7 +90,7 @@ def move(it: Misfortune) -> None:
             _move(it, host)
 
 
-def _move(it: Misfortune, host: Host) -> None:
+def _move(it: ActiveFault, host: Host) -> None:
     world, before = it.world, host.place
     host.crash(notice=it.random.random() < 0.5)
     host.move()

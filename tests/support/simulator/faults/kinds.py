@@ -9,8 +9,17 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
-from simulator.faults import ambushes, crossfires, elastic, identities, misfortunes, outages, sequels, stragglers
-from simulator.faults.misfortunes import Misfortune
+from simulator.faults import (
+    after_move,
+    during_joint_consensus,
+    during_move,
+    elastic,
+    fault_actions,
+    identities,
+    outages,
+    stragglers,
+)
+from simulator.faults.fault_actions import ActiveFault
 from simulator.world import World
 
 if TYPE_CHECKING:
@@ -99,19 +108,19 @@ def _draw(random: Random, shape: "Shape", kind: str) -> "Fault":
 def apply(world: World, fault: "Fault") -> None:
     """Apply a fault now."""
     world.note("fault", fault=fault.kind, nodes=fault.nodes, for_us=fault.for_us)
-    _DOINGS[fault.kind](Misfortune(world, fault))
+    _DOINGS[fault.kind](ActiveFault(world, fault))
 
 
-def _wipe(it: Misfortune) -> None:
-    is_placing = it.world.shape.elastic and it.world.founding is not None
-    (elastic.replace_disk if is_placing else misfortunes.wipe)(it)
+def _wipe(it: ActiveFault) -> None:
+    is_placing = it.world.shape.elastic and it.world.bootstrap_record is not None
+    (elastic.replace_disk if is_placing else fault_actions.wipe)(it)
 
 
 def heal_all(world: World) -> None:
     """Heal all faults: start stopped hosts, remove cuts, and restore disks and clocks."""
     world.note("heal")
     world.healings += 1
-    world.network.mend_all()
+    world.network.heal_all_cuts()
     world.network.calm()
     for twin in world.twins:
         twin.retire()
@@ -131,43 +140,43 @@ def heal_all(world: World) -> None:
         machine.rearm()
 
 
-_DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
-    "crash": misfortunes.crash,
-    "crash-at-step": misfortunes.crash_at_step,
-    "crash-majority": misfortunes.crash_several,
-    "crash-all": misfortunes.crash_several,
-    "stop": misfortunes.stop,
+_DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
+    "crash": fault_actions.crash,
+    "crash-at-step": fault_actions.crash_at_step,
+    "crash-majority": fault_actions.crash_several,
+    "crash-all": fault_actions.crash_several,
+    "stop": fault_actions.stop,
     "roll": stragglers.roll,
     "late-requests": stragglers.late_requests,
     "late-answers": stragglers.late_answers,
-    "pause": misfortunes.pause,
-    "cut": misfortunes.cut_pair,
-    "cut-one-way": misfortunes.cut_one_way,
-    "cut-off": misfortunes.cut_off,
-    "cut-in-two": misfortunes.cut_in_two,
-    "cut-ring": misfortunes.cut_ring,
-    "cut-client": misfortunes.cut_client,
-    "forsake": misfortunes.forsake,
-    "drop-connections": misfortunes.drop_connections,
-    "slow-network": misfortunes.slow_network,
-    "bad-network": misfortunes.bad_network,
-    "slow-disk": misfortunes.slow_disk,
-    "stuck-disk": misfortunes.stuck_disk,
-    "failing-disk": misfortunes.failing_disk,
-    "full-disk": misfortunes.full_disk,
-    "flip-record": misfortunes.flip_record,
-    "flip-header": misfortunes.flip_header,
-    "flip-row": misfortunes.flip_row,
-    "flip-state": misfortunes.flip_state,
+    "pause": fault_actions.pause,
+    "cut": fault_actions.cut_pair,
+    "cut-one-way": fault_actions.cut_one_way,
+    "cut-off": fault_actions.cut_off,
+    "cut-in-two": fault_actions.cut_in_two,
+    "cut-ring": fault_actions.cut_ring,
+    "cut-client": fault_actions.cut_client,
+    "forsake": fault_actions.forsake,
+    "drop-connections": fault_actions.drop_connections,
+    "slow-network": fault_actions.slow_network,
+    "bad-network": fault_actions.bad_network,
+    "slow-disk": fault_actions.slow_disk,
+    "stuck-disk": fault_actions.stuck_disk,
+    "failing-disk": fault_actions.failing_disk,
+    "full-disk": fault_actions.full_disk,
+    "flip-record": fault_actions.flip_record,
+    "flip-header": fault_actions.flip_header,
+    "flip-row": fault_actions.flip_row,
+    "flip-state": fault_actions.flip_state,
     "wipe": _wipe,
-    "clock-fast": misfortunes.clock_fast,
-    "clock-jump": misfortunes.clock_jump,
-    "transfer": misfortunes.transfer,
-    "membership": misfortunes.membership,
-    "duel": misfortunes.duel,
-    "hound": misfortunes.hound,
-    "swing": misfortunes.swing,
-    "figure-8": misfortunes.figure_eight,
+    "clock-fast": fault_actions.clock_fast,
+    "clock-jump": fault_actions.clock_jump,
+    "transfer": fault_actions.transfer,
+    "membership": fault_actions.membership,
+    "duel": fault_actions.duel,
+    "hound": fault_actions.hound,
+    "swing": fault_actions.swing,
+    "figure-8": fault_actions.figure_eight,
     "borrow": identities.borrow,
     "copy": identities.copy,
     "move": identities.move,
@@ -181,8 +190,8 @@ _DOINGS: Mapping[str, Callable[[Misfortune], None]] = {
     "outrun": elastic.outrun,
     "impatience": elastic.impatience,
     "upgrade": elastic.upgrade,
-    **dict.fromkeys(ambushes.AMBUSHES, ambushes.lie_in_wait),
-    crossfires.KIND: crossfires.lie_in_wait,
-    **dict.fromkeys(sequels.SEQUELS, sequels.play),
+    **dict.fromkeys(during_move.FAULTS_DURING_MOVE, during_move.arm_fault),
+    during_joint_consensus.KIND: during_joint_consensus.arm_fault,
+    **dict.fromkeys(after_move.FAULTS_AFTER_MOVE, after_move.play),
     **{kind: action for kind, (_, action) in outages.OUTAGES.items()},
 }

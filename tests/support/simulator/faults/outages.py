@@ -6,8 +6,8 @@ Most other faults end within a few seconds, too soon to distinguish a late repor
 from collections.abc import Callable, Mapping
 from random import Random
 
-from simulator.faults import elastic, misfortunes
-from simulator.faults.misfortunes import Misfortune
+from simulator.faults import elastic, fault_actions
+from simulator.faults.fault_actions import ActiveFault
 from simulator.health import DELAY_US
 from simulator.plan import Fault, Shape
 
@@ -25,7 +25,7 @@ def draw_outage(random: Random, shape: Shape) -> Fault:
     return Fault(at_us, kind, tuple(random.sample(range(shape.nodes), 2)), OUTAGE_US, random.getrandbits(32))
 
 
-def block_dialling(it: Misfortune) -> None:
+def block_dialling(it: ActiveFault) -> None:
     """Keep a node from dialling one or all others, or from being dialled, as a firewall or a wrong key does."""
     network = it.world.network
     others = [it.hosts[1]] if it.random.random() < 0.3 else [host for host in it.world.hosts if host is not it.host]
@@ -40,15 +40,15 @@ def block_dialling(it: Misfortune) -> None:
     it.finally_(unblock)
 
 
-def new_disk(it: Misfortune) -> None:
+def new_disk(it: ActiveFault) -> None:
     """Restart a node at once with an empty disk, which may be slow to fill."""
     engine = it.host.engine
     elastic.replace_disk(it, down_us=it.random.randint(*RESTART_US))
     if it.host.engine is not engine and it.random.random() < 0.5:
-        misfortunes.slow_disk(it)
+        fault_actions.slow_disk(it)
 
 
-def fall_behind(it: Misfortune) -> None:
+def fall_behind(it: ActiveFault) -> None:
     """Crash a node, and let it return with a very slow disk."""
     host, engine = it.host, it.host.engine
     host.crash()
@@ -62,15 +62,15 @@ def fall_behind(it: Misfortune) -> None:
 
 
 # By kind: how often it is drawn, and what it does.
-OUTAGES: Mapping[str, tuple[float, Callable[[Misfortune], None]]] = {
+OUTAGES: Mapping[str, tuple[float, Callable[[ActiveFault], None]]] = {
     "no-dial-out": (3, block_dialling),
     "no-dial-in": (2, block_dialling),
-    "long-cut-one-way": (2, misfortunes.cut_one_way),
-    "long-cut-off": (1, misfortunes.cut_off),
-    "long-crash": (1, misfortunes.crash),
-    "long-pause": (1, misfortunes.pause),
-    "long-stuck-disk": (1, misfortunes.stuck_disk),
-    "long-full-disk": (1, misfortunes.full_disk),
+    "long-cut-one-way": (2, fault_actions.cut_one_way),
+    "long-cut-off": (1, fault_actions.cut_off),
+    "long-crash": (1, fault_actions.crash),
+    "long-pause": (1, fault_actions.pause),
+    "long-stuck-disk": (1, fault_actions.stuck_disk),
+    "long-full-disk": (1, fault_actions.full_disk),
     "new-disk": (2, new_disk),
     "far-behind": (2, fall_behind),
 }

@@ -9,7 +9,7 @@ from simulator.connection import DIALLER, LISTENER
 from simulator.faults import changes
 
 if TYPE_CHECKING:
-    from simulator.faults.misfortunes import Misfortune
+    from simulator.faults.fault_actions import ActiveFault
     from simulator.host import Host
 
 STALL_US = (200_000, 3_000_000)
@@ -20,7 +20,7 @@ ROLL_EVERY_US = (100_000, 900_000)
 ROLL_DOWN_US = (10_000, 500_000)
 
 
-def late_requests(it: "Misfortune") -> None:
+def late_requests(it: "ActiveFault") -> None:
     """Make a client abandon its connections, and delay what it sent on them until after its new requests."""
     world, random = it.world, it.random
     client = random.choice(world.clients)
@@ -31,7 +31,7 @@ def late_requests(it: "Misfortune") -> None:
             world.at(give_up_us, world.network.give_up, connection)
 
 
-def late_answers(it: "Misfortune") -> None:
+def late_answers(it: "ActiveFault") -> None:
     """Delay a leader's replies and transfer its leadership meanwhile, which clients learn at once from other nodes.
 
     The other nodes are slowed, so that the old replies arrive while the retries are still in flight.
@@ -64,7 +64,7 @@ def late_answers(it: "Misfortune") -> None:
     world.at(world.now_us + hand_over_us + LATE_US[1], spare)
 
 
-def roll(it: "Misfortune") -> None:
+def roll(it: "ActiveFault") -> None:
     """Do a graceful rolling restart of all nodes; replies to clients can stall meanwhile."""
     world, random = it.world, it.random
     if random.random() < 0.7:

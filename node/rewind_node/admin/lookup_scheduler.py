@@ -1,0 +1,92 @@
+"""Lookup scheduling: a node runs lookups between loop iterations, one at a time, with a pause after each.
+
+Lookups take at most a twentieth of the loop's time, however many browsers send them, here or through other nodes.
+A browser never wakes the loop; the scheduler polls for work when the loop runs anyway.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.peer_messages import PeerFound, PeerLookup
+from rewind_node.admin.lookup_execution import best_node, find, find_contexts
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
+from rewind_node.state import State
+
+PAUSE_FACTOR = 19  # the pause is this many times as long as the work before it
+PAUSE_US_MAX = 2_000_000  # a longer pause would be due to a stopped process or a stalled disk, not to work
+POLL_INTERVAL_US = 10_000  # between polls, each of which is a system call
+ACTIVE_POLLING_US = 1_000_000  # how long the loop keeps waking to poll after a lookup: a page needs several in a row
+STATUS_WANTED = LOOKUP_CODEC.encode(StatusWanted())
+LOOKUP_BYTES_MAX = 64 * 1024  # the longest names of a page of streams
+
+
+class HttpChannel(Protocol):
+    """The channel to the HTTP process. Neither call blocks or raises."""
+
+    def receive(self) -> list[bytes]:
+        """Return the messages received since the last call."""
+        ...
+
+    def send(self, packed: bytes) -> None:
+        """Send a message."""
+        ...
+
+
+class LookupScheduler:
+    """Schedules lookups from the HTTP process and from other nodes. `clock` is monotonic, in microseconds."""
+
+    def __init__(self, state: State, channel: HttpChannel, clock: Callable[[], int]) -> None:
+        self._state = state
+        self._channel = channel
+        self._clock = clock
+        self._due_us = 0
+        self._polling_until_us = 0
+        self.is_status_wanted = False  # until the loop has published it
+
+    @property
+    def deadline_us(self) -> int:
+        """When the loop should next wake up for lookups."""
+        peers = self._state.peers
+        if peers.to_links or peers.to_routes:
+            return 0
+        return (
+            self._due_us if peers.lookups or self._due_us < self._polling_until_us else self._due_us + ACTIVE_POLLING_US
+        )
+
+    def work(self) -> None:
+        """Answer or forward one lookup, unless the pause after the previous one is still running."""
+        if self._state.now_us < self._due_us:
+            return
+        peers, began_us = self._state.peers, self._clock()
+        for packed in self._channel.receive():
+            if packed == STATUS_WANTED:
+                self.is_status_wanted = True
+            else:
+                peers.lookups.append((None, packed))
+        if not peers.lookups and not peers.found:
+            self._due_us = began_us + POLL_INTERVAL_US
+            return
+        while peers.found:
+            self._channel.send(peers.found.popleft())
+        if peers.lookups:
+            with suppress(ProtocolError):  # perhaps from a later version; the sender times out
+                self._handle(*peers.lookups.popleft())
+        ended_us = self._clock()
+        self._due_us = ended_us + min(PAUSE_FACTOR * (ended_us - began_us), PAUSE_US_MAX)
+        self._polling_until_us = self._due_us + ACTIVE_POLLING_US
+
+    def _handle(self, route: bytes | None, packed: bytes) -> None:
+        state, lookup = self._state, LOOKUP_CODEC.decode(packed, LOOKUP_BYTES_MAX)
+        if route is not None:
+            if isinstance(lookup, PartitionLookup):
+                state.peers.reply(route, PeerFound(state.cluster_id, LOOKUP_CODEC.encode(find(state, lookup))))
+        elif isinstance(lookup, LogLine):
+            (state.log.warning if lookup.is_warning else state.log.info)(lookup.text, **lookup.details)
+        elif isinstance(lookup, FindContexts):
+            self._channel.send(LOOKUP_CODEC.encode(find_contexts(state, lookup)))
+        elif link := state.peers.link_to(best_node(state, lookup)):
+            state.peers.send(link, PeerLookup(state.cluster_id, packed))
+        else:
+            self._channel.send(LOOKUP_CODEC.encode(find(state, lookup)))

@@ -1,0 +1,138 @@
+"""Each native implementation behaves like its Python reference, and survives any arguments."""
+
+import runpy
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import replace
+from importlib.util import module_from_spec, spec_from_file_location
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+from fuzzing.native_calls import CALLS, ODD_APPENDS, ODD_ARGUMENTS, STORED_EVENTS, STORED_RUN, USUAL, at_limits, stored
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from rewind_cluster.fast import NATIVE, PAIRS, Pair
+
+BUILD = Path(__file__).parents[2] / "cluster" / "build_fast.py"
+
+
+@pytest.fixture(scope="module")
+def native(tmp_path_factory: pytest.TempPathFactory) -> ModuleType:
+    """Return the installed native module, or build one."""
+    if NATIVE is not None:
+        return NATIVE
+    library = runpy.run_path(str(BUILD))["build"](tmp_path_factory.mktemp("fast"), "-O0")
+    spec = spec_from_file_location("_fast", library)
+    module = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def outcome(function: Callable[..., Any], arguments: tuple[Any, ...]) -> str:
+    """Return a call's result or error and its arguments afterwards, as text so that 1 differs from True."""
+    arguments, results = deepcopy(arguments), []
+    try:
+        result = function(*arguments)
+        results.extend(result if isinstance(result, Iterator) else [result])
+    except Exception as error:  # noqa: BLE001 - the native function has to raise the same
+        results.append(error)
+    return repr((results, arguments))
+
+
+def corrupted(value: Any) -> Iterator[Any]:
+    """Yield variants of a value: each part replaced by each of `ODD_ARGUMENTS`, left out, or with one bit flipped."""
+    yield from ODD_ARGUMENTS
+    if isinstance(value, bytes):
+        for place, byte in enumerate(value):
+            yield value[:place]
+            yield from (value[:place] + bytes([byte ^ 1 << bit]) + value[place + 1 :] for bit in range(8))
+        yield value + b"\0"
+    elif isinstance(value, list | tuple):
+        make = getattr(value, "_make", type(value))
+        yield value[1:]
+        for place, item in enumerate(value):
+            yield from (make([*value[:place], other, *value[place + 1 :]]) for other in corrupted(item))
+
+
+def test_each_native_function_is_tested() -> None:
+    assert CALLS.keys() == USUAL.keys() == PAIRS.keys()
+
+
+@pytest.mark.parametrize("name", CALLS)
+@settings(suppress_health_check=[HealthCheck.too_slow], max_examples=60)
+@given(data=st.data())
+def test_a_native_function_behaves_like_its_reference(native: ModuleType, name: str, data: st.DataObject) -> None:
+    pair, arguments = PAIRS[name], data.draw(CALLS[name])
+
+    assert outcome(pair.twin(native), arguments) == outcome(pair.reference, arguments)
+
+
+@pytest.mark.parametrize("name", USUAL)
+def test_a_native_function_handles_typical_calls_without_falling_back(native: ModuleType, name: str) -> None:
+    reference, handed = PAIRS[name]
+    alone = Pair(reference, tuple(None if each is reference else each for each in handed))
+
+    assert "Error" not in outcome(reference, USUAL[name])
+    assert outcome(alone.twin(native), USUAL[name]) == outcome(reference, USUAL[name])
+
+
+@pytest.mark.parametrize("oddity", ODD_APPENDS, ids=str)
+def test_an_unusual_append_is_packed_identically(native: ModuleType, oddity: dict[str, Any]) -> None:
+    pair, ((first, second),) = PAIRS["runs_of"], USUAL["runs_of"]
+    arguments = ([replace(first, **oddity), second],)
+
+    assert outcome(pair.twin(native), arguments) == outcome(pair.reference, arguments)
+
+
+@pytest.mark.parametrize("beyond", [0, 1])
+def test_limits_are_the_same_to_the_byte(native: ModuleType, beyond: int) -> None:
+    calls = at_limits(beyond)
+
+    differing = [
+        name
+        for name, arguments in calls
+        if outcome(PAIRS[name].twin(native), arguments) != outcome(PAIRS[name].reference, arguments)
+    ]
+
+    assert differing == []
+
+
+@pytest.mark.parametrize("name", ["checked_ids", "iterate_body", "read_part", "unpack_run"])
+def test_corruption_at_any_offset_is_handled_identically(native: ModuleType, name: str) -> None:
+    pair, (sound, *others) = PAIRS[name], USUAL[name]
+
+    for damaged in corrupted(sound):
+        if type(damaged) is type(sound):
+            assert outcome(pair.twin(native), (damaged, *others)) == outcome(pair.reference, (damaged, *others))
+
+
+@pytest.mark.parametrize("part", [("a", 1, 2), ("{b}", 7, 1), ("a", 3, 1), ("a", 1, 1)], ids=str)
+def test_a_wrong_record_under_a_valid_checksum_is_handled_identically(
+    native: ModuleType, part: tuple[str, int, int]
+) -> None:
+    pair = PAIRS["read_part"]
+    twin = pair.twin(native)
+    entries = [stored(run, STORED_EVENTS) for run in corrupted(STORED_RUN) if isinstance(run, bytes)]
+    entries += [stored(STORED_RUN, events) for events in corrupted(STORED_EVENTS) if isinstance(events, bytes)]
+
+    for entry in entries:
+        assert outcome(twin, (*entry, *part)) == outcome(pair.reference, (*entry, *part))
+
+
+@pytest.mark.parametrize("name", USUAL)
+def test_invalid_arguments_cause_no_crash_and_no_reference_leak(native: ModuleType, name: str) -> None:
+    twin = PAIRS[name].twin(native)
+
+    for arguments in corrupted(USUAL[name]):
+        with suppress(Exception):
+            twin(*deepcopy(arguments))
+    stranger = object()
+    with suppress(Exception):
+        twin(*[stranger] * len(USUAL[name]))
+
+    assert sys.getrefcount(stranger) == 2

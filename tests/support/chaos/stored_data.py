@@ -1,0 +1,72 @@
+"""The logs of a stopped node, read both from its store and through `rewind-node dump`.
+
+The store has everything, including group state. The dump is what operators can see. Both must show the same logs.
+"""
+
+import subprocess
+from dataclasses import dataclass, field
+
+from histories.logs import StoredLog, log_of_store, logs_of_dump, views_of
+
+from chaos.nodes import ChaosNode
+from rewind_node.local.local_cluster import PROGRAM
+from rewind_node.partition.group_table import GroupTable
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.errors import StorageFailedError
+from rewind_node.storage.store import Store
+
+
+@dataclass(slots=True)
+class StoredData:
+    """The stored data of one node. `differences` lists where its dump disagrees with its store."""
+
+    logs: list[StoredLog] = field(default_factory=list)
+    differences: list[str] = field(default_factory=list)
+    file_bytes: int = 0
+    log_bytes: int = 0  # of all entries together
+
+
+def read_stored_data(node: ChaosNode) -> StoredData:
+    """Read a node's stored data. Raises `StorageError` or `DamagedError` if it cannot be opened."""
+    holding = StoredData()
+    dumped = {log.partition: log for log in _dump(node)}
+    directory = DataDirectory.open(node.disk.path)
+    try:
+        for partition in directory.store.partitions():
+            log = _log(directory.store, partition, node.name)
+            holding.logs.append(log)
+            holding.log_bytes += _bytes(directory.store, log)
+            other = dumped.get(partition)
+            if other is None or [each.digest for each in other.entries] != [each.digest for each in log.entries]:
+                text = f"the dump of {node.name} shows another log of partition {partition} than its store holds"
+                holding.differences.append(text)
+                log.damage.append(text)  # a corrupt key causes this, so a corrupted node is allowed it
+            if other is not None:
+                log.damage.extend(other.damage)
+    finally:
+        directory.close()
+    holding.file_bytes = node.disk.data_file.stat().st_size
+    return holding
+
+
+def _log(store: Store, partition: int, name: str) -> StoredLog:
+    log = log_of_store(store, partition, name)
+    log.groups = views_of(GroupTable(store.groups(partition))) if partition else None
+    return log
+
+
+def _bytes(store: Store, log: StoredLog) -> int:
+    return sum(len(store.entry(log.partition, entry.index)) for entry in log.entries)
+
+
+def _dump(node: ChaosNode) -> list[StoredLog]:
+    """Return a node's logs as `rewind-node dump` prints them."""
+    command = [*PROGRAM, "dump", str(node.disk.path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        logs = logs_of_dump(node.name, process.stdout)
+        complaint = process.stderr.read().decode(errors="replace").strip()
+    if process.returncode:
+        raise StorageFailedError(f"its dump ended with {process.returncode}: {complaint}")
+    return logs

@@ -1,0 +1,230 @@
+"""Arguments for the functions with a native implementation: a typical call in `USUAL`, strategies in `CALLS`."""
+
+from array import array
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+from uuid import UUID
+
+import msgpack
+from hypothesis import strategies as st
+from xxhash import xxh3_64_intdigest
+
+import rewind_node.core.node  # noqa: F401 - with it all of a node's pairs are known
+from rewind import NewEvent
+from rewind.core.append import RUN_BYTES_TARGET, Append, Single
+from rewind.tokens import Origin
+from rewind_cluster.columns import ID_BYTES, Events, pack_events
+from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
+from rewind_cluster.names import DATA_BYTES_MAX, SLOTS, STREAM_BYTES_MAX, TYPE_BYTES_MAX
+from rewind_cluster.ranges import EventRow
+from rewind_cluster.records import VERSION_MAX, pack_record
+from rewind_node.storage.stream_blocks import ROW
+
+ODD_ARGUMENTS = (
+    None,
+    True,
+    -1,
+    0,
+    1 << 63,
+    (1 << 63) + 1,
+    1 << 70,
+    1.0,
+    "",
+    "\0",
+    "é" * 128,
+    b"",
+    [],
+    {},
+    (),
+    array("Q"),
+)
+
+
+@dataclass
+class Filter:
+    words: "array[int]"
+
+
+@dataclass
+class Ids:
+    taken: int = 0
+
+    def take(self) -> bytes:
+        self.taken += 1
+        return self.taken.to_bytes(ID_BYTES)
+
+
+@dataclass
+class Numbered:
+    """A stand-in for `Append` with the fields that are read, and a `repr`."""
+
+    sequence: int
+    single: Single | None
+    size: int = 1
+    open: tuple[int, ...] = ()
+    marks: dict[str, int] | None = None
+    parts = Append.parts
+    _parts = (("several", 0, Events(bytes(2 * ID_BYTES), ["T", "U"], [b"", b"d"], None)),)
+
+
+def some(items: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[list[Any]]:
+    return st.lists(items, min_size=1, max_size=most)
+
+
+def exactly(count: int, items: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Any]]:
+    return st.lists(items, min_size=count, max_size=count)
+
+
+PLAIN = st.text("ab ~", min_size=1, max_size=3)
+NAMES = PLAIN | st.sampled_from(["", "{a}", "\x1f", "\x7f", "\0", "é", "😀", "a" * 32, "a" * 255, "a" * 256])
+KEYS = NAMES.map(str.encode)
+CHECKSUMS = st.integers(0, (1 << 32) - 1)
+NUMBERS = st.integers(0, (1 << 64) - 1)
+WORDS = some(NUMBERS | NUMBERS.map(lambda word: word ^ (1 << 64) - 1), 7).map(lambda words: array("Q", words))
+ROWS = st.binary(min_size=ROW.size, max_size=ROW.size)
+TABLES = st.dictionaries(PLAIN, st.just(b"held"))
+DATAS = st.binary(max_size=3) | st.sampled_from([256, 1 << 16]).map(b"d".__mul__)
+ODD = st.sampled_from(ODD_ARGUMENTS)
+ODD_APPENDS = ({"sequence": 20}, {"single": None}, {"open": (1,)}, {"marks": {"m": 1}}, {"size": RUN_BYTES_TARGET})
+ORIGIN = Origin("0" * 32, 1)
+NEW_EVENTS = st.builds(NewEvent, NAMES, DATAS, st.none(), st.none()) | st.builds(
+    NewEvent, PLAIN | ODD, st.just(b"d") | ODD, st.sampled_from([None, UUID(int=7)]), st.sampled_from([None, {"a": 1}])
+)
+
+
+def events(count: int, datas: st.SearchStrategy[bytes]) -> st.SearchStrategy[Events]:
+    ids = st.just(bytes(range(count * ID_BYTES)))
+    metadatas = st.none() | exactly(count, st.sampled_from([None, b"\x81\xa1a\x01"]))
+    return st.builds(Events, ids, exactly(count, NAMES), exactly(count, datas), metadatas)
+
+
+def with_one_each(firsts: st.SearchStrategy[list[Any]], items: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return firsts.flatmap(lambda drawn: st.tuples(st.just(drawn), exactly(len(drawn), items)))
+
+
+@st.composite
+def runs(draw: st.DrawFn) -> list[Any]:
+    streams, versions = draw(with_one_each(some(NAMES, 2), NUMBERS))
+    counts = st.none() | exactly(len(streams), st.integers(0, 3))
+    return [*draw(exactly(4, NUMBERS)), streams, versions, draw(counts), draw(counts)]
+
+
+@st.composite
+def rows_with_events(draw: st.DrawFn) -> tuple[int, EventRow, Events]:
+    streams, versions = draw(with_one_each(some(NAMES), NUMBERS))
+    counts = draw(st.none() | exactly(len(streams), st.integers(1, 3)))
+    offsets = None if counts else draw(st.none() | exactly(len(streams), NUMBERS))
+    row = EventRow(draw(NUMBERS), draw(NUMBERS), offsets, streams, versions, counts, b"")
+    return 3, row, draw(events(row.event_count, KEYS))
+
+
+@st.composite
+def appends(draw: st.DrawFn) -> list[Numbered]:
+    singles = draw(some(st.tuples(NAMES, NUMBERS, KEYS, NAMES, KEYS, st.none() | KEYS)))
+    *others, last = (Numbered(*each) for each in enumerate(singles, 7))
+    return [*others, replace(last, **draw(st.sampled_from([{}, *ODD_APPENDS])))]
+
+
+def stored(run: bytes, packed_events: bytes) -> tuple[bytes, int, int]:
+    """Return an entry with a record of any bytes under a valid checksum, and that record's offset and length."""
+    before = pack_record(2, ())
+    record = msgpack.packb([1, xxh3_64_intdigest(packed_events, xxh3_64_intdigest(run)), run, packed_events])
+    body = before + record + before
+    entry = Entry.build(
+        EntryKind.RECORDS, term=1, index=2, timestamp=900, previous_digest=NO_DIGEST, body=body, first_position=50
+    )
+    return entry.data, len(before), len(record)
+
+
+@st.composite
+def stored_parts(draw: st.DrawFn) -> tuple[Any, ...]:
+    streams, versions = draw(with_one_each(some(st.sampled_from(["a", "ab", "{a}", "é"])), st.integers(1, 2)))
+    counts = draw(st.none() | exactly(len(streams), st.integers(1, 2)))
+    run = [*draw(exactly(4, NUMBERS)), streams, versions, counts, draw(st.sampled_from([None, [len(streams)]]))]
+    columns = draw(events(len(streams) if counts is None else sum(counts), DATAS))
+    columns = draw(st.sampled_from([columns._replace(types=["T"] * columns.event_count), columns]))
+    wanted = draw(st.sampled_from(list(zip(streams, versions, counts or [1] * len(streams), strict=True))))
+    return *stored(msgpack.packb(run), pack_events(columns)), *wanted
+
+
+CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
+    "are_plain_names": st.tuples(some(NAMES, 2)),
+    "checksums_of": st.tuples(some(NAMES | st.text())),
+    "are_in_slots": st.tuples(some(st.integers(0, 4).map(lambda slot: 7 * SLOTS + slot)), *[st.integers(0, 5)] * 2),
+    "iterate_body": st.tuples(some(st.builds(pack_record, NUMBERS, st.tuples(NAMES), DATAS), 2).map(b"".join)),
+    "unpack_run": st.tuples(runs()),
+    "checked_ids": st.integers(0, 2).flatmap(lambda n: st.tuples(events(n, DATAS).map(pack_events), st.just(n))),
+    "_set_bits": st.tuples(WORDS, some(st.binary())),
+    "suspects": st.tuples(some(st.builds(Filter, WORDS)), some(CHECKSUMS, 20)),
+    "_put_first_rows": st.builds(lambda a, b, c: (a, b, *c), TABLES, TABLES, with_one_each(some(PLAIN, 9), KEYS)),
+    "_forget_heads": st.tuples(st.dictionaries(PLAIN, st.integers(1, 2)), exactly(2, PLAIN), st.just([1, 2])),
+    "_deal": st.tuples(some(NAMES, 9), st.lists(NAMES, max_size=4).map(sorted), st.just([[], [], [], [], []])),
+    "_fill_blocks": st.tuples(st.lists(st.binary(max_size=2)), st.integers(0, 5).map(lambda rows: 30 * rows)),
+    "_join_items": with_one_each(some(KEYS), ROWS).map(lambda drawn: (drawn[0], b"".join(drawn[1]))),
+    "split_items": st.tuples(some(st.binary() | st.binary(min_size=ROW.size))),
+    "_set_fields": st.tuples(st.just(NewEvent("T", b"")), ODD, ODD, ODD, ODD),
+    "_are_all": st.tuples(some(st.sampled_from([1, True, None])), st.sampled_from([int, type(None)])),
+    "_types_and_datas": st.tuples(some(NEW_EVENTS, 2).map(tuple)),
+    "only_event": st.tuples(NEW_EVENTS | some(NEW_EVENTS, 2) | ODD, st.just(Ids())),
+    "check_stream": st.tuples(NAMES | ODD),
+    "runs_of": st.tuples(appends()),
+    "results_of": st.tuples(
+        some(CHECKSUMS),
+        CHECKSUMS | some(CHECKSUMS),
+        CHECKSUMS,
+        st.none() | some(CHECKSUMS),
+        st.just(3),
+        st.just(ORIGIN),
+    ),
+    "_make_events": rows_with_events(),
+    "read_part": stored_parts(),
+}
+
+_EVENTS = Events(bytes(range(2 * ID_BYTES)), ["Placed", "P" * 32], [b"{}", b""], None)
+_RUN = [5, 300, 1, 0, ["a", "b"], [1, 7], [2, 1], None]
+STORED_RUN = msgpack.packb([5, 300, 1, 4, ["a", "{b}", "a"], [1, 7, 3], [2, 1, 1], [2, 1]])
+STORED_EVENTS = pack_events(
+    Events(bytes(range(4 * ID_BYTES)), list("TUVW"), [b"1", b"", b"3", b"4"], [None] * 3 + [b"m"])
+)
+USUAL: dict[str, tuple[Any, ...]] = {
+    "are_plain_names": (["order-1"],),
+    "checksums_of": (["order-1", "é"],),
+    "are_in_slots": ([SLOTS + 5], 5, 6),
+    "iterate_body": (pack_record(1, tuple(_RUN), b"events") + pack_record(2, ()),),
+    "unpack_run": (_RUN,),
+    "checked_ids": (pack_events(_EVENTS), 2),
+    "_set_bits": (array("Q", [0, 0, 0]), [b"a", b"b"]),
+    "suspects": ([Filter(array("Q", [0, (1 << 64) - 1]))], [1, 2, 3, 4]),
+    "_put_first_rows": ({"a": b"1"}, {"b": b"2"}, ["a", "b", "c", "c"], [b"3", b"4", b"5", b"6"]),
+    "_forget_heads": ({"a": 1, "b": 3}, ["a", "b", "c"], [1, 2, 1]),
+    "_deal": (["a", "b", "c"], ["b"], [[], []]),
+    "_fill_blocks": ([b"a", b"b", b"c"], 61),
+    "_join_items": ([b"a", b"b"], bytes(range(2 * ROW.size))),
+    "split_items": ([b"a\0" + bytes(range(ROW.size))],),
+    "_set_fields": (NewEvent("T", b""), "U", b"d", UUID(int=1), {}),
+    "_are_all": ([1, 2], int),
+    "_types_and_datas": ((NewEvent("T", b"d"), NewEvent("U", b"")),),
+    "only_event": ([NewEvent("T", b"d")], Ids()),
+    "check_stream": ("order-1",),
+    "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
+    "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
+    "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+    "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
+}
+
+
+def at_limits(beyond: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Yield function names and arguments in which one value exceeds its limit by `beyond`."""
+    stream = "s" * (STREAM_BYTES_MAX + beyond)
+    yield "check_stream", (stream,)
+    yield "are_plain_names", ([stream],)
+    yield "unpack_run", ([5, 1, 1, 0, [stream], [1], None, None],)
+    run, packed = [5, 1, 1, 0, [stream, "a"], [1, 1], None, None], pack_events(_EVENTS)
+    yield "read_part", (*stored(msgpack.packb(run), packed), "a", 1, 1)
+    run[4:6] = ["s", "a"], [VERSION_MAX + beyond, 1]
+    yield "read_part", (*stored(msgpack.packb(run), packed), "a", 1, 1)
+    for kind, data in (("T" * (TYPE_BYTES_MAX + beyond), b""), ("T", b"d" * (DATA_BYTES_MAX + beyond))):
+        yield "checked_ids", (pack_events(Events(bytes(ID_BYTES), [kind], [data], None)), 1)
+        yield "only_event", (NewEvent(kind, data), Ids())
+        yield "_types_and_datas", ((NewEvent(kind, data),),)

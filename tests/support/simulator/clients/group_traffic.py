@@ -1,0 +1,106 @@
+"""Consumer group traffic between a client machine and the leaders, recorded from the wire.
+
+Each claim, non-empty settlement and operator request is recorded when it is sent and again when it is answered. The
+checker therefore need not trust the client library about what it sent, and when.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from histories.group_history import GroupRequestDone, Said
+
+from rewind_cluster import feature_levels
+from rewind_cluster.client_messages import CLIENT_CODEC, Code, Failed, Hello
+from rewind_cluster.group_messages import (
+    Attempt,
+    ClaimGroup,
+    ClaimIs,
+    GroupDone,
+    Park,
+    ReplayParked,
+    ResetGroup,
+    SettledIs,
+    SettleGroup,
+    unpack_ranges,
+    unpack_rows_of,
+    unpack_waits,
+)
+from rewind_cluster.group_records import Claim, Replay, Reset, Settle
+
+ASKED = (ClaimGroup, SettleGroup, ResetGroup, ReplayParked)
+ANSWERED = (ClaimIs, SettledIs, GroupDone, Failed)
+REFUSALS = frozenset(
+    {
+        Code.NOT_LEADER,
+        Code.NOT_READY,
+        Code.DAMAGED,
+        Code.OVERLOADED,
+        Code.STORAGE_FULL,
+        Code.DEADLINE_PAST,
+        Code.CONTEXT_LAGGING,
+    }
+)  # with these nothing was logged; other codes can be the result of a logged request
+NUMBERS_FROM = 10_000_000  # far from those of a machine's operations
+
+
+# The byte that stands second in a message of these kinds: its code, after the header of a short array.
+CODES = frozenset(kind.__struct_config__.tag for kind in (Hello, *ASKED, *ANSWERED))
+
+
+class GroupTrafficRecorder:
+    """Records one machine's group traffic in `said`. `now_us` returns the time, `client` the current client number."""
+
+    def __init__(self, said: list[GroupRequestDone], now_us: Callable[[], int], client: Callable[[], int]) -> None:
+        self._said = said
+        self._now_us = now_us
+        self._client = client
+        self._in_flight: dict[tuple[str, int], int] = {}  # by address and request, where it is in `said`
+
+    def overhear(self, address: str, frame: bytes) -> None:
+        """Record the first frame of a message to or from a node."""
+        if frame[1] not in CODES:
+            return
+        message = CLIENT_CODEC.decode(frame)
+        if isinstance(message, Hello):  # from here on request numbers restart, also of other requests
+            self._in_flight = {at: place for at, place in self._in_flight.items() if at[0] != address}
+        elif isinstance(message, ASKED):
+            said = _said(message)
+            if said is not None:
+                self._in_flight[address, message.request] = len(self._said)
+                who = self._client(), NUMBERS_FROM + message.request, message.context, message.partition
+                self._said.append(GroupRequestDone(*who, self._now_us(), None, said))
+        elif isinstance(message, ANSWERED):
+            place = self._in_flight.pop((address, message.request), None)
+            if place is not None:
+                self._said[place] = self._answered(self._said[place], message)
+
+    def _answered(self, asked: GroupRequestDone, message: Any) -> GroupRequestDone:
+        if isinstance(message, Failed):
+            is_over = message.code == Code.FENCED and isinstance(asked.said, Settle)
+            refused = message.code in REFUSALS
+            return replace(asked, ended_us=self._now_us(), refused=refused) if is_over or refused else asked
+        if isinstance(message, SettledIs) and message.unparked:
+            return asked  # taken but for these
+        answered = replace(asked, ended_us=self._now_us(), taken=True)
+        if not isinstance(message, ClaimIs):
+            return answered
+        attempts = tuple((position, count) for position, count in message.attempts)
+        return replace(answered, epoch=message.epoch, attempts=attempts)
+
+
+def _said(message: Any) -> Said | None:
+    """Return a message as the log would store it, or None if it is only a heartbeat."""
+    key = message.context, message.group
+    if isinstance(message, ClaimGroup):
+        return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.V0_3)
+    if isinstance(message, ResetGroup):
+        return Reset(*key, message.checkpoint)
+    if isinstance(message, ReplayParked):
+        return Replay(*key, message.positions, message.discard)
+    attempts, parks = unpack_rows_of(Attempt, message.attempts), unpack_rows_of(Park, message.parks)
+    settled = unpack_ranges(message.settled)
+    waits = None if message.waits is None else unpack_waits(message.waits)
+    if not (settled or attempts or parks or message.replayed or message.release or waits):
+        return None
+    return Settle(*key, message.epoch, settled, attempts, parks, list(message.replayed), message.release, waits)

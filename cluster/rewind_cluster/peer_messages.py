@@ -115,6 +115,7 @@ class ReplicaReport(Struct, array_like=True, frozen=True):
     voters: list[Text] | None = None
     in_sync: list[Text] | None = None  # members that answer and have caught up
     changing: bool = False  # the voters are in joint consensus, or their last change is not committed
+    match_replicas: list[Number] | None = None  # the replica ID of each row in `matches`
 
 
 class GroupReport(Struct, array_like=True, frozen=True):

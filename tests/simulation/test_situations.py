@@ -21,6 +21,8 @@ from simulator.short_timeouts import hurried
 from rewind_cluster import feature_levels
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.names import CONTROL
+from rewind_cluster.planning.planner import next_changes
+from rewind_node.placement.controller import current_situation
 from rewind_node.storage.layout import RAFT, U16, log_table
 
 SECOND_US = 1_000_000
@@ -315,6 +317,32 @@ def test_a_replica_that_was_placed_by_hand_loses_its_vote(stage: Any) -> None:
 
     it.until(lambda: it.map.settled(1).replicas[target.node_id] != old)
     assert it.map.is_pinned(1)
+
+
+def test_a_node_that_has_lost_two_votes_gets_one_copy_at_a_time(stage: Any) -> None:
+    """The leader's last report shows the node as caught up, but that was the replica which is being replaced."""
+    it = stage(late_nodes=0).grown()
+    host, leader, controller = it.voters(CONTROL)
+    for partition in (1, 2):
+        it.lead(partition, leader)
+        it.until(lambda partition=partition: it.world.replica(host, partition).raft.commit >= EVENTS)
+    old = it.map.settled(1).replicas[host.node_id]
+    host.crash()
+    for partition in (1, 2):
+        host.engine.flip(RAFT, U16.pack(partition), 0)
+    host.start()
+
+    it.until(lambda: it.map.moving)
+
+    state = controller.node.state
+    row = next(row for row in state.peers.reports[leader.node_id].replicas if row.partition == 1)
+    assert dict(row.matches)[host.node_id] == row.commit
+    situation = current_situation(state)
+    new = situation.map.placement(1).replicas[host.node_id]
+    assert new != old
+    assert len(situation.lost) == 2
+    assert (1, new) not in situation.complete
+    assert not next_changes(situation)
 
 
 def test_a_successor_takes_over_a_replica_of_a_partition_whose_leader_was_chosen_by_hand(stage: Any) -> None:

@@ -187,8 +187,10 @@ def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
             # A node has two replicas for a while if one is recreated, so the one that is behind decides.
             behind = {node for node, match in row.matches if match < row.commit - CAUGHT_UP_LAG_MAX}
             replicas = state.map.placement(row.partition).replicas
-            complete = [node for node, _ in row.matches if node in replicas and node not in behind]
-            yield from ((row.partition, replicas[node]) for node in complete)
+            complete = [replicas[node] for node, _ in row.matches if node in replicas and node not in behind]
+            if row.match_replicas is not None:  # a node's row may be that of the replica which the map has replaced
+                complete = [each for each in complete if each in row.match_replicas]
+            yield from ((row.partition, each) for each in complete)
 
 
 def _rows(state: State) -> Iterator[ReplicaReport]:

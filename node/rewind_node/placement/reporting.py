@@ -2,8 +2,10 @@
 
 from rewind_cluster.peer_messages import ReplicaReport
 from rewind_cluster.raft.elections import Role
+from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.progress import NEVER_US
+from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import own_id
 from rewind_node.state import State
@@ -25,6 +27,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
     term, leader = state.leaders.of(partition)
     leads = raft.role is Role.LEADER
     member = state.membership(partition).members.get(raft.replica)
+    matches = _matches(raft) if leads else {}
     return ReplicaReport(
         partition,
         "leader" if leads else "follower" if member is not None and member.voter else "learner",
@@ -32,25 +35,25 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
         term,
         raft.commit,
         replica.applied,
-        _matches(replica) if leads else [],
+        [(raft.membership.members[each].node, match) for each, match in matches.items()],
         raft.replica,
         state.reached.get(partition, 0),
         state.sizes.of(replica),
         voters=[member.node for member in raft.membership.members.values() if member.voter] if leads else None,
         in_sync=in_sync_nodes(state, replica) if leads else None,
         changing=leads and (raft.membership.joint or raft.membership_index > raft.commit),
+        match_replicas=list(matches) if leads else None,
     )
 
 
-def _matches(leader: Replica) -> list[tuple[str, int]]:
-    raft = leader.raft
-    matches = []
-    for replica, member in raft.membership.members.items():
+def _matches(raft: Raft) -> dict[ReplicaId, int]:
+    matches = {}
+    for replica in raft.membership.members:
         progress = raft.progress(replica)
         if progress is None:
-            matches.append((member.node, raft.log.last_index))
+            matches[replica] = raft.log.last_index
         elif progress.heard_us > NEVER_US:  # otherwise the leader does not know what it has
-            matches.append((member.node, progress.match))
+            matches[replica] = progress.match
     return matches
 
 

@@ -148,6 +148,7 @@ REPLICA_REPORTS = st.builds(
     st.lists(st.tuples(WORDS, NUMBERS), max_size=3),
     voters=st.none() | TEXTS,
     in_sync=st.none() | TEXTS,
+    match_replicas=st.none() | st.lists(NUMBERS, max_size=3),
 )
 FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field type
     int: NUMBERS,

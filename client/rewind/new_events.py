@@ -52,7 +52,7 @@ def _set_fields(event: NewEvent, kind: object, data: object, event_id: object, m
 
 
 def named_events(columns: Events) -> list[NewEvent]:
-    """Return events that were sent, with the IDs that they were sent with."""
+    """Rebuild `NewEvent` objects from the columns of a sent append, including the IDs that were generated."""
     metadatas = columns.metadatas or (None,) * columns.event_count
     ids = [UUID(bytes=columns.ids[at : at + ID_BYTES]) for at in range(0, len(columns.ids), ID_BYTES)]
     return [

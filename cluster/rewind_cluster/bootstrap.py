@@ -25,13 +25,13 @@ from rewind_cluster.wire import unpack
 CONTROL_VOTERS_MAX = 5  # more voters would make partition 0 slower without making it safer in practice
 NODES_MAX = 1000
 FIELD_BYTES_MAX = 1024
-NODE_FIELDS = 6  # and since level 2 a 7th, which others ignore
+NODE_FIELDS = 6  # feature level 2 adds a seventh, which older nodes ignore
 LABELS_MAX = 32  # of one node: all of them are in every node's memory and in the map
-# A cluster ID is a UUID in hex, whose version digit selects the first placement. A field of its own would not do,
-# because older nodes pass the record on without the fields that they do not know. They always draw version 4.
+# A cluster ID is a UUID in hex, whose version digit selects the initial placement rule. A new field would not work,
+# because older nodes drop unknown fields when they forward the record. Their IDs always have version 4.
 ID_VERSION_DIGIT = 12
 ROTATED, EVEN = "4", "8"
-# What every node can try to dial: ZeroMQ takes no host that begins with anything but a letter or a digit.
+# A dialable address: ZeroMQ rejects a host name that does not begin with a letter or a digit.
 ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]*):[0-9]{1,5}\Z")
 
 
@@ -125,7 +125,7 @@ class BootstrapRecord:
         return bootstrap_record
 
     def placement(self, partition: int) -> Membership:
-        """Return the first membership of a partition: replica k is that of the k-th node.
+        """Return the first membership of a partition: the k-th node's replica has ID k.
 
         Partition 0 has a replica on every node, the first five of them voters. Any other has as many as the replication
         factor allows, on consecutive nodes, all voters. The number of voters is always odd, because an even number

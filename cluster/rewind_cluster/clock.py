@@ -8,7 +8,7 @@ safety depends on it.
 COUNTER_BITS = 12
 CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # a client's clock may push ours by a minute, not by a year
 TIMESTAMP_MAX = (1 << 64) - 1
-CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)  # the year 2103: no clock is later, and the rest is never used up
+CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)  # the year 2103: later clocks are ignored, so timestamps cannot overflow
 
 
 class HybridClock:

@@ -52,7 +52,7 @@ class ContextInfo:
 
 
 class Since(NamedTuple):
-    """When a node's state was last changed, as a timestamp, and how many partitions it had data of then."""
+    """When a node's state was last changed, as a timestamp, and how many partitions it had replicas of then."""
 
     timestamp: int
     partitions: int
@@ -68,9 +68,8 @@ class ClusterMap:
         self.index = 0
         self.timestamp = 0  # of the entry that is being applied
         self.nodes = {node.id: node for node in bootstrap_record.nodes}
-        self.known_addresses = {
-            node.address for node in bootstrap_record.nodes
-        }  # for clients, of present and former nodes
+        # The client addresses of present and former nodes.
+        self.known_addresses = {node.address for node in bootstrap_record.nodes}
         self.joined: dict[str, int] = {}  # the index of the first record about a node
         default = ContextInfo(1, DEFAULT_CONTEXT, None)
         self.contexts = {default.number: default}
@@ -207,9 +206,8 @@ class ClusterMap:
         Only this method creates records of feature level 2 or above. The map must have applied all earlier entries.
         """
         level = self.level
-        if level < feature_levels.PLACES and holds_level(
-            changes
-        ):  # appended to a no-op record, where old nodes ignore it
+        if level < feature_levels.PLACES and holds_level(changes):
+            # The setting is an extra field of a no-op node record, because nodes of level 1 ignore it there.
             return pack_record(RecordKind.NODE, (self.nodes[min(self.nodes)].pack(), tuple(changes[0])))
         gone = {change.node for change in changes if type(change) is StateChange and change.state in _GOING}
         for change in changes:
@@ -242,7 +240,7 @@ class ClusterMap:
         return change.state if change else NodeState.ACTIVE
 
     def client_addresses(self, without: Collection[str] = ()) -> tuple[str, ...]:
-        """Return the addresses for a user's file: those of the nodes that are not leaving, `without` some."""
+        """Return the addresses for a credentials file: of the nodes that are neither leaving nor in `without`."""
         staying = (node for node in self.nodes.values() if self.state(node.id) not in _GOING)
         return tuple(sorted({node.address for node in staying if node.id not in without}))
 
@@ -260,7 +258,7 @@ class ClusterMap:
         return seen[-1] if len(seen) > 1 else ""
 
     def keeps_name(self, node: NodeInfo) -> bool:
-        """Return False for a lost disk whose successor has its name, so that the name can be taken over once more."""
+        """Return whether a node still owns its name: False once a successor has it, so that it can be reused again."""
         successor = self.nodes.get(self.successor(node.id))
         return successor is None or successor.name != node.name
 

@@ -17,7 +17,7 @@
         84     4  header checksum     CRC-32 of the 84 bytes before
         88        body
 
-Integers are big-endian. The digests chain headers only, so that a logged rewrite of bodies keeps the chain whole. The
+Integers are big-endian. The digest chain covers only headers, so a body could be rewritten without breaking it. The
 header has its own checksum, so that a read of one record can verify exactly the bytes that it uses.
 
 The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against

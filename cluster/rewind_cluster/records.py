@@ -1,10 +1,10 @@
 """Log records: the contents of an entry's body, such as clients' appends.
 
-A body is a run of records, one after the other. A record is a msgpack array `[kind, checksum, payload, events]`:
+A body is a sequence of records, concatenated. A record is a msgpack array `[kind, checksum, payload, events]`:
 `payload` is a msgpack array of its own, packed; `events` is empty except where the record is a run of appends, whose
 events it holds as the client packed them, see `rewind_cluster.columns`; `checksum` is the XXH3-64 of both. Readers
-accept longer arrays than they know. A record without a position (a session, a refusal) joins an append atomically when
-it stands in the same entry.
+accept longer arrays than they know. A record without a position (a session, a refusal) commits atomically with the
+appends in the same entry.
 """
 
 import re
@@ -23,8 +23,8 @@ from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
-NUMBERS = 4  # of a run's fields, before its columns
-VERSION_MAX = 1 << 63  # no stream gets there, and what follows it in a run still has a number
+NUMBERS = 4  # the integer fields that a run begins with, before its columns
+VERSION_MAX = 1 << 63  # unreachable in practice; the later versions of a run still fit in 64 bits
 _INTEGERS_ONLY = {int}
 _TEXTS_ONLY = {str}
 _HEX_ID = re.compile("[0-9a-f]{32}")
@@ -37,13 +37,13 @@ class RecordKind(IntEnum):
     """The kind of a record. A replica stops with a clear error at an unknown one."""
 
     RUN = 1  # appends of one session
-    SESSION = 2  # a session was opened; the entry's index is its ID; holds that of its client, if it named one
+    SESSION = 2  # a session was opened; its ID is the entry's index; holds the client's ID, if any
     REFUSAL = 3  # an append was permanently refused under its sequence number
     GROUP = 4  # an operation of a consumer group: see `rewind_cluster.group_records`
     MARK = 5  # an append has set marks; from level 4 on
     CONTEXT = 16  # partition 0: a context was created
     NODE = 17  # partition 0: a node joined, or its names, addresses or level changed
-    LEVEL = 18  # partition 0, as all that follow: see `rewind_cluster.control_records`
+    LEVEL = 18  # this and all later kinds are in partition 0: see `rewind_cluster.control_records`
     STATE = 19
     PLACE = 20
     SETTLED = 21
@@ -122,7 +122,7 @@ class Refusal(NamedTuple):
 class Marking(NamedTuple):
     """The session's append `sequence` has set marks of the entry's context.
 
-    If the append also has events, their run comes right before and carries the sequence number; `session` is then
+    If the append also has events, their run is the preceding record and carries the sequence number; `session` is then
     `NO_SESSION`.
     """
 

@@ -22,7 +22,7 @@ PROTOCOL_VERSIONS = (1,)
 UINT_MAX = (1 << 64) - 1  # msgpack has no larger number
 TEXT_BYTES_MAX = 4096  # of any text in a header; names have tighter limits of their own
 LIST_ITEMS_MAX = 100_000  # of any list in a header: more than partitions, nodes or contexts of a cluster
-NUMBERS_MAX = 100  # of a list of numbers in a header: there will not be more versions of a protocol
+NUMBERS_MAX = 100  # items of a list of numbers in a header; such lists hold protocol versions
 WALKED_BYTES = 512  # shorter msgpack can allocate at most a few 100 KB, whatever lengths it declares
 READ_BYTES_MAX = 1024 * 1024  # the size of msgpack's initial buffer
 
@@ -76,7 +76,7 @@ class Codec:
             raise ProtocolError(f"a header frame is not a known code and its fields: {error}") from error
 
 
-# Programs may give names of a class that is derived from `str`, which msgspec takes only through a hook.
+# Applications can pass names as instances of a `str` subclass, which msgspec encodes only through a hook.
 ENCODER = msgspec.msgpack.Encoder(enc_hook=str.__str__)
 
 

@@ -31,7 +31,7 @@ from rewind_node.trackers.wall_clocks import WallClocks
 
 NO_SEED_YET = "no seed has bootstrapped a cluster yet"
 
-Pick = Callable[[int, int], int]
+Pick = Callable[[int, int], int]  # a random integer between two bounds, like `random.randint`
 
 NOT_CURRENT = "this node is not ready yet: it has not caught up with the cluster's users and contexts; retry"
 
@@ -49,7 +49,7 @@ class State:
     pick: Pick
     log: Any
     now_us: int  # the monotonic clock as each turn begins
-    wall_us: int  # and the time
+    wall_us: int  # the wall clock at the same moment
     clocks: WallClocks
     clock: HybridClock
     metrics: Metrics
@@ -68,7 +68,7 @@ class State:
     control: ControlPartition | None = None
     replicas: dict[int, Replica] = field(default_factory=dict)
     repairs: dict[int, Repair] = field(default_factory=dict)  # of damaged replicas, which are not among the above
-    touched: dict[int, Replica] = field(default_factory=dict)  # those that take part in this turn
+    touched: dict[int, Replica] = field(default_factory=dict)  # the replicas that have work in this turn
 
     sync: InSyncReplicas = field(default_factory=InSyncReplicas)
     history: History = field(default_factory=History)
@@ -76,14 +76,14 @@ class State:
     sizes: Sizes = field(default_factory=Sizes)
     pace: TransferRate = field(default_factory=TransferRate)
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
-    reached: dict[int, int] = field(default_factory=dict)  # the last placement that a group led here has reached
+    reached: dict[int, int] = field(default_factory=dict)  # by partition led here: index of the placement reached
     room: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
 
-    joining: str = ""  # why this node has no replicas, where it has none
+    joining: str = ""  # why this node has no replicas yet, or ""
     obstacles: list[str] = field(default_factory=lambda: [NO_SEED_YET])  # what it waits for before there is a cluster
     # Problems that this node has found with itself and that do not keep it from serving, by topic. All nodes show them.
     warnings: dict[str, list[str]] = field(default_factory=dict)
-    conflict: str = ""  # why appends are refused, where another cluster has this node as a member
+    conflict: str = ""  # why appends are refused, if another cluster also has this node as a member
     draining: bool = False
     storage_full: bool = False
     storage_exhausted: bool = False

@@ -1,4 +1,4 @@
-"""A cluster for applications' tests: the real node, on memory, in a thread of the test's own process.
+"""A cluster for applications' tests: the real node, with in-memory storage, in a thread of the test's own process.
 
 Real clients connect to it over the loopback device. Failures are injected between the sockets and the node, by delaying
 messages, so the errors are those that the client itself raises.
@@ -91,11 +91,11 @@ class MemoryCluster:
         return self._failing(_Failure.EXPIRED_REQUESTS)
 
     def storage_full(self) -> AbstractContextManager[None]:
-        """Have no disk space: appends end with `StorageFull`, and reads go on."""
+        """Simulate a full disk: appends raise `StorageFull`, and reads still work."""
         return self._failing(_Failure.FULL_DISK)
 
     def outcome_unknown(self, *, written: bool) -> AbstractContextManager[None]:
-        """Answer no append: they end with `OutcomeUnknown`, `written` or not, and reads go on."""
+        """Make appends raise `OutcomeUnknown`; `written` says whether they take effect. Reads still work."""
         return self._failing(_Failure.HELD_ANSWERS if written else _Failure.HELD_APPENDS)
 
     @contextmanager

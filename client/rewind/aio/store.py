@@ -275,7 +275,7 @@ class AsyncStore:
         at_least: str | None = None,
         timeout: float | None = None,
     ) -> AsyncEventReader:
-        """Return an async iterator over a stream's events with versions above `after`, nothing where there is none.
+        """Return an async iterator over a stream's events with versions above `after`; empty if there are none.
 
         Arguments, errors and the iterator's `token` are those of `Store.read`.
 
@@ -436,7 +436,7 @@ class AsyncStore:
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[str]:
         """Return an async iterator over the names of the context's streams, in bytewise order.
 
-        `prefix`: only those that begin so. The iterator raises `DeadlineExceeded`; `timeout` holds for each chunk.
+        `prefix` filters the names. The iterator raises `DeadlineExceeded`; `timeout` applies to each chunk.
 
         >>> for name in ("order-7", "order-6", "meter-1"):
         ...     result = await store.append(name, NewEvent("Begun", b""))
@@ -447,7 +447,7 @@ class AsyncStore:
         return self._ownership.share(AsyncNameReader(self._engine, self._calls.streams(prefix, timeout)))
 
     def partition_of(self, stream: str) -> int:
-        """Return the partition that a stream lives in: streams of one may be appended to atomically.
+        """Return a stream's partition. Streams of the same partition can be appended to atomically.
 
         >>> store.partition_of("{cart-7}items") == store.partition_of("{cart-7}totals")
         True

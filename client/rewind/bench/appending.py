@@ -24,11 +24,11 @@ from rewind.events import ANY, NO_STREAM, AppendResult, NewEvent
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-RECENT_MAX = 1024  # streams that a mixed load reads back: enough that reads do not meet at one of them
+RECENT_MAX = 1024  # streams that a mixed load reads back: enough that reads rarely hit the same one
 EVENT_TYPE = "Happened"
 APPEND = "append"
 READ = "read"
-READ_EVENTS_MAX = 100  # of a stream: its newest, as an application reads on from a snapshot
+READ_EVENTS_MAX = 100  # a stream's newest events, as an application reads those after a snapshot
 
 
 class Appends:

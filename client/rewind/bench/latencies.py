@@ -1,7 +1,7 @@
 """Latencies: counted as they come, kept as HDR histograms, merged over processes and runs.
 
-Quantiles are never averaged: histograms are added up, and quantiles read from the sum. A histogram keeps three figures
-of each value (Gil Tene's HdrHistogram), from a microsecond to ten minutes.
+Quantiles are never averaged: histograms are added up, and quantiles read from the sum. A histogram (Gil Tene's
+HdrHistogram) keeps three significant digits, from a microsecond to ten minutes.
 """
 
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from hdrh.histogram import HdrHistogram
 
 HIGHEST_US = 600_000_000  # ten minutes: far beyond any timeout that somebody waits for
 FIGURES = 3
-KEPT_BITS = 11  # of a latency, as in a histogram, so that the counters fit into the CPU cache
+KEPT_BITS = 11  # significant bits of a latency, as in the histogram, so that the counters fit into the CPU cache
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 
 

@@ -74,9 +74,9 @@ class ContextReader(Iterator[Event]):
                 raise
 
     def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - a generator, for the speed
-        """Return an iterator that goes on where this one is; a loop over it costs less than as many calls of `next`.
+        """Return a generator that continues from the current event; it is faster than calling `next` repeatedly.
 
-        After an error go on with a new loop, or `next`.
+        After an error, resume with a new loop or with `next`.
         """
         yield from self._read.rest()
         while self._go_on():

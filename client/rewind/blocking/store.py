@@ -92,7 +92,7 @@ class Store:
         """Return a store for another context, over the same connections and thread. It costs one request.
 
         It has this store's timeout and tracing. Closing it waits for its own appends and ends its own subscriptions and
-        groups. That need not be done: closing the store from `connect` closes all.
+        groups. Closing is optional, because closing the store from `connect` closes all of them.
 
         Raises `ContextNotFound`, `AccessDenied`, `Unavailable`.
 
@@ -126,7 +126,7 @@ class Store:
         """Wait up to `timeout` seconds for writes in flight, and close. Closing again has no effect.
 
         Remaining writes then fail with what is known of their outcome; reads and subscriptions end with `Closed`.
-        Without a `timeout`: the store's own, and a second where Ctrl-C has ended a `with` block.
+        `timeout` defaults to the store's timeout. A `with` block that is ended by Ctrl-C waits only one second.
         """
         timeout_us = self._target.timeout_us if timeout is None else check_timeout(timeout)
         if self._ownership.owner is None:
@@ -250,10 +250,10 @@ class Store:
         at_least: str | None = None,
         timeout: float | None = None,
     ) -> EventReader:
-        """Return an iterator over a stream's events with versions above `after`, nothing where there is no such stream.
+        """Return an iterator over a stream's events with versions above `after`; empty if there is no such stream.
 
         `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
-        `at_least`, a token, it has caught up that far. `timeout` holds for each chunk of a thousand events or so.
+        `at_least`, a token, it has caught up that far. `timeout` applies to each chunk of about 1,000 events.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
         covers what it has read.
@@ -290,7 +290,7 @@ class Store:
         maximum number of events. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
         `at_least` and `timeout` are those of `read`. Memory does not grow with the number of events.
 
-        The iterator raises `DeadlineExceeded` and `ProtocolError`, and goes on if it is asked again; its `checkpoint`
+        The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again; its `checkpoint`
         includes the event just yielded.
 
         >>> placed = store.append("order-3", NewEvent("OrderPlaced", b"{}"))
@@ -321,7 +321,7 @@ class Store:
         some milliseconds later, and subscribers put no load on the leaders. `timeout`: seconds to find the start
         position; the iteration has no timeout.
 
-        `after` may also be a time or a position, as in `read_all`. A position that is yet to come is waited for.
+        `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
 
         Raises `InvalidArgument`, for a checkpoint beyond the newest event too, `DeadlineExceeded`, and `Overloaded` if
         the store has too many subscriptions.
@@ -344,7 +344,7 @@ class Store:
     ) -> Subscription:
         """Return an iterator over one stream's events with versions above `after`: past ones first, then live.
 
-        The stream need not exist, and a version that is yet to come is waited for. `NOW` is the stream's version when
+        The stream need not exist, and the subscription waits for a future version. `NOW` is the stream's version when
         the subscription begins. To resume, give the `version` of the last event as `after`. Only the stream's
         partition is used, and the past is read as by `read`. `from_leaders` and `timeout` are those of `subscribe`.
 
@@ -445,7 +445,7 @@ class Store:
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[str]:
         """Return an iterator over the names of the context's streams, in bytewise order.
 
-        `prefix`: only those that begin so. The iterator raises `DeadlineExceeded`; `timeout` holds for each chunk.
+        `prefix` filters the names. The iterator raises `DeadlineExceeded`; `timeout` applies to each chunk.
 
         >>> for name in ("order-7", "order-6", "meter-1"):
         ...     result = store.append(name, NewEvent("Begun", b""))
@@ -456,7 +456,7 @@ class Store:
         return self._ownership.share(NameReader(self._engine, self._calls.streams(prefix, timeout)))
 
     def partition_of(self, stream: str) -> int:
-        """Return the partition that a stream lives in: streams of one may be appended to atomically.
+        """Return a stream's partition. Streams of the same partition can be appended to atomically.
 
         >>> store.partition_of("{cart-7}items") == store.partition_of("{cart-7}totals")
         True
@@ -491,7 +491,7 @@ class Store:
     def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
 
-        Running members go on from there. Parked events up to there stay parked. Raises `InvalidArgument`,
+        Running members resume there. Events parked up to that point stay parked. Raises `InvalidArgument`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`; some partitions may be reset then, so repeat the call.
 
         >>> store.reset_group("mailer", after=rewind.NOW), store.reset_group("mailer", after=None)

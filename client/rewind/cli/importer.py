@@ -28,9 +28,7 @@ from rewind_cluster.names import APPEND_EVENTS_MAX
 APPEND_TIMEOUT_S = 60.0  # an election takes a second at the worst; a restart of all nodes some more
 GIVE_UP_S = 300.0  # without any acknowledgement: then the cluster is gone and not just slow
 EVENTS_IN_FLIGHT_MAX = 8192  # read and not acknowledged: enough to keep sixteen partitions busy
-BYTES_IN_FLIGHT_MAX = (
-    32 * 1024 * 1024
-)  # of their JSON: the largest events are ten thousand times as large as small ones
+BYTES_IN_FLIGHT_MAX = 32 * 1024 * 1024  # of their JSON, because event sizes vary by a factor of ten thousand
 BATCH_BYTES_TARGET = 64 * 1024  # of one append, because a node must decode all of it to read one event
 RATE_SLACK_S = 0.005  # the import sleeps only when it is further ahead of its rate than this
 
@@ -55,7 +53,7 @@ class Stream:
     name: str
     partition: int
     lines: int = 0
-    printed_version: int = 0  # of its last line, where `rewind read` has printed it
+    printed_version: int = 0  # the `version` field of its last line, if the input is from `rewind read`
     present: int = 0
     asking: asyncio.Task[None] | None = None
     conflict: bool = False

@@ -17,8 +17,8 @@ TOKENS_MAX = 2 * ITEMS_MAX  # brackets and comments of one object: each costs a 
 SHOWN_BYTES = 30  # of invalid input, quoted in the error
 MANY = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
 
-# Only characters are repeated possessively: with groups Python before 3.11.5 finds wrong ends.
-_BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # the end of a DOS file or a padded one counts as space
+# Possessive quantifiers are used only on character classes, because Python before 3.11.5 mismatches them on groups.
+_BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL padding count as whitespace
 _MARK_PARTS = (b"\xef", b"\xef\xbb")  # of a byte-order mark, which concatenated files can have anywhere
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
 _IN_OBJECT = re.compile(rb'(?:[^"{}\[\]/#]++|"(?:[^"\\\n]++|\\[^\n])*")*')
@@ -39,7 +39,7 @@ class JsonObjects:
         self._at = 0  # the text is scanned up to here
         self._depth = 0
         self._tokens = 0
-        self._array_line = 0  # where the array begins that holds the objects, 0 for none
+        self._array_line = 0  # the line on which the enclosing array begins, 0 for none
         self._in_string = False  # the scan has stopped inside a string
         self._has_comments = False
 

@@ -1,12 +1,15 @@
 """Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
 
-A `Follower` is one partition of such a subscription. While it keeps up it is attached to the partition's `SharedFeed`,
-whose index finds the followers that want an event; the others cost nothing. The shared feed never waits for a consumer.
+A `Follower` (unrelated to Raft's) is one partition of such a subscription. While it keeps up it is attached to the
+partition's `SharedFeed`, whose index finds the followers that want an event; the others cost nothing. The shared feed
+never waits for a consumer.
+
 A follower whose window is full is detached. Once it has room it catches up from the feed's recent history or, from
 further back, by read requests with its own filter. A subscription to one stream reads by the stream's index then.
 
-A follower gets no batch for events that it does not want. Its inbox reads `SharedFeed.published` instead, which rises
-only after all batches up to there, those that detach a follower included, have been put into their inboxes.
+A follower gets no batch for events that it does not want. To advance its checkpoint past them, its inbox reads
+`SharedFeed.published`. That position rises only after all batches up to it, including those that detach a follower,
+are in their inboxes.
 """
 
 from collections import Counter, deque
@@ -29,9 +32,9 @@ from rewind.tokens import Origin
 WINDOWS_BYTES = 32 * 1024 * 1024  # divided among a store's followers: 128 of them have the windows of dedicated feeds
 WINDOW_BYTES_MIN = 8 * 1024  # of one follower: a dozen small events that come one by one
 HISTORY_BYTES = 128 * 1024  # of a shared feed: as much as a node sends in one message
-EVENT_BYTES = 100  # what an event counts beside its data and metadata
-NEAR_EVENTS = 256  # a shared feed starts so far back at most, which saves its followers a read each
-READS_MAX = 2  # in flight for one shared feed; with 16 partitions and READ_BYTES_MAX half of a node's send backlog
+EVENT_BYTES = 100  # overhead charged per event, in addition to its data and metadata
+NEAR_EVENTS = 256  # a shared feed starts at most this far behind the head, which saves each follower a read
+READS_MAX = 2  # in flight per shared feed; 16 partitions of such reads fill half of a node's send backlog
 READ_BYTES_MAX = 128 * 1024
 READ_TIMEOUT_US = WARN_AFTER_US
 
@@ -194,9 +197,7 @@ class SharedFeed:
     def __init__(self, source: Source, fanout: "Fanout", host: Host) -> None:
         self.source = source
         self.followers: dict[Follower, None] = {}
-        self.tail: SubscriptionState | None = (
-            None  # of the feed itself, which starts once the partition's newest position is known
-        )
+        self.tail: SubscriptionState | None = None  # the feed's own subscription; None until the head is known
         self.published = 0  # any thread may read it
         self._fanout = fanout
         self._host = host

@@ -1,7 +1,7 @@
 """Idempotent appends: search the stream for the events' IDs, then append on condition that it has not grown since.
 
-The rule: events are only ever sent expecting a version up to which the stream is known not to hold their IDs. So they
-are written once, whatever other clients do and however late a copy arrives. If the stream has grown, the new events
+Invariant: events are sent with expected version V only after a search has shown that versions 1 to V lack their IDs. So
+they are written once, despite other clients and however late a retry arrives. If the stream has grown, the new events
 are searched and the append is tried again, until its deadline.
 
 A stream never changes what it holds, so the IDs that were read are cached, and the next search reads only new events.
@@ -31,8 +31,8 @@ from rewind.events import ANY, AppendResult, Event
 from rewind_cluster.columns import ID_BYTES
 
 CACHE_BYTES_MAX = 16 * 1024 * 1024  # the IDs of a million events, all streams together
-CACHE_ENTRY_BYTES = 512  # of a stream beside its IDs: its name and the objects
-FEW_IDS = 16  # so many byte searches take as long as one pass over the IDs in Python
+CACHE_ENTRY_BYTES = 512  # overhead per cached stream: its name and the Python objects
+FEW_IDS = 16  # this many substring searches cost as much as one Python loop over the IDs
 
 T = TypeVar("T")
 Key = tuple[int, str]  # context and stream
@@ -94,7 +94,7 @@ class _Operation:
         return (yield from self._first_result())
 
     def _search(self, ids: bytes | bytearray) -> bool:
-        """Search the IDs that follow `_searched`, which moves on up to the first that is one of the append's."""
+        """Return whether `ids` has one of the append's IDs, and advance `_searched` to just before it or to the end."""
         if len(self._ids) > FEW_IDS or any(each in ids for each in self._ids):
             own = set(self._ids)
             for number, (stored,) in enumerate(iter_unpack(f"{ID_BYTES}s", bytes(ids))):
@@ -141,7 +141,7 @@ class _Operation:
         return conditional
 
     def explain(self, error: RewindError, step: Call | None) -> RewindError:
-        """Return the append's error for one that has ended its steps."""
+        """Translate the error of a failed step into the error of the idempotent append."""
         append = self.append
         if self.conflicts and isinstance(error, DeadlineExceeded | Unavailable):
             return not_taken(append, (None, ""), f"other writers appended first {self.conflicts} times")
@@ -152,10 +152,10 @@ class _Operation:
 
 
 class IdempotentAppends:
-    """The idempotent appends of a core. `write` begins an append, `ask` a request; `advance` is given their ends."""
+    """The idempotent appends of a core. `write` starts an append, `ask` a request; `advance` handles results."""
 
     def __init__(self, write: Callable[[Append, int], None], ask: Callable[[Request, int], None]) -> None:
-        self.queues: dict[Key, deque[_Operation]] = {}  # of each stream with a running append, those behind it
+        self.queues: dict[Key, deque[_Operation]] = {}  # by stream: the appends waiting behind the running one
         self._write = write
         self._ask = ask
         self._cache = IdCache()

@@ -34,7 +34,7 @@ from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster.wire import UINT_MAX
 
-CHUNK_EVENTS_MAX = 1000  # one is being consumed and one is on its way: a reader holds two thousand events at most
+CHUNK_EVENTS_MAX = 1000  # a reader holds two chunks at most: one being consumed and one prefetched
 CHUNK_BYTES_TARGET = 1024 * 1024
 
 
@@ -93,7 +93,7 @@ class StreamRead:
 
     def accept(self, chunk: StreamChunk) -> list[Event]:
         """Return the requested events of a chunk, in order. A `ProtocolError` leaves the read unchanged."""
-        low, high = self._after, UINT_MAX  # versions beyond the one and up to the other are wanted
+        low, high = self._after, UINT_MAX  # the wanted versions: low < version <= high
         if self._last is not None:
             low, high = (low, self._last - 1) if self._reverse else (self._last, high)
         events = [event for event in chunk.events if low < event.version <= high][: self._left]
@@ -130,13 +130,13 @@ class StreamRead:
             expected += step
 
 
-RANGE_EVENTS_MAX = 4096  # as many as nodes send; events of a common size then come by the MiB
+RANGE_EVENTS_MAX = 4096  # the most that a node sends at once; about 1 MiB of typical events
 RANGE_BYTES_TARGET = 1024 * 1024
 CHUNKS_AHEAD = 4  # in flight at once: 4 MiB, enough to keep all nodes of a typical cluster busy
 
 
 class ContextRead:
-    """One read of a context. Accept the answers in request order, and `pop` until None between them.
+    """One read of a context. Call `accept` in request order, and after each call `pop` until it returns None.
 
     With `seek`, all partitions are asked where to start before any is read: a checkpoint has to name them all.
     """
@@ -163,7 +163,7 @@ class ContextRead:
         self._views = views
         self._timeout_us = timeout_us
         self._wanted = wanted
-        self._left = limit  # wanted, and not come yet
+        self._left = limit  # events still to be received
         self._reverse = reverse
         self._turns = deque(sorted(positions))  # partitions to be asked
         self._in_flight = 0
@@ -259,11 +259,11 @@ class ContextRead:
         return iter(self.pop, None) if self._reverse else self._cursor.rest()
 
     def pop(self) -> Event | None:
-        """Return the next event, or None where the next chunk is needed, if any was asked for."""
+        """Return the next event, or None if the current chunk is exhausted."""
         while not self._cursor.at_end:
             event = self._cursor.pop()
             if not self._reverse or event.position > self._lowest[event.partition]:
-                return event  # else the chunk, which ends where an append does, has more than was asked for
+                return event  # others are skipped: a chunk holds whole appends, so it can exceed the range
         return None
 
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rewind.core.retrying import Backoff
     from rewind.tracing import Trace
 
-DAMAGED_ATTEMPTS_MAX = 3  # a chunk that is corrupt, in transit or on one disk, is requested so often at most
+DAMAGED_ATTEMPTS_MAX = 3  # attempts to fetch a chunk that arrives corrupt, from the network or from a node's disk
 
 FINAL_ERRORS: dict[int, type[RewindError]] = {
     Code.CONTEXT_NOT_FOUND: ContextNotFound,
@@ -94,7 +94,7 @@ class Call:
 
 
 class Request(Call):
-    """One request. `make` makes its message from a number and a deadline in the node's time, `accept` reads the answer.
+    """One request. `make` builds its message from a number and a deadline on the node's clock; `accept` reads replies.
 
     `answer` is the class of the message that answers it. `retry_codes`: final codes to retry nevertheless.
     `level`: the feature level that a node must support.

@@ -27,7 +27,7 @@ from rewind_cluster.wire import Frame
 
 OLD_FILTER_BYTES_MAX = 64 * 1024 - 64  # nodes before 0.3.0 take headers of 64 KiB, other fields included
 
-_EVENT = partial(tuple.__new__, Event)  # what `Event._make` does, without a function of Python's
+_EVENT = partial(tuple.__new__, Event)  # like `Event._make`, without the cost of a Python call
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Rows:
 
 @dataclass(slots=True)
 class EventList:
-    """The events of one range where they have been made already; several consumers may share the list."""
+    """The events of one range, already decoded; several consumers may share the list."""
 
     partition: int
     items: Sequence[Event]
@@ -90,7 +90,7 @@ class EventList:
 
 @native_fast_path(Event, ID_BYTES)
 def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
-    # Zipped and mapped by the interpreter itself, for readers want events by the hundred thousand a second.
+    # Built-ins do the looping, because readers consume hundreds of thousands of events a second.
     positions, timestamps, streams, versions = row.by_event()
     packed_ids, types, datas, metadatas = events
     ids = [packed_ids[start : start + ID_BYTES] for start in range(0, len(packed_ids), ID_BYTES)]
@@ -192,7 +192,7 @@ class Cursor:
             self._positions[rows.partition] = through
 
     def extend(self, through: int) -> None:
-        """Let the range that is being handed out reach further, without events."""
+        """Extend the current range to `through`, over positions that have no matching events."""
         self._settle()
         self._through = through
 
@@ -204,7 +204,7 @@ class Cursor:
 
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return."""
-        while self._left:  # another may have entered the next range since this one was asked last
+        while self._left:  # another caller may have entered the next range while this generator was suspended
             for event in self._events:
                 self._newest = event
                 self._left -= 1

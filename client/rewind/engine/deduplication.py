@@ -36,7 +36,7 @@ _here = _Here()
 
 def this_caller() -> object:
     """Return the current task, or the current thread's identity if there is no task."""
-    loop = _get_running_loop()  # every `submit` asks, and the error of `get_running_loop` would take five times as long
+    loop = _get_running_loop()  # on the hot path: `get_running_loop` raises, which takes five times as long
     return _here.thread if loop is None else current_task(loop) or _here.thread
 
 
@@ -55,7 +55,7 @@ class RetryDeduplicator:
     def told(self, append: Append, caller: object) -> None:
         """Record that `caller` got an unknown outcome for an append. Safe to call from any thread."""
         last, told = append.repeats, (ref(caller), now_us() / 1e6)
-        if last is not None:  # a repetition may expect another version by now than its caller did
+        if last is not None:  # reuse the first attempt's key, because this retry's `expected` may have been changed
             attempt = AppendAttempt(*told, last.same, last.given, last.single, last.parts, last.size)
         elif _has_generated_ids(append):
             parts = append.parts if append.single is None else ()

@@ -35,13 +35,13 @@ E = TypeVar("E", bound=OwnedEngine)
 
 
 class Ownership(Generic[E]):
-    """One store's share in an engine. `lender`: that of the store whose engine it borrows."""
+    """One store's reference to an engine. `lender`: the `Ownership` of the store that it borrows the engine from."""
 
     def __init__(self, engine: E, name: str, lender: "Ownership[E] | None") -> None:
         self.engine = engine
         self.owner: Ownership[E] | None = None if lender is None else lender.owner or lender
-        self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()  # subscriptions and groups, where it is borrowed
-        self.submitted: set[Any] = set()  # futures of appends in flight, where it is borrowed
+        self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()  # subscriptions and groups, if the engine is borrowed
+        self.submitted: set[Any] = set()  # futures of appends in flight, if the engine is borrowed
         if lender is None:
             weakref.finalize(self, _close_unclosed, engine, name).atexit = False
 
@@ -56,7 +56,7 @@ class Ownership(Generic[E]):
         return holder
 
     def adopt(self, consumer: T) -> T:
-        """Do as `share` for a subscription or group, which is to be closed with a store that borrows."""
+        """Like `share`, for a subscription or group. A store that borrows its engine also tracks it, to close it."""
         if self.owner is not None:
             self.consumers.add(consumer)
         return self.share(consumer)

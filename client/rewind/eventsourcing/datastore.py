@@ -35,14 +35,14 @@ def translated(error: errors.RewindError) -> PersistenceError:
 class RewindDatastore:
     """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
 
-    `create`: whether the context is made where it is missing.
+    `create`: whether to create the context if it is missing.
     """
 
     def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
         self._target = target
         self._ordered = ordered
         self._stores: dict[int, Store] = {}  # by process: servers fork workers after the application is made
-        # Also once nobody holds it: the library never closes the factory of a view.
+        # Close on garbage collection too, because the library never closes the factory of a view.
         self._close = weakref.finalize(self, _close_all, self._stores)
         self._close.atexit = False
         self._open(create=create)
@@ -64,7 +64,7 @@ class RewindDatastore:
         store = Store(self._target)
         try:
             self._find_context(store, create=create)
-            # Of threads that connect at once the first wins. A lock might be held for ever in a forked child.
+            # If threads race to connect, the first wins. No lock is used, because a fork could leave it held forever.
             return self._stores.setdefault(getpid(), store)
         except errors.RewindError as error:
             raise translated(error) from error

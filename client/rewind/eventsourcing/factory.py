@@ -27,7 +27,7 @@ R = TypeVar("R", bound=RewindRecorder)
 
 
 class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
-    """Makes an application's recorders. Each variable may have the application's name before it, in capitals."""
+    """The factory of an application's recorders. Each variable can be prefixed with the upper-case app name."""
 
     def __init__(self, env: Environment | EnvType | None) -> None:
         super().__init__(env)
@@ -67,7 +67,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
 
     def _setting(self, key: str, default: str, parse: Callable[[str], T]) -> T:
         text = self.env.get(key, "").strip()
-        if text[:1] == text[-1:] and text[:1] in ("'", '"'):  # as files of variables leave them
+        if text[:1] == text[-1:] and text[:1] in ("'", '"'):  # quotes left by an env file
             text = text[1:-1]
         try:
             return parse(text or default)

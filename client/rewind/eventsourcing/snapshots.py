@@ -1,7 +1,8 @@
 """Snapshots: one stream per aggregate, in a separate context so that they use no notification IDs.
 
-Snapshot versions have gaps and can arrive in any order, so each is stored in the metadata. A snapshot that follows a
-higher one is marked as late. Any other is higher than all before it, so a backward search can stop there.
+Snapshot versions have gaps and can arrive in any order, so the version is stored in the event's metadata. A snapshot
+that is appended after one with a higher version is marked as late. A snapshot without that flag has a higher version
+than all before it, so a backward search can stop there.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,7 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
     """Keeps snapshots, and finds an aggregate's highest with one read unless a late one came after it."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
-        """Record snapshots, or raise `IntegrityError` and record none if the version of one has a snapshot.
+        """Record snapshots, or raise `IntegrityError` and record none if any of their versions already has one.
 
         Aggregates live in different partitions, so each has an append of its own. All are checked before the first.
         """

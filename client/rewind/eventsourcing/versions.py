@@ -24,7 +24,8 @@ def originator_version(event: Event) -> int:
 def parts_of(stored_events: Iterable[StoredEvent], known: set[str], ahead: set[str]) -> list[Part]:
     """Return the parts of an append that succeeds only if each event follows the last one of its aggregate.
 
-    `known`: streams that were seen to be ahead. `ahead`: those that count as such in this append; it is added to.
+    `known`: streams already known to be one version ahead of their aggregate. `ahead`: the streams that this append
+    treats as ahead; the function adds to this set.
 
     The store generates the event IDs. IDs derived from aggregate and version would be equal for two concurrent writers,
     and the second append would be deduplicated as a retry of the first.

@@ -19,7 +19,7 @@ class Permission(StrEnum):
 
     READ = "read"
     APPEND = "append"
-    CONSUME = "consume"  # includes reading, for members of a group subscribe like readers
+    CONSUME = "consume"  # includes reading, because members of a group subscribe like readers
     ADMINISTER = "administer"  # includes all others
 
 

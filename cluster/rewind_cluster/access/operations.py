@@ -37,9 +37,9 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME
 
 USERS_MAX = 1000  # and as many tokens: all are in every node's memory
-GRANTS_MAX = 64  # of a user, and contexts of a token: a star stands for many
+GRANTS_MAX = 64  # grants per user, and contexts per token; a wildcard covers more
 KEYS_MAX = 4  # of a user at one time
-RETRY_WINDOW_S = 3600  # for which a request may be a retry: no deadline is further ahead
+RETRY_WINDOW_S = 3600  # how long a request can be retried: the longest possible timeout
 WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all grants
 
 

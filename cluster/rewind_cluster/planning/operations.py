@@ -126,7 +126,7 @@ def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_s
 
 
 def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
-    """Count names: until a lost disk is given up, its node stands in the map beside the one that took its name."""
+    """Count the remaining nodes by name, because after a disk loss the map can list an old and a new node under one."""
     going = {node.name for node in leaving}
     others = [node for node in layout.nodes.values() if layout.states[node.id] in _STAYING and node not in leaving]
     return len({node.name for node in others if node.name not in going or layout.is_connected(node.id)})
@@ -182,7 +182,7 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
             raise InvalidArgumentError(
                 f"the former {kept.name} does not answer, so its replacement stays; start it with its old data first"
             )
-        changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only there in its place
+        changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only a replacement
     return [*changes, *_given_back(layout, kept.id)]
 
 
@@ -262,7 +262,7 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
         raise InvalidArgumentError(
             f"there is no node {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )
-    named.sort(key=lambda node: not layout.is_connected(node.id))  # a lost disk may not have been given up yet
+    named.sort(key=lambda node: not layout.is_connected(node.id))  # a node that lost its disk may still be listed
     return min(named, key=lambda node: (layout.states[node.id] is NodeState.LEAVING) != leaving)
 
 

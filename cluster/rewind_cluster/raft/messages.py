@@ -23,9 +23,9 @@ from rewind_cluster.wire import UINT_MAX, Number
 ReplicaId = NewType("ReplicaId", int)
 NOBODY = ReplicaId(0)
 TERM_MAX = 1 << 62  # elections never get there, and a replica that receives this term can still increment it
-TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)  # the same of timestamps: each entry's is beyond that of the one before
+TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)  # likewise leaves room, because each entry's timestamp exceeds the last
 Term = Annotated[int, Meta(ge=0, le=TERM_MAX)]
-APPEND_ENTRIES_MAX = 1024  # a mebibyte of entries as small as they get in practice; bounds the frames of one message
+APPEND_ENTRIES_MAX = 1024  # bounds the frames of one message; about 1 MiB of the smallest usual entries
 
 
 class Vote(Struct, frozen=True, array_like=True):
@@ -157,7 +157,7 @@ def unpack_envelope(packed: Any, frames: Iterator[bytes]) -> Envelope:
 
 
 def _unpack_entries(head: _AppendHead, frames: Iterator[bytes]) -> tuple[Entry, ...]:
-    """Return the entries that follow the head of an `Append`: each sound, in its place, and continuing the chain."""
+    """Return the entries of an `Append`, after verifying their checksums, indexes, terms and digest chain."""
     if head.count > APPEND_ENTRIES_MAX:
         raise ProtocolError(f"an Append message of {head.count} entries is over the limit of {APPEND_ENTRIES_MAX}")
     if head.prev_term > head.term or head.prev_index + head.count > UINT_MAX:

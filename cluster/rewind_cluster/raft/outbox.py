@@ -33,7 +33,7 @@ NO_MARK = PersistenceToken(0, NOBODY, 0, 0)
 
 
 class Output(Struct):
-    """One turn's output. `reads`: rounds up to this one are confirmed; serve them once this index is applied."""
+    """One turn's output. `reads`: (round, index) pairs; serve reads up to that round once the index is applied."""
 
     mark: PersistenceToken = NO_MARK
     early: list[Envelope] = field(default_factory=list)

@@ -52,7 +52,7 @@ class Progress:
     inflight: deque[tuple[int, int]] = field(default_factory=deque)  # last index and bytes of each unanswered message
     inflight_bytes: int = 0
     given_up: int = 0  # the last index of a rejected pipeline, whose other messages may be rejected too
-    outrun_bytes: int = 0  # how much of the log's growth its catch-up has made up for
+    outrun_bytes: int = 0  # bytes of the log's growth that its catch-up has already covered
 
     def window_open(self, options: RaftOptions) -> bool:
         """Return whether the in-flight window has room for another message."""

@@ -15,8 +15,8 @@ import structlog
 from rewind_cluster.terminal import shown_json, shown_lines, shown_text
 from rewind_node.base.log_writer import LogWriter, wrap_plain_lines
 
-AUDIT_QUIET_US = 60_000_000  # for which the same line is not written again
-AUDIT_LINES_MAX = 600  # of one kind in that time, however many addresses somebody has
+AUDIT_QUIET_US = 60_000_000  # an identical line is written at most once in this interval
+AUDIT_LINES_MAX = 600  # per event and interval, even if a caller uses many addresses
 
 
 class _Quoted:

@@ -34,18 +34,18 @@ from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
 from rewind_node.state import State
 
-MESSAGE_COST_BYTES = 512  # what a message counts beside its rows: it bounds how many small ones a window holds
+MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages
 
 SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a heartbeat a second
 CLIENT_SUBSCRIPTIONS_MAX = 4096  # on one connection: four for each partition of the largest cluster
 PUSH_BYTES_MAX = (
     128 * 1024
-)  # of rows in one message, a larger first one excepted: what a subscriber gets before it is the next one's turn
+)  # of rows in one message, unless its first row is larger; then the next subscriber is served
 PUSH_COST_MAX = 256 * 1024  # of reading and sending one message
-LIVE_COST_MAX = 1024 * 1024  # in one turn for those that were caught up: about 2 ms, for they read the same entries
-PAST_COST_MAX = 512 * 1024  # and for the others: about 2 ms, at 3 to 6 ms per MiB
+LIVE_COST_MAX = 1024 * 1024  # per turn for caught-up subscriptions: about 2 ms, because they share entries
+PAST_COST_MAX = 512 * 1024  # per turn for those that are catching up: about 2 ms, at 3 to 6 ms per MiB
 SIGN_INTERVAL_US = 100_000  # between messages that only report a filter's progress
-LEADERLESS_MAX_US = 3_000_000  # longer than any election: a replica that sees no leader is cut off, another may not be
+LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another may do better
 
 
 class Subscription:
@@ -81,7 +81,7 @@ class Subscription:
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
-        self.sign_us: int | None = None  # when the last one without rows was
+        self.sign_us: int | None = None  # when the last heartbeat (a message without rows) was sent
         self._window_bytes = max(1, min(message.window_bytes, WINDOW_BYTES_MAX))
         self._sent: deque[tuple[int, int]] = deque()  # not consumed: (through, bytes)
         self._unconsumed_bytes = 0
@@ -110,7 +110,7 @@ class Subscription:
         return message
 
     def consumed(self, through: int) -> None:
-        """Take credit back for what the client has consumed."""
+        """Free the window space of the messages that the client has consumed."""
         while self._sent and self._sent[0][0] <= through:
             self._unconsumed_bytes -= self._sent.popleft()[1]
 
@@ -123,7 +123,7 @@ class Subscriptions:
         self._by_client: dict[bytes, dict[int, Subscription]] = {}
         self._by_partition: dict[int, dict[Subscription, None]] = {}
         self._count = 0
-        self._new: list[Subscription] = []  # wait until their replicas know what was committed before
+        self._new: list[Subscription] = []  # waiting for their replica to learn the leader's commit index
         self._live: deque[Subscription] = deque()  # caught up, with new events
         self._past: deque[Subscription] = deque()
         self._applied: dict[int, int] = {}  # the applied index of each partition at the last check

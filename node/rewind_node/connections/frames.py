@@ -7,8 +7,8 @@ from rewind_cluster.wire import Frame
 
 Frames = list[Frame]
 OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
-GENERATED_ROUTE_PREFIX = b"\0"  # prefix of a generated routing ID; one that a client chose could be another's
-BULK_SUFFIX = "#bulk"  # after an address: a second connection to it, which may be busy with one message for minutes
+GENERATED_ROUTE_PREFIX = b"\0"  # marks a generated routing ID; a client-chosen ID could impersonate another client
+BULK_SUFFIX = "#bulk"  # appended to an address to name its second connection, where one message can take minutes
 
 
 class Caller(NamedTuple):

@@ -21,7 +21,7 @@ from rewind_node.state import State
 FETCH_REPEAT_US = 500_000
 REPAIRS_MAX = 5  # consecutive repairs without `SERVED_US` of service in between: another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
-SCRUB_BYTES = 64 * 1024  # read and verified at each call, ten times a second: a day reads some 50 GB
+SCRUB_BYTES = 64 * 1024  # verified per call, ten times a second: about 50 GB a day
 SCRUB_PAUSE_US = 3600 * 1_000_000  # between the end of one round over all logs and the next
 
 

@@ -219,7 +219,7 @@ def _activity(activity: ActivityReport) -> ActivityStatus:
 
 
 def _members(state: State, partition: int, reported: _Reported) -> dict[str, bool]:
-    """Return the nodes of a partition's members, and whether they vote: by its leader's report if there is one."""
+    """Return, by node ID, whether each member of a partition votes. The leader's report takes precedence."""
     known: dict[str, bool] = {}
     for member in state.membership(partition).members.values():
         known[member.node] = member.voter or known.get(member.node, False)
@@ -256,7 +256,7 @@ def _partition(state: State, partition: int, reported: _Reported, work: Work) ->
         "leader_id": reported.leader,
         "term": reported.term,
         "commit": reported.commit,
-        # A confirmation outlasts a change of voters, but not the growth of a group that could not lose a node before.
+        # An in-sync confirmation stays valid when the voters change, unless they grow from fewer than `SAFE_REPLICAS`.
         "in_sync": len(confirmed) >= min(sum(members.values()), SAFE_REPLICAS) > 0,
         "replicas": replicas,
         "bytes": max((row.bytes for row in sized if row.bytes is not None), default=None),

@@ -98,7 +98,7 @@ class Appender:
     def take(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
         """Validate a batch's appends in order: each is accepted, refused permanently, or refused with all after it.
 
-        An ordinary run is accepted as a whole, any other append by append.
+        A run of new, valid appends is accepted as a whole. Any other run is split and handled one append at a time.
         """
         burst = client.burst(self._partition, batch.session, batch.epoch)
         obstacle = self.obstacle()

@@ -6,8 +6,8 @@ as a whole, or raises `RefusedError` and changes nothing.
 Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; a failed position is
 not settled; a parked position is settled; a delay belongs to a failed position that awaits redelivery, or to a replay.
 
-The events of a backlog are unsettled although the checkpoint or a range covers them. That keeps the state small however
-many events of other streams are settled between them.
+A backlog is a range of one stream's versions that are still unsettled although the checkpoint or a range covers them.
+That keeps the state small however many events of other streams are settled between them.
 """
 
 from bisect import bisect_right
@@ -42,7 +42,7 @@ class Failures(NamedTuple):
 
 
 class Parked(NamedTuple):
-    """A parked (dead-lettered) event. `replay`: 0 without a replay request, else 1 plus the owners lost since."""
+    """A parked (dead-lettered) event. `replay`: 0 unless a replay is requested; then 1, plus 1 per owner crash."""
 
     attempts: int
     reason: str
@@ -161,7 +161,7 @@ class GroupState:
         return min((*announced, *firsts, *self._lowest_uncovered(head)), default=None)
 
     def _lowest_uncovered(self, head: int) -> list[int]:
-        """Return the same among the positions that no range covers, if there is one."""
+        """Like `_lowest_in_flight`, among the positions that no settled range covers; a list of one or none."""
         position = max(self.checkpoint + 1, self.blocked_below)
         for first, last in (*self.settled, (head + 1, head + 1)):
             while position < first:

@@ -42,8 +42,8 @@ class PositionIndex:
     def rows(self, context: int, after: int, *, reverse: bool) -> Iterator[PositionRow]:
         """Yield a context's rows.
 
-        Forward those that hold a position beyond `after`; in reverse from the one that holds `after` down. Finish or
-        drop it before the next write.
+        Forward, it starts with the row that holds `after + 1`; in reverse, with the row that holds `after`. Exhaust or
+        drop the iterator before the next write.
         """
         position = after if reverse else after + 1
         held = (self._frozen.get(context, _NO_ROWS), self._fresh.get(context, _NO_ROWS))
@@ -70,7 +70,7 @@ class PositionIndex:
 
 
 def _from(rows: list[PositionRow], position: int, *, reverse: bool) -> Iterator[PositionRow]:
-    """Yield rows from the one that holds a position on, or down."""
+    """Yield rows in ascending or reverse order, starting with the one that holds `position`."""
     place = bisect_right(rows, position, key=_first_position)
     if reverse:
         return (rows[number] for number in range(place - 1, -1, -1))

@@ -1,7 +1,7 @@
 """Reading a context's events by position: ranges for `read_all` and subscriptions.
 
-Whatever is read is verified: the whole entry, that it is the one its index row promises, and that rows and runs follow
-each other without a hole up to the newest position. A mismatch is `DamagedError`, never served and never skipped.
+Every read verifies the entry's checksums, that the entry matches its index row, and that rows and runs have no gaps up
+to the newest position. A mismatch raises `DamagedError`: corrupt data is neither served nor skipped.
 
 A node caches recently read entries, verified and unpacked, for all its readers, because the subscribers of a partition
 read the same entries at about the same time.
@@ -20,7 +20,7 @@ from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.selection import LoggedRun, Selection
 from rewind_node.storage.store import PositionRow, Store
 
-RECENT_BYTES_MAX = 8 * 1024 * 1024  # of entries kept; unpacked they are some four times as large: a second's appends
+RECENT_BYTES_MAX = 8 * 1024 * 1024  # of cached entries, about a second's appends; unpacked they take four times that
 ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs, expressed in bytes
 
 
@@ -40,7 +40,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Range:
-    """The result of a read: the matching events beyond the lower of `after` and `through`, up to the higher."""
+    """The result of a read: the matching events in (`after`, `through`], or in (`through`, `after`] in reverse."""
 
     after: int
     through: int
@@ -78,7 +78,7 @@ class RangeReader:
     def read(
         self, index: EventIndex, context: int, after: int, selection: Selection, limits: Limits, *, reverse: bool
     ) -> Range:
-        """Return the range that begins at `after`; it ends where a run ends, at the latest where the context does."""
+        """Return the range that begins at `after`. It ends at a run boundary, or at the end of the context."""
         found = Range(after, after)
         if after < index.position(context) if not reverse else after > 0:
             for runs, cost in self._entries(index, context, after, reverse=reverse):

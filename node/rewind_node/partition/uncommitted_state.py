@@ -36,7 +36,7 @@ Ended = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if
 
 
 class Pending(msgspec.Struct, eq=False):
-    """A run of a session's numbers that an entry of the tail will settle."""
+    """A range of a session's sequence numbers whose outcome an uncommitted entry will decide."""
 
     session: int
     first_sequence: int
@@ -49,11 +49,11 @@ class Waiters(msgspec.Struct, eq=False):
 
     pending: list[Pending] = []
     sessions: list[tuple[Client, int]] = []  # the client and request of each session to open
-    records: list[Record] = []  # the entry's, where this leader has made them
+    records: list[Record] = []  # the entry's records, if this leader proposed it
 
 
 class TailSession:
-    """A session as the tail leaves it: its low-water mark, and the numbers that are pending.
+    """A session's state at the end of the log: its low-water mark, and its pending sequence numbers.
 
     `pending.last` is the highest number seen, including the settled ones up to `last`. `owner` is the ID of the client
     that the session was opened for, "" for any, and None until it is first needed.
@@ -70,7 +70,7 @@ class TailSession:
 class UncommittedState:
     """The tail's effects on one data partition.
 
-    `heads` holds, by context, the versions that the tail leaves streams at; `positions` the newest position of each
+    `heads` holds, by context, each stream's version at the end of the log; `positions` the newest position of each
     context that the leader has written to; `tail_bytes` counts the entries' bytes.
     """
 
@@ -81,7 +81,7 @@ class UncommittedState:
         self.positions: dict[int, int] = {}
         self.answered = index.applied  # committed appends have been answered up to this entry
         self._sessions: dict[int, TailSession] = {}
-        self._marks: dict[int, dict[str, int]] = {}  # all of each context that was asked for
+        self._marks: dict[int, dict[str, int]] = {}  # by context: a full copy of its marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # by the entry's index
         for entry in tail:
@@ -134,13 +134,13 @@ class UncommittedState:
         return self._index.position(context) if position is None else position
 
     def marks(self, context: int) -> dict[str, int]:
-        """Return a context's marks as the tail leaves them. A caller that logs a mark must update the result."""
+        """Return a context's marks at the end of the log. A caller that logs a mark must update the result."""
         if context not in self._marks:
             self._marks[context] = dict(self._index.marks.of(context))
         return self._marks[context]
 
     def session(self, number: int) -> TailSession | None:
-        """Return a session as the tail leaves it, or None if it is not known."""
+        """Return a session's state at the end of the log, or None if it is not known."""
         applied = self._index.sessions.find(number)
         if applied is None and number not in self._opened:
             return None
@@ -159,7 +159,7 @@ class UncommittedState:
         ended: list[Ended] = []
         for number in range(self.answered + 1, index + 1):
             if number not in self._waiters:
-                continue  # an entry of the consensus core's own
+                continue  # Raft's own entry: a no-op or a membership
             waiters, entry = self._waiters[number]
             for place, record in enumerate(waiters.records):
                 if record.kind == RUN:

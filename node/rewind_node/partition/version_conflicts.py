@@ -3,7 +3,7 @@
 A leader that finds an unexpected version may have validated against a tail that is never committed, or may be deposed
 without knowing it. So a refusal waits until the entry that decided it has been committed and applied, and a read-index
 round begun after the request has succeeded. If the events after `expected` then have the request's IDs, types and data,
-the leader returns the original result instead. The same ID with other content is refused, and named.
+the leader returns the original result instead. If an ID is stored with other content, the refusal names that ID.
 
 If an earlier attempt of the request is unanswered, one attempt could be refused and another accepted. Such a refusal is
 first logged under the request's sequence number, so that no attempt can take effect. Retries that arrive in the
@@ -51,7 +51,7 @@ class Conflict:
     session: int
     sequence: int
     low: int
-    open: bool
+    open: bool  # an earlier attempt is in doubt, so the refusal must be logged
     parts: list[Part]
     mismatch: Mismatch
     waiters: list[Waiter]

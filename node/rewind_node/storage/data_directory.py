@@ -32,7 +32,7 @@ from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables, TablesReader
 
 FORMAT_VERSION = LEVEL_5_RECORDS  # the newest that this program reads
-DIRECTORY_MODE = 0o700  # events are nobody else's to read
+DIRECTORY_MODE = 0o700  # only the owner may read events
 SHARD = "shard-0"
 DRAFT = "shard-0.new"
 DISCARDED = "shard-0.discarded"
@@ -93,7 +93,7 @@ class DataDirectory:
     def __init__(self, path: Path, lock: DataDirectoryLock, engine: LmdbEngine) -> None:
         self.path = path
         self.store = Store(engine)
-        # A node outlives the move or deletion of its directory: a restart would find no data, so it warns instead.
+        # By descriptor, not by path, because a node keeps running if its directory is moved or deleted.
         self.reserve = DiskReserve(lock.fileno(), engine.reusable_bytes)
         self._lock = lock
         self._engine = engine
@@ -185,7 +185,7 @@ def check_database(shard: Path) -> None:
     reader = LmdbReader.open(shard)
     try:
         if not reader.tables():
-            return  # the first start ended here
+            return  # the first start was interrupted before it wrote anything
         check_format(read_format(reader))
         if reader.journal_state() is None:
             raise StorageFailedError(f"{shard / DATA_FILE} does not tell which journal goes on from it; {RESTORE}")

@@ -11,10 +11,10 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-DISK_RESERVE_SHARE = 20  # a twentieth of the file system; what is freed by hand in an emergency is of that order
+DISK_RESERVE_SHARE = 20  # a twentieth of the file system: about what an operator can free in an emergency
 DISK_RESERVE_BYTES_MIN = 8 << 20  # the largest append, or thousands of turns of votes and index rows
 DISK_RESERVE_BYTES_MAX = 256 << 20  # seconds of a busy node's writes; more would only waste space on a large disk
-# Free pages do not count on a file system with less than this part of the reserve left, because LMDB may have to extend
+# Free pages do not count on a file system with less than an eighth of the reserve left, because LMDB may have to extend
 # its file a little even so: pages that the last commit has freed are not reusable yet.
 GROWTH_SHARE = 8
 

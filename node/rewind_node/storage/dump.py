@@ -106,7 +106,7 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
 
 
 class _Replica:
-    """One replica's state and log; `term` and `digest` are those of the last entry read, None after damage."""
+    """One replica's state and log; `_term` and `_digest` are the last entry's; `_digest` is None after corruption."""
 
     def __init__(self, reader: LmdbReader, partition: int) -> None:
         self._reader = reader

@@ -26,7 +26,7 @@ class StorageError(Exception):
 
 
 class AppendOrderError(StorageError):
-    """Appended keys do not lie beyond the table's last in ascending order. It is *not* a failure of the disk."""
+    """Appended keys are not ascending, or not above the table's last key. It is *not* a failure of the disk."""
 
 
 class StorageFailedError(StorageError):

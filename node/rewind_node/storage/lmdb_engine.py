@@ -8,12 +8,12 @@ Rules, each with what it prevents (node/STORAGE.md, "Rules for LMDB"):
 
 * `sync` and `metasync` on, `writemap` off: anything else loses commits in a power cut, or turns a full disk into
   SIGBUS.
-* LMDB reports an append out of order by a count, not by an exception, so the count is looked at.
+* LMDB reports an out-of-order append by a count, not by an exception, so the engine checks the count.
 * A full memory map kills the transaction and nothing of it is kept. So the changes since the last commit are remembered
   (by reference, the batches are not copied), the map is doubled, and the same transaction is repeated. The map is also
   doubled when LMDB's commit leaves it more than half full, so that this is rare.
-* LMDB keeps the list of the pages that a transaction has freed as one value. Where that needs several pages, it looks
-  for free neighbours, which after a large deletion takes up to a second. So it commits before a deletion gets there.
+* LMDB stores a transaction's freed pages as one list. If that list needs several pages, LMDB searches for contiguous
+  free ones, which can take a second after a large deletion. So the engine commits before the list outgrows one page.
 * After a failed commit the next one may succeed although data is gone. So a failed engine stays failed.
 
 Everything happens on one thread and there are no long readers: one held open would keep every page from being reused.
@@ -44,9 +44,9 @@ from rewind_node.storage.tables import Pair
 MAP_BYTES = 1 << 30  # costs address space only; a node with less data than half of it never remaps
 FREED_PAGES_MAX = 256  # by deletions, before LMDB commits: a page lists 509, and other changes free some as well
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
-VALUES_WRITTEN = ("append_again", "put")  # the changes that hold many or large ones
+VALUES_WRITTEN = ("append_again", "put")  # the kinds of change that can hold many or large values
 OWN_PAGES = 3  # in no table of the store: LMDB's two meta pages, and the page of the journal's table
-FILE_MODE = 0o600  # events are nobody else's to read
+FILE_MODE = 0o600  # only the owner may read events
 
 
 class LmdbEngine(LmdbWriter):
@@ -116,11 +116,11 @@ class LmdbEngine(LmdbWriter):
         return self._write("delete_range", table, start, stop, count_max)
 
     def delete_run(self, table: str, after: bytes, count: int) -> int:
-        """Delete what `run` returns, by its place, and return how many pairs that were."""
+        """Delete the pairs that `run` returns, by cursor position rather than by key, and return how many."""
         return self._write("delete_run", table, after, count)
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
-        """Delete what `run` returns and write pairs, both or, where a damaged page forbids one, neither."""
+        """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
         self._write("replace_run", table, after, count, items)
 
     def create_table(self, name: str) -> None:
@@ -179,7 +179,7 @@ class LmdbEngine(LmdbWriter):
         return int(stat["leaf_pages"] + stat["overflow_pages"])
 
     def _committed_pages(self) -> int:
-        """Count the pages in use in a transaction of its own, because a damaged table spoils the one that opens it."""
+        """Count the used pages. It takes a separate transaction, because opening a corrupt table invalidates one."""
         with self._environment.begin() as transaction, transaction.cursor() as cursor:
             names = {name.decode(errors="replace") for name in cursor.iternext(keys=True, values=False)}
             stats = [transaction.stat(table) for name, table in self._tables.items() if name in names]

@@ -21,9 +21,9 @@ from rewind_node.storage.layout import PIECES, partition_range
 from rewind_node.storage.log_end import index_of
 from rewind_node.storage.tables import Pair, Tables, TablesReader
 
-PIECE_BYTES = 4080  # what LMDB can put into one page of its own: 4,096 bytes and a head of 16
-KEY = Struct(">HQH")  # partition, index, number of the piece; the log's table has the one before 0
-REST_BYTES = PIECE_BYTES - KEY.size  # of an entry for each further piece
+PIECE_BYTES = 4080  # the largest value in one LMDB overflow page: 4,096 bytes minus a 16-byte header
+KEY = Struct(">HQH")  # partition, index, piece number; piece 0 follows the part in the log's table
+REST_BYTES = PIECE_BYTES - KEY.size  # entry bytes in each further piece
 _BODY_BYTES_FIELD = 8  # of an entry's header
 
 
@@ -54,19 +54,19 @@ def whole(reader: TablesReader, partition: int, index: int, stored: bytes) -> by
 
 
 def delete_pieces(engine: Tables, partition: int, index: int) -> None:
-    """Delete the pieces of one entry, and what a damaged key has put out of order among them."""
+    """Delete the pieces of one entry, including rows that a corrupt key has put out of order."""
     start, stop = _range(partition, index)
     while engine.delete_range(PIECES, start, stop) or delete_out_of_order(engine, PIECES, start, is_piece):
         pass
 
 
 def delete_pieces_from(engine: Tables, partition: int, index: int) -> None:
-    """Delete the pieces of an entry and of all behind it."""
+    """Delete the pieces of an entry and of all later entries."""
     engine.delete_range(PIECES, KEY.pack(partition, index, 0), partition_range(partition)[1])
 
 
 def is_piece(key: bytes, value: bytes) -> bool:
-    """Return whether a row of table `pieces` stands under the key that it was written under."""
+    """Return whether a row of table `pieces` still has the key that it was written with."""
     return value.endswith(key)
 
 

@@ -49,15 +49,15 @@ class Reporting:
     def __init__(self, now_us: int, backlogs: list[Backlog]) -> None:
         self.keeps_waits = False  # the cluster has the feature level for delays and backlogs
         self.in_flight: Report | None = None
-        self.not_before_us = 0  # the last one failed, and the next should not go out earlier
+        self.not_before_us = 0  # after a failed report, the earliest time for the next
         self._settled = Intervals()
         self._attempts: dict[int, Attempt] = {}
         self._parks: dict[int, Park] = {}
         self._replayed: set[int] = set()
-        self._delays: dict[int, int] = {}  # by position, when it ends
+        self._delays: dict[int, int] = {}  # by position: when its retry delay ends
         self._sequence = 0
         self._begun_us = 0  # of the report in flight
-        self._reported_blocked: int | None = 0  # None, like the next: the cluster may have either of two
+        self._reported_blocked: int | None = 0  # here and below, None: unknown, because a report was unanswered
         self._reported_backlogs: list[Backlog] | None = backlogs
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
         self._news_due_us = NEVER_US
@@ -77,7 +77,7 @@ class Reporting:
         return not (position in self._settled or position in self._attempts or position in self._parks)
 
     def filtered(self, first: int, last: int) -> None:
-        """Note positions that a filter took out."""
+        """Record positions that the filter skipped."""
         self._settled.add(first, last)
 
     def settled(self, position: int, now_us: int, *, urgent: bool) -> None:
@@ -92,7 +92,7 @@ class Reporting:
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 
     def delayed(self, position: int, due_us: int, now_us: int) -> None:
-        """Note that a position waits until `due_us`, if the cluster can keep that."""
+        """Record that a position's retry is delayed until `due_us`, if the cluster supports storing delays."""
         if self.keeps_waits:
             self._delays[position] = due_us
             self._due_by(now_us + SETTLE_DELAY_US)

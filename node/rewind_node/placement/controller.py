@@ -83,7 +83,7 @@ class Controller:
         return self._settled() or self._planned()
 
     def _settled(self) -> list[Change]:
-        """Return a `Settled` record for each group whose leader reports that it has reached its placement."""
+        """Return a `PlacementConverged` for each group whose leader reports that it has reached its placement."""
         state = self._state
         assert state.map is not None
         moving = {partition: state.map.placement(partition).index for partition in state.map.moving}

@@ -165,10 +165,10 @@ class ClusterMap:
         if change.node in self.removed:
             return
         if change.state is NodeState.REMOVED:
-            transfer_target = self.successor(change.node)
+            successor = self.successor(change.node)
             for node, state in self._states.items():
                 if state.successor == change.node:
-                    self._states[node] = state._replace(successor=transfer_target)
+                    self._states[node] = state._replace(successor=successor)
             self._states.pop(change.node, None)
             self._since.pop(change.node, None)
             self.removed[change.node] = self.nodes.pop(change.node).name

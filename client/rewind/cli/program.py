@@ -110,8 +110,15 @@ for command in (
 
 def run(arguments: Sequence[str]) -> int:
     """Run the command and return its exit code."""
-    with escaped_output():
-        return _run(arguments)
+    try:
+        with escaped_output():
+            return _run(arguments)
+    except SystemExit:  # click exits by itself at a broken pipe, with output left in the buffer
+        try:
+            sys.stdout.flush()
+        except BrokenPipeError:
+            _discard_output()
+        raise
 
 
 def _run(arguments: Sequence[str]) -> int:
@@ -133,12 +140,16 @@ def _run(arguments: Sequence[str]) -> int:
         return EXIT_INTERRUPTED
     except (RewindError, OSError) as error:
         if _is_broken_pipe(error):
-            # The reader of our output has exited. Without this, Python would report the error again at exit.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            _discard_output()
         else:
             click.echo("rewind: " + shown_error(_explained(error)), err=True)
         return EXIT_ERROR
     return result if isinstance(result, int) else 0
+
+
+def _discard_output() -> None:
+    """Send what is left of the output nowhere: its reader has exited, and Python would report that again at exit."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _is_broken_pipe(error: Exception) -> bool:

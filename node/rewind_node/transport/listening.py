@@ -4,18 +4,16 @@ A transient error (the address is in use, or does not exist yet) has an exit cod
 node. Only a permanent error is a usage error.
 """
 
-import ctypes
 import errno
 import os
 import socket
-from struct import pack
 
 from rewind_node.base.exits import AddressUnavailableError, UsageError
 
 QUEUE_MAX = 100  # connections that wait to be accepted
 PERMANENT_ERRORS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6
-SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27  # of Linux's asm-generic/socket.h
-BPF_RETURN = 0x06
+IP_MINTTL, IPV6_MINHOPCOUNT = 21, 73  # from Linux's in.h and in6.h
+TTL_MAX = 255
 
 
 def listen(flag: str, address: str, queue_max: int = QUEUE_MAX) -> socket.socket:
@@ -51,14 +49,15 @@ def _explained(what: str, code: int) -> AddressUnavailableError | UsageError:
 def admit(descriptor: int, *, admitted: bool) -> None:
     """Allow new connections to a listening socket, or have the kernel drop them. Existing ones are unaffected.
 
-    Dropped clients retry by themselves. ZeroMQ can only unbind, which also closes existing connections.
+    Dropped clients retry by themselves. ZeroMQ can only unbind, which also closes existing connections, and recent
+    kernels let only privileged processes filter a TCP socket. So the socket demands the highest time to live
+    (RFC 5082), which packets of ordinary clients do not have.
     """
-    nothing = ctypes.create_string_buffer(pack("HBBI", BPF_RETURN, 0, 0, 0))  # a filter that lets no packet through
+    ttl_min = 0 if admitted else TTL_MAX
     listening = socket.socket(fileno=descriptor)
     try:
-        if admitted:
-            listening.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
-        else:
-            listening.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, pack("HP", 1, ctypes.addressof(nothing)))
+        listening.setsockopt(socket.IPPROTO_IP, IP_MINTTL, ttl_min)
+        if listening.family == socket.AF_INET6:
+            listening.setsockopt(socket.IPPROTO_IPV6, IPV6_MINHOPCOUNT, ttl_min)
     finally:
         listening.detach()

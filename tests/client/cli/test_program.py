@@ -409,3 +409,14 @@ def test_a_broken_pipe_is_not_a_crash(environment: dict[str, str]) -> None:
 
     assert result.stderr == ""
     assert len(result.stdout.splitlines()) == 1
+
+
+def test_output_for_a_reader_that_has_exited_already_is_not_a_crash(environment: dict[str, str]) -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+
+    with os.fdopen(writing, "wb") as output:
+        command = [sys.executable, "-m", "rewind", "--json", "status"]
+        result = subprocess.run(command, stdout=output, stderr=subprocess.PIPE, env=environment, check=False)
+
+    assert (result.returncode, result.stderr) == (1, b"")

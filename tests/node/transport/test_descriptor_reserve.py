@@ -75,8 +75,10 @@ def door(limit_to: Callable[[int], None]) -> Iterator[Door]:
 def crowd_at(address: str) -> Iterator[None]:
     """Have far more connections than there are descriptors, which say nothing."""
     with subprocess.Popen([sys.executable, "-c", CROWD, address.rpartition(":")[2]]) as process:
-        yield
-        process.kill()
+        try:
+            yield
+        finally:
+            process.kill()
 
 
 def nothing_can_be_opened() -> bool:

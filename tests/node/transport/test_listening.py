@@ -9,7 +9,7 @@ import pytest
 from rewind_node.admin.process import bind
 from rewind_node.base.exits import AddressUnavailableError, NodeExit, UsageError
 from rewind_node.transport import Transport
-from rewind_node.transport.listening import listen
+from rewind_node.transport.listening import admit, listen
 
 NOT_HERE = "192.0.2.1:7070"  # of a range for documentation
 
@@ -52,3 +52,23 @@ def test_only_what_never_passes_is_wrong_usage(
 def test_every_interface_of_ipv6_is_every_interface_of_ipv4_too() -> None:
     with listen("--listen", "[::]:0") as listening:
         socket.create_connection(("127.0.0.1", listening.getsockname()[1])).close()
+
+
+@pytest.mark.parametrize(
+    ("address", "host"), [("127.0.0.1:0", "127.0.0.1"), ("[::]:0", "127.0.0.1"), ("[::]:0", "::1")]
+)
+def test_blocking_drops_new_connections_and_leaves_existing_ones_alone(address: str, host: str) -> None:
+    with listen("--listen", address) as listening:
+        target = host, listening.getsockname()[1]
+        listening.settimeout(30)
+        with socket.create_connection(target) as early, listening.accept()[0] as accepted:
+            admit(listening.fileno(), admitted=False)
+
+            with pytest.raises(TimeoutError):
+                socket.create_connection(target, timeout=0.2)
+            early.sendall(b"x")
+            accepted.settimeout(30)
+            assert accepted.recv(1) == b"x"
+
+        admit(listening.fileno(), admitted=True)
+        socket.create_connection(target, timeout=30).close()

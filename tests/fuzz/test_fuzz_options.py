@@ -24,7 +24,7 @@ from rewind_node.base.exits import UsageError
 from rewind_node.config import addresses
 from rewind_node.config.options import OPTIONS, resolve
 from rewind_node.storage import layout
-from rewind_node.storage.data_directory import check_format, read_format
+from rewind_node.storage.data_directory import FORMAT_VERSION, check_format, read_format
 from rewind_node.storage.errors import StorageFailedError, UnknownFormatError
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import PositionRow, Store
@@ -270,7 +270,7 @@ PAIRS = st.one_of(  # key, value, decoder, expected row
     STREAM_ROWS.map(
         lambda row: (
             *pack_block(BLOCK_KEY, [b"s"], [ROW.pack(*row)], b""),
-            lambda key, value: Block(key, value).rows(0, 1),
+            lambda key, value: Block(key, value).rows(0, 1)[0],
             row,
         )
     ),
@@ -399,7 +399,7 @@ def test_any_stored_format_is_known_newer_corrupt_or_foreign(value: bytes, seale
     except (DamagedError, UnknownFormatError, StorageFailedError):
         return
 
-    assert int.from_bytes(value) <= 1
+    assert layout.WHOLE_ENTRIES <= int.from_bytes(value) <= FORMAT_VERSION
 
 
 # A published snapshot contains values reported by other nodes.

@@ -122,5 +122,6 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
             assert gets_in(cluster, old_key)
 
         eventually(lambda: "restart the application" not in cluster.security(), "the old key is not in use")
-        cluster.admin("user", "renew", *DROP_ALL)
+        drop = ("--servers", cluster.servers, "--credentials", cluster.key, "user", "renew", *DROP_ALL)
+        eventually(lambda: command(*drop).code == 0, "the controller, too, has heard that it is not in use")
         wait_for_security_line(cluster, "run `rewind-node key FILE --swap`")

@@ -9,7 +9,7 @@ Create a strategy once, not inside a composite, because validating a new one tak
 import os
 import tracemalloc
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any, get_type_hints
 
 import msgpack
@@ -138,7 +138,7 @@ def mutations(draw: st.DrawFn, valid: st.SearchStrategy[bytes]) -> bytes:
 # Messages of a codec.
 
 WORDS = st.text(max_size=5)
-TEXTS = st.lists(WORDS, max_size=3)
+WORD_LISTS = st.lists(WORDS, max_size=3)
 REPLICA_REPORTS = st.builds(
     ReplicaReport,
     st.integers(0, 3) | NUMBERS,
@@ -146,8 +146,8 @@ REPLICA_REPORTS = st.builds(
     WORDS,
     *[NUMBERS] * 3,
     st.lists(st.tuples(WORDS, NUMBERS), max_size=3),
-    voters=st.none() | TEXTS,
-    in_sync=st.none() | TEXTS,
+    voters=st.none() | WORD_LISTS,
+    in_sync=st.none() | WORD_LISTS,
     match_replicas=st.none() | st.lists(NUMBERS, max_size=3),
 )
 FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field type
@@ -162,8 +162,8 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     int | None: st.none() | NUMBERS,
     str | None: st.none() | st.text(max_size=20),
     bytes | None: st.none() | st.binary(max_size=20),
-    list[str]: TEXTS,
-    list[str] | None: st.none() | TEXTS,
+    list[str]: WORD_LISTS,
+    list[str] | None: st.none() | WORD_LISTS,
     list[ReplicaReport]: st.lists(REPLICA_REPORTS, max_size=3),
     list[GroupReport] | None: st.none()
     | st.lists(st.builds(GroupReport, NUMBERS, NUMBERS, WORDS, NUMBERS, NUMBERS), max_size=3),
@@ -195,11 +195,12 @@ def _fitting(kind: type[Any]) -> dict[str, st.SearchStrategy[Any]]:
 def frames_with_a_wrong_field(kind: type[Any]) -> st.SearchStrategy[bytes]:
     """Draw header frames in which one field, or the code, is an arbitrary value."""
     valid = messages(kind)
+    pack = partial(msgpack.packb, default=astuple)  # a field may hold typed rows
 
     @st.composite
     def frame(draw: st.DrawFn) -> bytes:
         message = draw(valid)
-        parts = [msgpack.packb(kind.__struct_config__.tag), *map(msgpack.packb, astuple(message))]
+        parts = [msgpack.packb(kind.__struct_config__.tag), *map(pack, astuple(message))]
         parts[draw(st.integers(0, len(parts) - 1))] = draw(RAW_VALUES)
         return raw_array(parts)
 

@@ -30,7 +30,8 @@ LAYERS = {
         "keys",
         "connections storage",
         "config",
-        "base __init__",
+        "base",
+        "exits __init__",
     ),
     "rewind": (
         "__init__ __main__ bench",

@@ -11,7 +11,7 @@ from typing import TypeVar
 import click
 
 from rewind.errors import RewindError
-from rewind_node.base.exits import NodeExit
+from rewind_node.exits import NodeExit
 from rewind_node.local.local_cluster import interrupt_on_termination
 
 EXIT_ERROR = 1

@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
 LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system

@@ -1,6 +1,6 @@
 """The `rewind-node` command: run a node, a local cluster or the failover demo, or dump a data directory.
 
-Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.base.exits`), never a
+Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.exits`), never a
 traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
 """
 
@@ -18,11 +18,11 @@ from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.terminal import shown_error, shown_json, shown_lines
 from rewind_node.base import logs
-from rewind_node.base.exits import INTERNAL_ERROR, NodeExit
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.base.version import VERSION
 from rewind_node.config import config_text
 from rewind_node.config.options import CONFIG_VARIABLE, DEFAULTS, OPTIONS, REQUIRED, resolve
+from rewind_node.exits import INTERNAL_ERROR, NodeExit
 from rewind_node.storage.errors import StorageError
 
 PROGRAM = "rewind-node"

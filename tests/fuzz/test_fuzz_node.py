@@ -75,8 +75,8 @@ from rewind_cluster.raft.messages import (
     pack_envelope,
 )
 from rewind_cluster.ranges import FindTime, GetMarks
-from rewind_node.base.exits import ForeignClusterError, UsageError
 from rewind_node.core.client_protocol import DEADLINE_AHEAD_MAX_US
+from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.partition.replica import SENDERS_MAX
 from rewind_node.storage.errors import DataDirectoryInUseError
 

@@ -20,9 +20,9 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.admin.http import read_snapshots
 from rewind_node.admin.process import LENGTH
 from rewind_node.admin.routes import State
-from rewind_node.base.exits import UsageError
 from rewind_node.config import addresses
 from rewind_node.config.options import OPTIONS, resolve
+from rewind_node.exits import UsageError
 from rewind_node.storage import layout
 from rewind_node.storage.data_directory import FORMAT_VERSION, check_format, read_format
 from rewind_node.storage.errors import StorageFailedError, UnknownFormatError

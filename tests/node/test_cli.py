@@ -11,8 +11,8 @@ import structlog
 from rewind_cluster import fast
 from rewind_cluster.errors import DamagedError
 from rewind_node import cli
-from rewind_node.base.exits import AddressUnavailableError, ForeignClusterError, UsageError
 from rewind_node.config.options import NodeOptions
+from rewind_node.exits import AddressUnavailableError, ForeignClusterError, UsageError
 from rewind_node.storage import errors
 
 RUN = ["run", "--name", "n1", "--data-dir", "/data", "--seeds", "127.0.0.1:7071"]

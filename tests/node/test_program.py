@@ -10,8 +10,8 @@ import lmdb
 import pytest
 
 from rewind_node import __main__ as program
-from rewind_node.base.exits import UsageError
 from rewind_node.config.options import resolve
+from rewind_node.exits import UsageError
 from rewind_node.local.demo_histories import Histories
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.errors import StorageFailedError

@@ -12,7 +12,7 @@ from append_load import append_load
 from real_cluster import WAIT_MAX_S, RealCluster, eventually
 from recorded import Record
 
-from rewind_node.base.exits import RemovedNodeError
+from rewind_node.exits import RemovedNodeError
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.local_cluster import PORTS_PER_NODE, LocalNode
 

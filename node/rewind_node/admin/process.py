@@ -27,9 +27,9 @@ import msgpack
 import structlog
 
 from rewind_node.admin.channel import LENGTH, Channel
-from rewind_node.base.exits import AddressUnavailableError
 from rewind_node.config.addresses import join
 from rewind_node.config.options import HttpOptions
+from rewind_node.exits import AddressUnavailableError
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.status import status
 from rewind_node.keys.certificates import read_certificate

@@ -1,1 +1,1 @@
-"""Utilities for all layers: exit codes, logging, metrics and the version."""
+"""Utilities for all layers: logging, metrics and the version."""

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from rewind_cluster.names import CONTEXT_NAME, PARTITIONS_MAX
-from rewind_node.base.exits import UsageError
 from rewind_node.config import addresses, config_text
+from rewind_node.exits import UsageError
 
 REPLICATION_FACTOR_MAX = 7  # more copies cost every append and hardly ever pay
 LABEL_VALUE = re.compile(r"[^\x00-\x1f\x7f-\x9f]{1,255}\Z")

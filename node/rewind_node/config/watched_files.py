@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 
 FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
 RETRY_POLLS = 10  # a failed read is repeated this rarely, because its cause may not show in `stat`

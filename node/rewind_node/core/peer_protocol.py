@@ -29,7 +29,6 @@ from rewind_cluster.peer_messages import (
 )
 from rewind_cluster.raft.messages import Append, Envelope, pack_envelope, unpack_envelope
 from rewind_cluster.wire import PROTOCOL_VERSIONS
-from rewind_node.base.exits import RemovedNodeError, UsageError
 from rewind_node.connections.frames import GENERATED_ROUTE_PREFIX, Frames
 from rewind_node.connections.peers import (
     BulkLink,
@@ -43,6 +42,7 @@ from rewind_node.connections.peers import (
     send_bulk,
 )
 from rewind_node.core.replicas import Replicas
+from rewind_node.exits import RemovedNodeError, UsageError
 from rewind_node.health.reports import receive
 from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, contradiction
 from rewind_node.peers.clone_detection import CloneDetector

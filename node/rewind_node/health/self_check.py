@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from rewind_node.access.overview import current_reports
 from rewind_node.access.rotation import restart_obstacle
-from rewind_node.base.exits import NodeExit
 from rewind_node.config.addresses import join, split
 from rewind_node.config.options import LISTENED, NodeOptions, config_file, resolve
 from rewind_node.config.watched_files import WatchedFiles
+from rewind_node.exits import NodeExit
 from rewind_node.health.reports import set_warnings
 from rewind_node.keys.certificates import Validity, expiry_warnings, read_validity
 from rewind_node.keys.key_file import KeyFile, read_keys

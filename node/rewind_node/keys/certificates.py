@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from rewind_node.base.exits import UsageError
 from rewind_node.config.watched_files import check_regular, file_stamp
+from rewind_node.exits import UsageError
 
 EXPIRY_NOTICE_S = 14 * 86_400
 # A short-lived certificate from an authority is renewed automatically, usually with a third of its lifetime left.

@@ -28,8 +28,8 @@ from rewind_cluster.access.keys import (
     write_secret_file,
 )
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_node.base.exits import UsageError
 from rewind_node.config.watched_files import WatchedFiles
+from rewind_node.exits import UsageError
 
 HEAD = """\
 # The key of a Rewind cluster. Whoever has this file can do everything there.

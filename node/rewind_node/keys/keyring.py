@@ -17,7 +17,7 @@ from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
 from rewind_cluster.access.grants import EVERYTHING
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.users import ADMINISTRATOR, Access, User
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 from rewind_node.storage.store import Store
 
 STAGE_KEY = "security"

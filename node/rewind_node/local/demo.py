@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
-from rewind_node.base.exits import NodeExit
+from rewind_node.exits import NodeExit
 from rewind_node.local.demo_events import write_events
 from rewind_node.local.demo_histories import Comparison, Histories
 from rewind_node.local.leader_loss import LeaderLoss

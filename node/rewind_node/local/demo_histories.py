@@ -13,7 +13,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, Self
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 
 DIGEST_BYTES = 16
 LINE_BYTES_MAX = 16 << 20  # as for `rewind import`: the largest data, escaped, and the largest metadata fit

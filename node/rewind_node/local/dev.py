@@ -18,8 +18,8 @@ from rich.console import Console
 from rich.table import Table
 
 from rewind_cluster.terminal import shown_text
-from rewind_node.base.exits import AddressUnavailableError
 from rewind_node.base.log_writer import stream_to
+from rewind_node.exits import AddressUnavailableError
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, interrupt_on_termination
 
 RESTART_DELAY_S = 1.0

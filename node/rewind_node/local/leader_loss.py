@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from rewind_node.base.exits import NodeExit
+from rewind_node.exits import NodeExit
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
 KILL_AT = 1 / 3  # of the events acknowledged

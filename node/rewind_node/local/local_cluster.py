@@ -21,8 +21,8 @@ from typing import Any, Self
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
-from rewind_node.base.exits import INTERNAL_ERROR, NodeExit, UsageError
 from rewind_node.config.addresses import PORT_MAX
+from rewind_node.exits import INTERNAL_ERROR, NodeExit, UsageError
 from rewind_node.local.parent_death import dying_with_this_process
 
 HOST = "127.0.0.1"

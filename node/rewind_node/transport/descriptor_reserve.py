@@ -14,7 +14,7 @@ import os
 import resource
 from collections.abc import Callable
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 from rewind_node.transport.listening import QUEUE_MAX
 
 DESCRIPTORS_WANTED = 8192  # twice the maximum of clients, which can reconnect before their old connections close

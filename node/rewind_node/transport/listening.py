@@ -8,7 +8,7 @@ import errno
 import os
 import socket
 
-from rewind_node.base.exits import AddressUnavailableError, UsageError
+from rewind_node.exits import AddressUnavailableError, UsageError
 
 QUEUE_MAX = 100  # connections that wait to be accepted
 PERMANENT_ERRORS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6

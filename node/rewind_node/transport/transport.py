@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 import zmq
 
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_node.base.exits import AddressUnavailableError, NodeExit
 from rewind_node.connections.frames import Frames, OnClientMessage, OnMessage
+from rewind_node.exits import AddressUnavailableError, NodeExit
 from rewind_node.keys.keyring import Keyring
 from rewind_node.transport.authentication import CLIENTS, PEERS, Authenticator
 from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links

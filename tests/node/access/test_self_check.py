@@ -14,8 +14,8 @@ from structlog.testing import CapturingLogger
 
 from rewind_cluster.access.keys import new_secret
 from rewind_node.access.overview import key_status
-from rewind_node.base.exits import UsageError
 from rewind_node.config.options import resolve
+from rewind_node.exits import UsageError
 from rewind_node.health.self_check import INTERVAL_US, STORE_FILES, SelfCheck, watch_config
 from rewind_node.keys.certificates import expiry_warnings, read_validity
 from rewind_node.keys.key_file import KeyFile

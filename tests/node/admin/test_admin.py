@@ -17,7 +17,7 @@ from starlette.types import ASGIApp
 
 from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind
 from rewind_node.admin.routes import State
-from rewind_node.base.exits import AddressUnavailableError
+from rewind_node.exits import AddressUnavailableError
 
 
 def answer(app: ASGIApp, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:

@@ -10,8 +10,8 @@ from rewind_cluster.access.users import Token, token_digest
 from rewind_node.admin.lookup_client import LOG_INTERVAL_S, LOG_LINES_MAX, LookupClient
 from rewind_node.admin.lookups import LogLine
 from rewind_node.admin.routes import State
-from rewind_node.base.exits import UsageError
 from rewind_node.config.options import HttpOptions, http_options, resolve
+from rewind_node.exits import UsageError
 
 TOKENS = [Token("prometheus", token_digest("watching"), ()), Token("support", token_digest("reading"), ("orders*",))]
 WATCHER, READER = {"authorization": "Bearer watching"}, {"authorization": "Bearer reading"}

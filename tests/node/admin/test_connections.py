@@ -17,8 +17,8 @@ from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found
 from rewind_node.admin.process import AdminProcess
 from rewind_node.admin.routes import Application, State
-from rewind_node.base.exits import UsageError
 from rewind_node.config.options import HttpOptions
+from rewind_node.exits import UsageError
 from rewind_node.keys.certificates import Certificate, read_certificate
 
 STATUS = LIVEZ.replace(b"livez", b"api/status")

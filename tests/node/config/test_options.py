@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from rewind_node.base.exits import UsageError
 from rewind_node.config.options import NodeOptions, resolve
+from rewind_node.exits import UsageError
 
 GIVEN = {"name": "n1", "data_dir": "/data", "seeds": "127.0.0.1:7071"}
 

@@ -8,9 +8,9 @@ import pytest
 from structlog.testing import CapturingLogger
 
 from rewind_cluster.access.keys import ClusterKey
-from rewind_node.base.exits import UsageError
 from rewind_node.base.logs import AUDIT_LINES_MAX, AUDIT_QUIET_US, Audit
 from rewind_node.config.config_text import path_of
+from rewind_node.exits import UsageError
 from rewind_node.keys import key_file
 from rewind_node.keys.key_file import KeyFile, read_keys
 

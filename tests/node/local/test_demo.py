@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 from rewind_node.local import leader_loss
 from rewind_node.local.demo import DemoError, run_demo
 from rewind_node.local.demo_events import write_events

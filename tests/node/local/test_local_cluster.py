@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 from rewind_node.local import local_cluster
 from rewind_node.local.demo import free_port_base
 from rewind_node.local.dev import Watch

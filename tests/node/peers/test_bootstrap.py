@@ -6,9 +6,9 @@ import pytest
 from membership_steps import learners
 
 from rewind_cluster.bootstrap import NodeInfo
-from rewind_node.base.exits import ForeignClusterError, UsageError
 from rewind_node.config.options import DEFAULTS, Plan
 from rewind_node.connections.peers import Seed
+from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.peers.bootstrap import Bootstrapper
 
 

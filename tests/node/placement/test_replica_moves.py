@@ -10,8 +10,8 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.control_records import SettingChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
-from rewind_node.base.exits import RemovedNodeError
 from rewind_node.connections.peers import Incarnation
+from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
 from rewind_node.peers.peer_discovery import unlogged
 from rewind_node.placement import leader_transfer, replica_lifecycle

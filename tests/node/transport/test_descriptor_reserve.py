@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import zmq
 
-from rewind_node.base.exits import UsageError
+from rewind_node.exits import UsageError
 from rewind_node.transport import Transport, descriptor_reserve
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 

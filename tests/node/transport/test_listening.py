@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from rewind_node.admin.process import bind
-from rewind_node.base.exits import AddressUnavailableError, NodeExit, UsageError
+from rewind_node.exits import AddressUnavailableError, NodeExit, UsageError
 from rewind_node.transport import Transport
 from rewind_node.transport.listening import admit, listen
 

@@ -19,7 +19,7 @@ from typing import NamedTuple, Self
 from chaos.faults.kinds import World
 from chaos.nodes import ChaosNode
 from chaos.placement import Status
-from rewind_node.base.exits import RemovedNodeError
+from rewind_node.exits import RemovedNodeError
 
 DELAY_S = 10.0  # as deploy/HEALTH.md states it
 POLL_S = 0.5

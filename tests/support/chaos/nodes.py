@@ -26,7 +26,7 @@ from typing import Any
 from chaos.clocks import Clock
 from chaos.disks import PlainDisk
 from chaos.network import Network
-from rewind_node.base.exits import RemovedNodeError
+from rewind_node.exits import RemovedNodeError
 from rewind_node.local import local_cluster
 from rewind_node.local.local_cluster import HOST, PROGRAM, LocalNode, readiness_problem
 from rewind_node.local.parent_death import dying_with_this_process

@@ -18,7 +18,7 @@ from chaos.faults.kinds import Capability, Course, Kind, World
 from chaos.faults.network_faults import halves
 from chaos.nodes import ChaosNode
 from chaos.placement import Status, misplaced, movers
-from rewind_node.base.exits import RemovedNodeError
+from rewind_node.exits import RemovedNodeError
 from rewind_node.local.parent_death import dying_with_this_process
 
 POLL_S = 0.1

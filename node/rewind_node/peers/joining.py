@@ -77,9 +77,13 @@ def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> P
 
 def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
     """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move."""
-    if state.map is None or stranger.level >= state.map.level or stranger.id in state.map.nodes:
+    if state.map is None or stranger.id in state.map.nodes:
         return None
-    text = f"the cluster has level {state.map.level}, and this node's program only {stranger.level}: upgrade it"
+    # An older program would also misread an even placement, which applies before partition 0 has logged any level.
+    level = max(state.map.level, feature_levels.V0_3 if state.map.bootstrap_record.is_even else feature_levels.FIRST)
+    if stranger.level >= level:
+        return None
+    text = f"the cluster has level {level}, and this node's program only {stranger.level}: upgrade it"
     return PeerRefused("version", text, state.cluster_id)
 
 

@@ -50,8 +50,12 @@ class DescriptorReserve:
 
     @property
     def queue_max(self) -> int:
-        """How many clients may wait to be accepted: they come in even after the others are kept out."""
-        return min(QUEUE_MAX, self.size // 2)
+        """How many clients may wait to be accepted.
+
+        They are accepted even after new clients are blocked, and so are as many again whose TCP handshake had begun.
+        The latter receive nothing, and reconnect after ZeroMQ's handshake timeout.
+        """
+        return min(QUEUE_MAX, self.size // 3)
 
     def look(self, admit_clients: Callable[[bool], None]) -> bool:
         """Check the free descriptors, block or admit new clients, and return whether they are blocked."""

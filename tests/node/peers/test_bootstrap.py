@@ -5,10 +5,12 @@ import itertools
 import pytest
 from membership_steps import learners
 
+from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_node.config.options import DEFAULTS, Plan
 from rewind_node.connections.peers import Seed
 from rewind_node.exits import ForeignClusterError, UsageError
+from rewind_node.peers import joining
 from rewind_node.peers.bootstrap import Bootstrapper
 
 
@@ -216,3 +218,16 @@ def test_two_nodes_that_advertise_one_address_do_not_bootstrap_and_both_are_name
         "nodes a, b say that they are at one address, a:7071",
     ]
     assert all("--advertise" in line and is_mistake for line, is_mistake in obstacles.items())
+
+
+def test_an_older_node_is_refused_by_an_evenly_placed_cluster_that_has_not_logged_its_level_yet(make_cluster):
+    cluster = make_cluster(4, level=feature_levels.PROGRAM)
+    for host in cluster.hosts:
+        host.start()
+    member = cluster.until(lambda: next((host for host in cluster.hosts if host.state.map is not None), None))
+    older = NodeInfo("9" * 32, "n9", "h:1", "h:2", "h:3", {}, feature_levels.MARKS)
+
+    refusal = joining._too_old(member.state, older)
+
+    assert member.state.map.level == feature_levels.FIRST
+    assert refusal.text == "the cluster has level 5, and this node's program only 4: upgrade it"

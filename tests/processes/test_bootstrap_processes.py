@@ -119,14 +119,16 @@ def test_a_sole_seed_that_bootstraps_on_a_new_disk_gives_that_up_when_its_cluste
             *flags_of(base + PORTS_PER_NODE * (number - 1), tmp_path / name, name, seeds=f"127.0.0.1:{base + 1}")
         )
 
-    def has_three_replicas() -> bool:
-        rows = store.status()["partitions"]
-        return all(sum(each["voter"] and each["in_sync"] for each in row["replicas"]) == 3 for row in rows)
+    def has_grown() -> bool:
+        # Three voters are not enough: during joint consensus the seed alone is still the majority of the old voters.
+        status = store.status()
+        voters = {sum(each["voter"] and each["in_sync"] for each in row["replicas"]) for row in status["partitions"]}
+        return voters == {3} and status["well"] and not status["work"]
 
     nodes = [start(number) for number in (1, 2, 3)]
     with rewind.connect(f"rewind://127.0.0.1:{base}", timeout=60) as store:
         store.append("order-1", NewEvent("OrderPlaced", b""))
-        eventually(has_three_replicas, "the cluster has grown")
+        eventually(has_grown, "the cluster has grown")
     for node in nodes:
         node.kill()
     shutil.rmtree(tmp_path / "n1")

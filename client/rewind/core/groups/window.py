@@ -24,8 +24,8 @@ class EventState(Enum):
     IN_HAND = "with the application"
     WAITING = "until its delay is over"
     LOADING = "its data is read again"
-    RETURNING = "the cluster is told that it will be handed out again"
-    PARKING = "the cluster is told that it is given up"
+    RETURNING = "the request to redeliver it is in flight"
+    PARKING = "the request to park it is in flight"
     SETTLED = "dealt with"
 
 

@@ -49,7 +49,7 @@ LAYERS = {
         "planning",
         "cluster_map",
         "bootstrap",
-        "placements",
+        "placements lineage",
         "control_records group_records",
         "access batches group_messages ranges",
         "client_messages records",

@@ -9,18 +9,16 @@ from dataclasses import dataclass, field
 from math import gcd
 from typing import Any
 
-import msgpack
+import msgspec
 
 from rewind_cluster import feature_levels
 from rewind_cluster.errors import ClusterError, ProtocolError
-from rewind_cluster.names import (
-    CONTROL,
-    PARTITIONS_MAX,
-)
+from rewind_cluster.lineage import Ancestor, Lineage
+from rewind_cluster.names import CONTROL, PARTITIONS_MAX
 from rewind_cluster.placements import Placement
 from rewind_cluster.raft.membership import NODE_BYTES_MAX, Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
-from rewind_cluster.wire import unpack
+from rewind_cluster.wire import ENCODER, unpack
 
 CONTROL_VOTERS_MAX = 5  # more voters would make partition 0 slower without making it safer in practice
 NODES_MAX = 1000
@@ -78,12 +76,16 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapRecord:
-    """The record that bootstraps a cluster: written once, by one node, and never changed."""
+    """The record that bootstraps a cluster: written once, by one node, and never changed.
+
+    `lineage`: the inherited logs of a cluster that was restored or recovered.
+    """
 
     cluster_id: str
     partitions: int
     replication_factor: int
     nodes: tuple[NodeInfo, ...]
+    lineage: Lineage | None = None
 
     @classmethod
     def create(
@@ -99,19 +101,27 @@ class BootstrapRecord:
         """Whether replicas and leaders are placed so that their numbers differ by at most one between nodes."""
         return self.cluster_id.startswith(EVEN, ID_VERSION_DIGIT)
 
+    @property
+    def ancestors(self) -> tuple[Ancestor, ...]:
+        """The clusters that this one was restored or recovered from, the oldest first."""
+        return self.lineage.ancestors if self.lineage else ()
+
+    def fork_index(self, partition: int) -> int:
+        """Return the index of a partition's last inherited entry, 0 for none."""
+        return self.lineage.fork_points[partition].index if self.lineage else 0
+
     def pack(self) -> bytes:
         """Return the record's bytes."""
-        packed: bytes = msgpack.packb(
-            (self.cluster_id, self.partitions, self.replication_factor, [node.pack() for node in self.nodes])
-        )
-        return packed
+        fields = self.cluster_id, self.partitions, self.replication_factor, [node.pack() for node in self.nodes]
+        return ENCODER.encode((*fields, self.lineage) if self.lineage else fields)
 
     @classmethod
     def unpack(cls, packed: bytes) -> "BootstrapRecord":
         """Return the record in `packed`, or raise `ProtocolError`."""
         try:
-            cluster_id, partitions, factor, nodes = unpack(packed)[:4]
-            bootstrap_record = cls(cluster_id, partitions, factor, tuple(NodeInfo.unpack(node) for node in nodes))
+            cluster_id, partitions, factor, nodes, *more = unpack(packed)
+            lineage = msgspec.convert(more[0], Lineage) if more and type(more[0]) is list else None
+            bootstrap_record = cls(cluster_id, partitions, factor, tuple(map(NodeInfo.unpack, nodes)), lineage)
         except ClusterError:
             raise
         except Exception as error:
@@ -122,6 +132,8 @@ class BootstrapRecord:
             raise ProtocolError(f"a bootstrap record names a cluster in {len(cluster_id)} characters")
         if not (1 <= partitions <= PARTITIONS_MAX and factor >= 1 and 1 <= len(nodes) <= NODES_MAX):
             raise ProtocolError("a bootstrap record is outside the limits")
+        if lineage is not None and not _fits(lineage, partitions, len(nodes)):
+            raise ProtocolError("a bootstrap record's lineage does not fit its partitions and nodes")
         return bootstrap_record
 
     def placement(self, partition: int) -> Membership:
@@ -160,6 +172,13 @@ class BootstrapRecord:
             place = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
             first = [replica for _, replica in voters].index(ReplicaId(place % len(self.nodes) + 1))
         return Placement(0, dict(voters[first:] + voters[:first]))
+
+
+def _fits(lineage: Lineage, partitions: int, nodes: int) -> bool:
+    """Return whether a lineage describes every partition, and gives each a voter among the nodes."""
+    lengths = {len(lineage.fork_points), *(len(ancestor.limits) for ancestor in lineage.ancestors)}
+    has_members = all(fork.voters and max(fork.voters + fork.learners) < nodes for fork in lineage.fork_points)
+    return bool(lineage.ancestors) and lengths == {partitions + 1} and has_members
 
 
 def odd(number: int) -> int:

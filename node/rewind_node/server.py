@@ -27,7 +27,7 @@ from rewind_node.base.version import VERSION
 from rewind_node.config.addresses import split
 from rewind_node.config.options import Bootstrap, NodeOptions, Plan, http_options
 from rewind_node.config.watched_files import WatchedFiles
-from rewind_node.core.node import BOOTSTRAP_RECORD_KEY, Node
+from rewind_node.core.node import Node
 from rewind_node.health.group_report import measure_groups
 from rewind_node.health.self_check import SelfCheck
 from rewind_node.keys.key_file import KeyFile
@@ -37,6 +37,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.peers.clone_detection import clear_clone_mark
 from rewind_node.peers.other_clusters import BootstrapRevoked
 from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve

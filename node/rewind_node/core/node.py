@@ -41,6 +41,7 @@ from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDele
 from rewind_node.placement.throttle import RebalanceThrottle
 from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS, U64
+from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
 from rewind_node.trackers.wall_clocks import WallClocks
 
@@ -51,7 +52,6 @@ if TYPE_CHECKING:
 MAINTENANCE_INTERVAL_US = 100_000
 REPORT_INTERVAL_US = 1_000_000
 SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
-BOOTSTRAP_RECORD_KEY = "founding"
 CLOCK_KEY = "clock"
 CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart, and saves a write in most commits
 

@@ -14,13 +14,14 @@ from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.config.options import Plan
-from rewind_node.core.node import BOOTSTRAP_RECORD_KEY, Node
+from rewind_node.core.node import Node
 from rewind_node.exits import NodeExit, RemovedNodeError
 from rewind_node.loop import SPACE_INTERVAL_US, Stopping, turn
 from rewind_node.server import NODE_ID_KEY
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.errors import StorageError
 from rewind_node.storage.layout import NODE, unseal
+from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
 from simulator.disk import FaultyEngine, SimulatedReserve, Stopwatch
 from simulator.machine import Machine

@@ -1,0 +1,94 @@
+"""The row `prepared`, which marks a data directory whose logs are to begin a new cluster.
+
+`rewind-node recover` and `rewind-node restore` write it. While it exists the directory counts as having no cluster,
+even if it still has the old one's bootstrap record. The commit that stores the new bootstrap record deletes it.
+Nothing here commits.
+"""
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.errors import DamagedError, ProtocolError
+from rewind_cluster.lineage import Ancestor, Ancestors, decode
+from rewind_cluster.wire import ENCODER, Number, Text
+from rewind_node.storage.layout import LEVEL_5_RECORDS, NODE
+from rewind_node.storage.store import Store
+
+PREPARED_KEY = "prepared"
+BOOTSTRAP_RECORD_KEY = "founding"
+
+
+class Restore(msgspec.Struct, frozen=True, array_like=True):
+    """A restore of the source cluster's backup up to the timestamp `until`. A node starts only once it is `finished`.
+
+    `partitions` and `ancestors` are the source cluster's. `progress` is the restore's own note for resuming.
+    """
+
+    partitions: Number
+    ancestors: Ancestors
+    until: Number
+    finished: bool = False
+    progress: bytes = b""
+
+
+class Recovery(msgspec.Struct, frozen=True, array_like=True):
+    """The options of `rewind-node recover`. `snapshot_time` is a timestamp, 0 for none."""
+
+    lost: tuple[Text, ...] = ()
+    snapshot_time: Number = 0
+    accept_loss: tuple[Number, ...] = ()
+    damaged: dict[int, int] = {}  # by partition, the last intact index of a log in which `--verify` found damage
+
+
+class Prepared(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of the row. A directory has both parts if it was restored to stand in for a lost node."""
+
+    source_cluster: Text
+    restore: Restore | None = None
+    recovery: Recovery | None = None
+
+
+def read_prepared(store: Store) -> Prepared | None:
+    """Return the row, or None if the directory is not prepared. Raises `DamagedError`."""
+    packed = store.node_value(PREPARED_KEY)
+    try:
+        return None if packed is None else decode(f"the row {PREPARED_KEY}", packed, Prepared)
+    except ProtocolError as error:
+        raise DamagedError(str(error)) from error
+
+
+def put_prepared(store: Store, prepared: Prepared) -> None:
+    """Write the row."""
+    store.put_node_value(PREPARED_KEY, ENCODER.encode(prepared))
+
+
+def delete_prepared(store: Store) -> None:
+    """Delete the row."""
+    store.engine.delete(NODE, [PREPARED_KEY.encode()])
+
+
+def put_restore(store: Store, source_cluster: str, restore: Restore) -> None:
+    """Record the state of a restore, and keep the options of an earlier `recover` for the same cluster.
+
+    The first call raises the data format, so that older programs refuse the directory, and that does commit.
+    """
+    store.begin_pieces(LEVEL_5_RECORDS)
+    before = read_prepared(store)
+    if before is None or before.source_cluster != source_cluster:
+        before = Prepared(source_cluster)
+    put_prepared(store, replace(before, restore=restore))
+
+
+def stored_bootstrap_record(store: Store) -> BootstrapRecord | None:
+    """Return the bootstrap record in a directory, or None. In a prepared directory it is the source cluster's."""
+    packed = store.node_value(BOOTSTRAP_RECORD_KEY)
+    return None if packed is None else BootstrapRecord.unpack(packed)
+
+
+def stored_ancestors(store: Store) -> Sequence[Ancestor]:
+    """Return the ancestors of the cluster that a directory belongs to; none if it belongs to no cluster."""
+    bootstrap_record = stored_bootstrap_record(store)
+    return bootstrap_record.ancestors if bootstrap_record else ()

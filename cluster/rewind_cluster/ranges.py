@@ -19,7 +19,7 @@ import msgspec
 from rewind_cluster.client_messages import CLIENT_CODEC
 from rewind_cluster.columns import Column, Counts, Events, are_counts, size_of, unpack_columns
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.wire import Frame, message
+from rewind_cluster.wire import Frame, Number, message
 
 WINDOW_BYTES_MAX = 1024 * 1024  # flow control: the most unconsumed bytes that a node sends to one subscription
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024  # of one connection's together: as much as a node keeps for a slow one
@@ -49,6 +49,7 @@ class EventsAre:
 
     It continues the previous range, or `Subscribe`. Without rows it is a heartbeat, sent at least once a second, that
     shows how far the filter has scanned. `position` is the context's newest at this replica, which may lag the leader.
+    `last_timestamp` as in `AllIs`.
     """
 
     subscription: int
@@ -56,6 +57,7 @@ class EventsAre:
     through: int
     position: int
     clock: int = 0
+    last_timestamp: int = 0
 
 
 @message(CLIENT_CODEC, 26)
@@ -109,6 +111,8 @@ class AllIs:
     """A range of a context; the second frame holds its rows, perhaps none.
 
     `position` is the context's newest in this partition when it was read. `more`: ask again after `through`.
+    `last_timestamp` is that of the last event that the range covers (in reverse: the oldest), even if a filter removed
+    it; 0 for an empty range.
     """
 
     request: int
@@ -117,6 +121,7 @@ class AllIs:
     position: int
     more: bool
     clock: int = 0
+    last_timestamp: int = 0
 
 
 @message(CLIENT_CODEC, 38)
@@ -183,6 +188,41 @@ class MarksAre:
     request: int
     marks: dict[str, Any]
     clock: int = 0
+
+
+class CutRow(msgspec.Struct, array_like=True, frozen=True):
+    """A resolved timestamp: every event of the partition beyond `position` is stamped above `timestamp`.
+
+    Events up to `position` are committed, and some of them may be stamped above `timestamp` too.
+    """
+
+    partition: Number
+    position: Number
+    timestamp: Number
+
+
+@message(CLIENT_CODEC, 48)
+class Cut:
+    """Asks a node for resolved timestamps of at least `clock`, for those of `partitions` that it leads.
+
+    `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With context
+    0 the rows are about whole logs: positions are log indexes, and partition 0 may be asked for too.
+    """
+
+    request: int
+    context: int
+    partitions: Sequence[int]
+    clock: int
+    deadline_us: int
+
+
+@message(CLIENT_CODEC, 49)
+class CutIs:
+    """Resolved timestamps. Ask again for a partition that has no row, or a row below the `clock` asked for."""
+
+    request: int
+    rows: Sequence[CutRow]
+    clock: int
 
 
 class EventRow(NamedTuple):

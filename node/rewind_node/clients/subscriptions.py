@@ -61,6 +61,7 @@ class Subscription:
         "client",
         "context",
         "ended",
+        "last_timestamp",
         "number",
         "partition",
         "queued",
@@ -78,6 +79,7 @@ class Subscription:
         self.context = message.context
         self.selection = selection
         self.through = self.told = message.after
+        self.last_timestamp = 0  # of the event at `through`, if that has not been reported yet
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
@@ -98,8 +100,8 @@ class Subscription:
 
     def tell(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
         """Return the header of the message that is sent now, and count it."""
-        message = EventsAre(self.number, self.told, self.through, position, clock)
-        self.told = self.through
+        message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
+        self.told, self.last_timestamp = self.through, 0
         self.sent_us = now_us
         if rows_bytes:
             size = rows_bytes + MESSAGE_COST_BYTES
@@ -296,6 +298,7 @@ class Subscriptions:
     def _send(self, subscription: Subscription, found: Range) -> None:
         state = self._state
         subscription.through = found.through
+        subscription.last_timestamp = found.last_timestamp or subscription.last_timestamp
         if found.rows:
             rows = pack_rows(found.rows)
             state.metrics.events_pushed += found.events

@@ -334,7 +334,7 @@ class DataPartition(Replica):
         selection = Selection.check(message.types, message.prefix)
         found = self.read_range(message.context, start, selection, limits, reverse=message.reverse)
         more = found.through > 0 if message.reverse else found.through < position
-        answer = AllIs(message.request, start, found.through, position, more, self._clock.latest)
+        answer = AllIs(message.request, start, found.through, position, more, self._clock.latest, found.last_timestamp)
         self._outbox.send(client, answer, pack_rows(found.rows))
         self._outbox.charge(RANGE_COST_FACTOR * found.cost)
 

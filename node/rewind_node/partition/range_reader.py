@@ -44,6 +44,7 @@ class Range:
 
     after: int
     through: int
+    last_timestamp: int = 0  # of the last event that was examined, matching or not
     rows: list[bytes] = field(default_factory=list)  # packed
     size: int = 0  # of the rows, in bytes
     events: int = 0
@@ -157,6 +158,7 @@ def _take(found: Range, runs: list[LoggedRun], selection: Selection, limits: Lim
         if row is not None and not found.takes(row, limits):
             return False
         found.through = logged.position - 1 if reverse else logged.last_position
+        found.last_timestamp = logged.timestamp + (0 if reverse else found.through - logged.position)
         if found.is_full(limits):
             return False
     return True

@@ -8,7 +8,7 @@ Create a strategy once, not inside a composite, because validating a new one tak
 
 import os
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, get_type_hints
 
@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from msgspec.structs import astuple, fields
 
 from rewind_cluster.peer_messages import ActivityReport, GroupReport, MembersReport, ReplicaReport
+from rewind_cluster.ranges import CutRow
 
 LONG = os.environ.get("HYPOTHESIS_PROFILE") == "long"
 LONG_FACTOR = 100
@@ -156,6 +157,8 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     bool: st.booleans(),
     bytes: st.binary(max_size=20),
     list[int]: st.lists(NUMBERS, max_size=3),
+    Sequence[int]: st.lists(NUMBERS, max_size=3),
+    Sequence[CutRow]: st.lists(st.builds(CutRow, NUMBERS, NUMBERS, NUMBERS), max_size=3),
     list[Any]: st.lists(VALUES, max_size=4),
     list[Any] | None: st.none() | st.lists(VALUES, max_size=4),
     dict[str, Any]: st.dictionaries(st.text(max_size=5), VALUES, max_size=3),

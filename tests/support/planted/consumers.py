@@ -69,10 +69,10 @@ PLANTS = (
             Change(
                 Subscription.tell,
                 """
-                - message = EventsAre(self.number, self.told, self.through, position, clock)
+                - message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
                 + if rows_bytes > 1_000:
                 +     self.through += 1
-                + message = EventsAre(self.number, self.told, self.through, position, clock)
+                + message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
                 """,
             ),
             Change(

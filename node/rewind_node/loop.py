@@ -98,13 +98,13 @@ def run(
     while True:
         transport.dial(node.state.peers.dialled)
         if transport.backlogs:
-            transport.send_backlogs(node.client_protocol.gone)
+            transport.send_backlogs(node.client_protocol.disconnected)
         ready = transport.poll(min(node.deadline_us, lookups.deadline_us, snapshot_us) - monotonic_us())
 
         now_us = monotonic_us()
         if now_us >= space_us:
             node.set_storage_full(directory.reserve.is_breached(), directory.reserve.is_exhausted())
-            node.state.room = max(0, directory.reserve.free_bytes() - directory.reserve.reserve_bytes())
+            node.state.free_bytes = max(0, directory.reserve.free_bytes() - directory.reserve.reserve_bytes())
             node.set_out_of_descriptors(descriptors.look(transport.admit_clients))
             space_us = now_us + SPACE_INTERVAL_US
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)
@@ -165,12 +165,12 @@ def turn(
         node.state.metrics.commit_seconds.observe(commit_us / 1e6)
     turn_us = clock() - now_us
     node.state.metrics.turn_seconds.observe(turn_us / 1e6)
-    if node.throttle.under_way:
+    if node.throttle.active:
         node.throttle.turn_took(turn_us)
 
 
 def _send_peers(node: Node, transport: Carrier) -> None:
-    to_links, to_routes = node.state.peers.take()
+    to_links, to_routes = node.state.peers.drain()
     if to_links:
         transport.send_links(to_links)
     if to_routes:
@@ -178,6 +178,6 @@ def _send_peers(node: Node, transport: Carrier) -> None:
 
 
 def _send_clients(node: Node, transport: Carrier) -> None:
-    messages = node.state.outbox.take(node.state.clock.latest)
+    messages = node.state.outbox.drain(node.state.clock.latest)
     if messages:
-        transport.send_clients(messages, node.client_protocol.gone)
+        transport.send_clients(messages, node.client_protocol.disconnected)

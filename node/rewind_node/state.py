@@ -74,13 +74,15 @@ class State:
     history: History = field(default_factory=History)
     failure_detector: FailureDetector = field(default_factory=FailureDetector)
     sizes: Sizes = field(default_factory=Sizes)
-    pace: TransferRate = field(default_factory=TransferRate)
+    transfer_rate: TransferRate = field(default_factory=TransferRate)
     backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
-    reached: dict[int, int] = field(default_factory=dict)  # by partition led here: index of the placement reached
-    room: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
+    converged: dict[int, int] = field(default_factory=dict)  # by partition led here: index of the placement reached
+    free_bytes: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
 
     joining: str = ""  # why this node has no replicas yet, or ""
-    obstacles: list[str] = field(default_factory=lambda: [NO_SEED_YET])  # what it waits for before there is a cluster
+    bootstrap_blockers: list[str] = field(
+        default_factory=lambda: [NO_SEED_YET]
+    )  # what it waits for before there is a cluster
     # Problems that this node has found with itself and that do not keep it from serving, by topic. All nodes show them.
     warnings: dict[str, list[str]] = field(default_factory=dict)
     conflict: str = ""  # why appends are refused, if another cluster also has this node as a member

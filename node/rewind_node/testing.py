@@ -118,7 +118,7 @@ class MemoryCluster:
             while not self._closed:
                 ready = transport.poll(min(POLL_US, node.deadline_us - monotonic_us()))
                 with self._turning:
-                    transport.send_backlogs(node.client_protocol.gone)
+                    transport.send_backlogs(node.client_protocol.disconnected)
                     turn(node, transport, ready, node.state.store, monotonic_us(), wall_us(), monotonic_us)
         finally:
             transport.close()

@@ -137,7 +137,7 @@ class Host:
         if node is None or self.paused:
             return
         node.set_storage_full(self.full, self.exhausted)
-        node.state.room = self.room
+        node.state.free_bytes = self.room
         if if_due and not self.inbox and not node.state.touched and now_us < node.deadline_us:
             node.begin_turn(now_us, now_us + self.wall_ahead_us)
             return

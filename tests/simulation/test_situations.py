@@ -393,7 +393,7 @@ def test_a_new_controller_balances_before_it_has_missed_a_lost_disk(stage: Any) 
     it.lead(CONTROL, successor)
 
     assert it.map.settings.balance
-    assert not successor.node.state.failure_detector.of(
+    assert not successor.node.state.failure_detector.unresponsive(
         it.map.nodes.keys() - {successor.node_id}, successor.monotonic_us
     )
 

@@ -56,7 +56,7 @@ def test_a_host_that_has_moved_serves_where_it_is_and_what_it_left_behind_ends(f
     founded.wait(7_000_000)
 
     assert founded.hosts[1].address == "n2-at-1:7070"
-    assert not any(twin.up and twin.node.peer_protocol.copies.member_us for twin in founded.twins)
+    assert not any(twin.up and twin.node.peer_protocol.clone_detector.member_us for twin in founded.twins)
     assert founded.append("a").result.version == 2
 
 

@@ -56,7 +56,7 @@ class Authorizer:
         client = Client(route, hello.program, state.now_us, f"{name}:{hello.client}" if name else hello.client)
         client.caller, client.user, client.file = caller, user, file
         if state.keyring.keys:
-            state.key_usage.saw(client, state.keyring, state.wall_us)
+            state.key_usage.record_client(client, state.keyring, state.wall_us)
             self.audit("a client connected", client)
         return client
 
@@ -99,8 +99,8 @@ class Authorizer:
         if isinstance(message, AppendBatch):
             if message.partition in state.replicas:  # see `Client.refused`
                 client.refused[message.partition] = max(message.epoch, client.refused.get(message.partition, -1))
-            burst = SendEpoch(client, message.partition, message.session, message.epoch)
-            state.outbox.refuse(burst, unpack_runs(frames), denial, denial)
+            send_epoch = SendEpoch(client, message.partition, message.session, message.epoch)
+            state.outbox.refuse(send_epoch, unpack_runs(frames), denial, denial)
         elif isinstance(message, Subscribe):
             state.outbox.send(client, SubscriptionEnded(message.subscription, code, text))
         else:

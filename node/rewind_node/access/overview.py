@@ -52,7 +52,7 @@ def handshake_failure_lines(state: State) -> list[str]:
 def current_reports(state: State) -> dict[str, AccessReport]:
     """Return the access report of each live node, by ID, ignoring reports from before a restart."""
     reports = {state.me.id: state.key_usage.own} if state.key_usage.own else {}
-    for node, heard in state.key_usage.heard.items():
+    for node, heard in state.key_usage.received.items():
         link = state.peers.link_to(node)
         if link is not None and link.nonce == heard.nonce:
             reports[node] = heard.report

@@ -49,7 +49,7 @@ def best_node(state: State, lookup: PartitionLookup) -> str:
     own = state.replicas.get(number)
     progress = {state.me.id: -1 if own is None else own.applied}
     for node, report in state.peers.current_reports(state.now_us).items():
-        for row in report.replicas if report.takes_lookups else ():
+        for row in report.replicas if report.supports_lookups else ():
             if row.partition == number and row.role != "quarantined":
                 progress[node] = row.applied
     return max(progress, key=progress.__getitem__)

@@ -65,11 +65,11 @@ class LookupScheduler:
                 self.is_status_wanted = True
             else:
                 peers.lookups.append((None, packed))
-        if not peers.lookups and not peers.found:
+        if not peers.lookups and not peers.lookup_answers:
             self._due_us = began_us + POLL_INTERVAL_US
             return
-        while peers.found:
-            self._channel.send(peers.found.popleft())
+        while peers.lookup_answers:
+            self._channel.send(peers.lookup_answers.popleft())
         if peers.lookups:
             with suppress(ProtocolError):  # perhaps from a later version; the sender times out
                 self._handle(*peers.lookups.popleft())

@@ -57,10 +57,10 @@ class GroupProtocol:
         self._state = state
         self._fail = fail
 
-    def take(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
+    def handle(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
         """Pass a request to the leader's group handler, or refuse it."""
         state = self._state
-        desk = replica.group_handler
+        handler = replica.group_handler
         context = None if state.map is None else state.map.contexts.get(message.context)
         try:
             _check(message)
@@ -68,7 +68,7 @@ class GroupProtocol:
             code = Code.TOO_LARGE if isinstance(error, TooLargeError) else Code.INVALID
             self._fail(client, message.request, code, str(error), message.partition)
             return
-        if desk is None:
+        if handler is None:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif context is None:
@@ -79,8 +79,8 @@ class GroupProtocol:
         else:
             assert state.map is not None
             state.touch(replica)
-            desk.observe(state.map.level, state.clocks.agreed_us(state.now_us))
-            self._dispatch(client, message, replica, desk)
+            handler.observe(state.map.level, state.clocks.agreed_us(state.now_us))
+            self._dispatch(client, message, replica, handler)
 
     def _partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:
         """Return the partitions that a request may go to."""
@@ -92,25 +92,25 @@ class GroupProtocol:
         return self._state.map.partitions
 
     def _dispatch(
-        self, client: Client, message: GroupRequest, replica: "DataPartition", desk: GroupRequestHandler
+        self, client: Client, message: GroupRequest, replica: "DataPartition", handler: GroupRequestHandler
     ) -> None:
         match message:
             case AttendGroup():
-                desk.attend(client, message, self._shared(message.context))
+                handler.attend(client, message, self._shared(message.context))
             case ClaimGroup():
-                desk.claim(client, message)
+                handler.claim(client, message)
             case SettleGroup():
-                desk.settle(client, message)
+                handler.settle(client, message)
             case ResetGroup():
-                desk.reset(client, message)
+                handler.reset(client, message)
             case DeleteGroup():
-                desk.delete(client, message)
+                handler.delete(client, message)
             case ReplayParked():
-                desk.replay(client, message)
+                handler.replay(client, message)
             case ListGroups():
-                self._read(client, message, replica, lambda: desk.list(client, message))
+                self._read(client, message, replica, lambda: handler.list(client, message))
             case ListParked():
-                self._read(client, message, replica, lambda: desk.list_parked(client, message))
+                self._read(client, message, replica, lambda: handler.list_parked(client, message))
 
     def _shared(self, number: int) -> Collection[int]:
         """Return the partitions that the members of a context's groups share."""

@@ -27,18 +27,18 @@ class Client:
     """
 
     __slots__ = (
-        "_bursts",
-        "asked_after_us",
+        "_send_epochs",
         "caller",
+        "connected_us",
         "contexts",
         "ended",
         "file",
         "heard_us",
         "id",
+        "probed_us",
         "program",
         "refused",
         "route",
-        "since_us",
         "user",
     )
 
@@ -51,20 +51,20 @@ class Client:
         self.file: LoadedFile | None = None
         self.contexts: set[int] = set()  # that its user has used
         self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
-        self.since_us = self.heard_us = self.asked_after_us = now_us
+        self.connected_us = self.heard_us = self.probed_us = now_us
         self.refused: dict[int, int] = {}
-        self._bursts: dict[int, SendEpoch] = {}  # the newest of each partition
+        self._send_epochs: dict[int, SendEpoch] = {}  # the newest of each partition
 
     def may_use(self, owner: str) -> bool:
         """Return whether a session is this client's. Those of clients without an ID are anybody's, at an open port."""
         return owner == self.id or (not owner and self.user is None)
 
-    def burst(self, partition: int, session: int, epoch: int) -> "SendEpoch":
+    def send_epoch(self, partition: int, session: int, epoch: int) -> "SendEpoch":
         """Return the burst that a batch belongs to, so that its answers go out with those of the batches before."""
-        burst = self._bursts.get(partition)
-        if burst is None or burst.session != session or burst.epoch != epoch:
-            burst = self._bursts[partition] = SendEpoch(self, partition, session, epoch)
-        return burst
+        send_epoch = self._send_epochs.get(partition)
+        if send_epoch is None or send_epoch.session != session or send_epoch.epoch != epoch:
+            send_epoch = self._send_epochs[partition] = SendEpoch(self, partition, session, epoch)
+        return send_epoch
 
 
 class SendEpoch:
@@ -106,32 +106,32 @@ class Outbox:
         """Queue one message to a connection without a state."""
         self._messages.append((route, [CLIENT_CODEC.encode(message)]))
 
-    def answer(self, burst: SendEpoch, answer: Answer) -> None:
+    def answer(self, send_epoch: SendEpoch, answer: Answer) -> None:
         """Queue the answer of an append or of a run of them, as `AppendsDone` holds it."""
         if answer[1]:
             self._refusals[Code(answer[1]).name.lower()] += 1
-        if not burst.answers:
-            self._answered.append(burst)
-        burst.answers.append(answer)
+        if not send_epoch.answers:
+            self._answered.append(send_epoch)
+        send_epoch.answers.append(answer)
 
     def refuse(
-        self, burst: SendEpoch, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]
+        self, send_epoch: SendEpoch, runs: Iterable[AppendRun], refusal: Sequence[Any], others: Sequence[Any]
     ) -> None:
         """Queue `refusal` (a code and its details) for the first append of `runs`, and `others` for the rest."""
         for run in runs:
             for sequence in run.sequences:
-                self.answer(burst, [sequence, *refusal])
+                self.answer(send_epoch, [sequence, *refusal])
                 refusal = others
 
-    def take(self, clock: int) -> list[tuple[bytes, Frames]]:
+    def drain(self, clock: int) -> list[tuple[bytes, Frames]]:
         """Return all that is queued, as (routing ID, frames)."""
         if not self._messages and not self._answered:
             return []
         self.bytes = 0
         messages, self._messages = self._messages, []
         answered, self._answered = self._answered, []
-        for burst in answered:
-            message = AppendsDone(burst.partition, burst.session, burst.epoch, burst.answers, clock)
-            messages.append((burst.client.route, [CLIENT_CODEC.encode(message)]))
-            burst.answers = []
+        for send_epoch in answered:
+            message = AppendsDone(send_epoch.partition, send_epoch.session, send_epoch.epoch, send_epoch.answers, clock)
+            messages.append((send_epoch.client.route, [CLIENT_CODEC.encode(message)]))
+            send_epoch.answers = []
         return messages

@@ -81,11 +81,11 @@ class Link:
     nonce: bytes = b""  # of the process that welcomed us
     seed: Seed | None = None
     self_link: bool = False
-    foreign: str = ""  # the ID of the other cluster that answers there
-    led_to: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
+    foreign_cluster: str = ""  # the ID of the other cluster that answers there
+    last_node_id: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
     hellos: int = 0  # sent since it is up
     welcomes: int = 0
-    questions: list["PendingHello"] = field(default_factory=list)
+    probes: list["PendingHello"] = field(default_factory=list)
     bulk: "BulkLink | None" = None
 
 
@@ -93,7 +93,7 @@ class Link:
 class BulkLink(Link):
     """A second connection beside a link. `node` is set once it may be used; until then messages wait."""
 
-    beside: Link | None = None
+    main: Link | None = None
     partitions: set[int] = field(default_factory=set)  # whose entries pass here
     waiting: list[Frames] = field(default_factory=list)
     waits_since_us: int | None = None
@@ -139,7 +139,7 @@ class PeerReport:
     activity: ActivityReport | None
 
     @property
-    def takes_lookups(self) -> bool:
+    def supports_lookups(self) -> bool:
         """Whether the node knows `PeerLookup`: an older one would refuse it, and the connection with it."""
         return self.appended is not None
 
@@ -155,12 +155,12 @@ class Peers:
         self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
         self.full: set[str] = set()  # nodes in the map whose disk space is below their reserve
         self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)  # with their routes; None: our own
-        self.found: deque[bytes] = deque(maxlen=FOUND_MAX)  # what others have answered to ours
+        self.lookup_answers: deque[bytes] = deque(maxlen=FOUND_MAX)  # what others have answered to ours
         self.to_links: list[tuple[str, Frames]] = []
         self.to_routes: list[tuple[bytes, Frames]] = []
-        self._carriers: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
+        self._primary_links: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
 
-    def want(self, addresses: Iterable[str]) -> None:
+    def set_addresses(self, addresses: Iterable[str]) -> None:
         """Dial these addresses and no others."""
         wanted = {*addresses, *self._bulk_addresses()}
         for address in sorted(wanted - self.links.keys()):
@@ -177,16 +177,16 @@ class Peers:
 
     def link_to(self, node_id: str) -> Link | None:
         """Return the link to a node that has welcomed us, or None."""
-        return self._carriers.get(node_id)
+        return self._primary_links.get(node_id)
 
     def is_up(self, node_id: str) -> bool:
         """Return whether a node has welcomed us and not all connections to it have dropped."""
-        return node_id in self._carriers
+        return node_id in self._primary_links
 
     @property
-    def carriers(self) -> list[Link]:
+    def primary_links(self) -> list[Link]:
         """One link to each node that has welcomed us."""
-        return [link for link in self.links.values() if link.node and self._carriers[link.node.id] is link]
+        return [link for link in self.links.values() if link.node and self._primary_links[link.node.id] is link]
 
     def welcomed(self, link: Link, node: NodeInfo, nonce: bytes, seed: Seed) -> None:
         """Record that a node has welcomed us."""
@@ -195,23 +195,23 @@ class Peers:
             return
         if link.node is not None and link.node.id != node.id:
             self._forget(link)  # what is meant for the node that was behind it is not for this one
-        link.node, link.nonce, link.seed, link.foreign = node, nonce, seed, ""
-        link.led_to = node.id
-        self._choose_carrier(node.id)
+        link.node, link.nonce, link.seed, link.foreign_cluster = node, nonce, seed, ""
+        link.last_node_id = node.id
+        self._choose_primary_link(node.id)
 
-    def _choose_carrier(self, node_id: str) -> None:
+    def _choose_primary_link(self, node_id: str) -> None:
         """Choose the link for messages to a node: the first to its current incarnation, if there is one."""
-        incarnation, carrier = self.incarnations.get(node_id), self._carriers.get(node_id)
+        incarnation, primary = self.incarnations.get(node_id), self._primary_links.get(node_id)
         links = [
             link
             for link in self.links.values()
             if link.node is not None and link.node.id == node_id and not isinstance(link, BulkLink)
         ]
-        heard = [link for link in links if incarnation is not None and link.nonce == incarnation.nonce] or links
-        if not heard:
-            self._carriers.pop(node_id, None)
-        elif carrier not in heard:
-            self._carriers[node_id] = heard[0]
+        candidates = [link for link in links if incarnation is not None and link.nonce == incarnation.nonce] or links
+        if not candidates:
+            self._primary_links.pop(node_id, None)
+        elif primary not in candidates:
+            self._primary_links[node_id] = candidates[0]
 
     def down(self, address: str) -> str | None:
         """Record that a link dropped, and return the ID of the node whose messages it carried, if any."""
@@ -225,9 +225,9 @@ class Peers:
     def _forget(self, link: Link) -> str | None:
         self._close_bulk(link)
         node, link.node, link.nonce, link.seed = link.node, None, b"", None
-        if node is None or self._carriers[node.id] is not link:
+        if node is None or self._primary_links[node.id] is not link:
             return None
-        self._choose_carrier(node.id)
+        self._choose_primary_link(node.id)
         return node.id
 
     def link_answered_by(self, nonce: bytes) -> Link | None:
@@ -239,7 +239,7 @@ class Peers:
     def open_bulk(self, link: Link) -> BulkLink:
         """Dial a second connection beside a link."""
         address = link.address + BULK_SUFFIX
-        link.bulk = self.links[address] = BulkLink(address, beside=link)
+        link.bulk = self.links[address] = BulkLink(address, main=link)
         self.dialled.add(address)
         return link.bulk
 
@@ -254,8 +254,8 @@ class Peers:
 
     def _bulk_welcomed(self, bulk: BulkLink, node: NodeInfo, nonce: bytes) -> None:
         """Send what waits, if the same process is behind both connections."""
-        assert bulk.beside is not None
-        if bulk.beside.nonce != nonce:
+        assert bulk.main is not None
+        if bulk.main.nonce != nonce:
             return
         bulk.node, bulk.waits_since_us = node, None
         self.to_links += [(bulk.address, frames) for frames in bulk.waiting]
@@ -273,7 +273,7 @@ class Peers:
             node_id: report
             for node_id, report in self.reports.items()
             if now_us - report.heard_us <= age_max_us
-            and (link := self._carriers.get(node_id)) is not None
+            and (link := self._primary_links.get(node_id)) is not None
             and link.nonce == report.nonce
         }
 
@@ -293,13 +293,13 @@ class Peers:
 
     def admit(self, route: bytes, incarnation: Incarnation) -> None:
         """Record an incoming connection. A node can have several routes; at the limit the oldest of all is dropped."""
-        self.hear(incarnation)
+        self.set_incarnation(incarnation)
         self.routes.pop(route, None)
         if len(self.routes) >= ROUTES_MAX:
             del self.routes[next(iter(self.routes))]
         self.routes[route] = incarnation.node.id
 
-    def hear(self, incarnation: Incarnation) -> list[bytes]:
+    def set_incarnation(self, incarnation: Incarnation) -> list[bytes]:
         """Make a process its node's current incarnation; forget and return the routes of the previous one."""
         node_id = incarnation.node.id
         before = self.incarnations.pop(node_id, None)
@@ -314,7 +314,7 @@ class Peers:
         stale = [route for route, other in self.routes.items() if other == node_id]
         for route in stale:
             del self.routes[route]
-        self._choose_carrier(node_id)
+        self._choose_primary_link(node_id)
         return stale
 
     def forget_removed_node(self, node_id: str) -> None:
@@ -336,7 +336,7 @@ class Peers:
         """Queue a message for a route."""
         self.to_routes.append((route, [PEER_CODEC.encode(message), *frames]))
 
-    def take(self) -> tuple[list[tuple[str, Frames]], list[tuple[bytes, Frames]]]:
+    def drain(self) -> tuple[list[tuple[str, Frames]], list[tuple[bytes, Frames]]]:
         """Return what is queued for links and for routes."""
         queued = self.to_links, self.to_routes
         self.to_links, self.to_routes = [], []
@@ -419,6 +419,6 @@ def send_bulk(peers: Peers, bulk: BulkLink, frames: Frames, now_us: int) -> None
     if bulk.waits_since_us is None:
         bulk.waits_since_us = now_us
     elif now_us - bulk.waits_since_us >= BULK_TIMEOUT_US:
-        assert bulk.beside is not None
-        peers.to_links += [(bulk.beside.address, waiting) for waiting in bulk.waiting]
+        assert bulk.main is not None
+        peers.to_links += [(bulk.main.address, waiting) for waiting in bulk.waiting]
         bulk.waiting.clear()

@@ -85,7 +85,7 @@ class ClientProtocol:
         self._state = state
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
-        self._guard = Authorizer(state)
+        self._authorizer = Authorizer(state)
         self.administration = Administration(state)
         self._groups = GroupProtocol(state, self._fail)
         self._handlers: dict[type[Any], Handler] = {
@@ -129,12 +129,12 @@ class ClientProtocol:
                 handler = self._handlers.get(type(message))
                 if handler is None:
                     raise ProtocolError(f"{type(message).__name__} is never sent to a node")
-                if client.user is None or self._guard.permits(client, message, frames[1:]):
+                if client.user is None or self._authorizer.permits(client, message, frames[1:]):
                     handler(client, message, frames[1:])
         except ProtocolError as error:
             self._refuse(route, "malformed", f"{error}; the client does not follow the protocol")
 
-    def gone(self, route: bytes) -> None:
+    def disconnected(self, route: bytes) -> None:
         """Drop a connection's state, because a message to it could not be delivered."""
         self._forget(route)
 
@@ -145,7 +145,7 @@ class ClientProtocol:
             client.ended = True
         return client
 
-    def reconsider(self, *, keys_changed: bool) -> None:
+    def reauthorize(self, *, keys_changed: bool) -> None:
         """Drop the connections of users whose keys or permissions were revoked; leave the others alone."""
         state = self._state
         for client in list(self):
@@ -162,7 +162,7 @@ class ClientProtocol:
             else:
                 client.user = user
                 if keys_changed:
-                    self._guard.send_cluster_keys(client)
+                    self._authorizer.send_cluster_keys(client)
 
     def expire(self) -> None:
         """Drop the states of connections that are closed or have been silent for too long."""
@@ -171,15 +171,15 @@ class ClientProtocol:
             self._probe(client)
 
     def _probe(self, client: Client) -> None:
-        """Probe a silent client. If it has disconnected, the send fails and `gone` drops its state.
+        """Probe a silent client. If it has disconnected, the send fails and `disconnected` drops its state.
 
         If it is still connected, it learns that this node is alive, and keeps the connection.
         """
         state = self._state
         if state.now_us - client.heard_us >= SILENCE_US_MAX:
             self._forget(client.route)
-        elif state.now_us - client.asked_after_us >= PING_INTERVAL_US:
-            client.asked_after_us = state.now_us
+        elif state.now_us - client.probed_us >= PING_INTERVAL_US:
+            client.probed_us = state.now_us
             state.outbox.send(client, Pong(state.clock.latest, state.now_us))
 
     def broadcast(self, message: object) -> None:
@@ -219,10 +219,12 @@ class ClientProtocol:
             text = f"this node speaks protocol versions {list(PROTOCOL_VERSIONS)}, not {message.versions}; upgrade one"
             self._refuse(route, "version", text)
         elif state.bootstrap_record is None:
-            self._refuse(route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.obstacles)}")
-        elif not self._guard.knows(caller) and not is_map_current(state):
+            self._refuse(
+                route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.bootstrap_blockers)}"
+            )
+        elif not self._authorizer.knows(caller) and not is_map_current(state):
             self._refuse(route, "founding", NOT_CURRENT)
-        elif not self._guard.knows(caller):
+        elif not self._authorizer.knows(caller):
             self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
         elif message.cluster_id and message.cluster_id != state.cluster_id:
             other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
@@ -237,14 +239,14 @@ class ClientProtocol:
         known = self._forget(route)
         self._state.metrics.handshakes_refused[code] += 1
         if code != "founding":
-            self._guard.audit("refused a client", known, reason=text[:TEXT_BYTES_MAX], rewind_code=code)
+            self._authorizer.audit("refused a client", known, reason=text[:TEXT_BYTES_MAX], rewind_code=code)
         self._state.outbox.send_to_route(route, Refused(code, text[:TEXT_BYTES_MAX]))
 
     def _welcome(self, route: bytes, message: Hello, caller: Caller) -> None:
         state = self._state
         state.clock.observe_client(message.clock, state.wall_us)
         self._forget(route)
-        client = self._clients[route] = self._guard.admit(route, message, caller)
+        client = self._clients[route] = self._authorizer.admit(route, message, caller)
         welcome = Welcome(
             PROTOCOL_VERSIONS[-1],
             state.cluster_id,
@@ -254,10 +256,10 @@ class ClientProtocol:
             PING_INTERVAL_US,
             state.clock.latest,
             state.me.level,
-            self._guard.consent(client, message),
+            self._authorizer.consent(client, message),
         )
         state.outbox.send(client, welcome)
-        self._guard.send_cluster_keys(client)
+        self._authorizer.send_cluster_keys(client)
 
     # Deadlines.
 
@@ -315,7 +317,7 @@ class ClientProtocol:
         if message.name == DEFAULT_CONTEXT or state.map.level < feature_levels.MARKS:
             return True
         leads = state.control is not None and state.control.leading
-        return not leads and state.now_us - client.since_us >= LEADER_SEARCH_US
+        return not leads and state.now_us - client.connected_us >= LEADER_SEARCH_US
 
     def _create_context(self, client: Client, message: CreateContext, _frames: Frames) -> None:
         state = self._state
@@ -330,7 +332,7 @@ class ClientProtocol:
             state.touch(state.control)
 
     def _delete_context(self, client: Client, message: DeleteContext, _frames: Frames) -> None:
-        def tell(code: Code, text: str) -> None:
+        def reply(code: Code, text: str) -> None:
             if code is Code.OK:
                 self._state.outbox.send(client, ContextDeleted(message.request))
             else:
@@ -338,12 +340,12 @@ class ClientProtocol:
 
         control = self._state.control
         if control is None:
-            tell(Code.NOT_LEADER, "ask the leader of partition 0")
+            reply(Code.NOT_LEADER, "ask the leader of partition 0")
         elif control.leading and control.map.first_changes():
-            tell(Code.NOT_READY, "the cluster is bootstrapping")
+            reply(Code.NOT_READY, "the cluster is bootstrapping")
         else:
             self._state.touch(control)
-            control.change(lambda: deletion(control.map, message.name, message.number), tell)
+            control.change(lambda: deletion(control.map, message.name, message.number), reply)
 
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
         state = self._state
@@ -386,7 +388,7 @@ class ClientProtocol:
         if replica is None:
             self._fail_without_replica(client, message.request, message.partition)
         else:
-            self._groups.take(client, message, replica)
+            self._groups.handle(client, message, replica)
 
     def _fail_without_replica(self, client: Client, request: int, partition: int) -> None:
         code = Code.DAMAGED if partition in self._state.repairs else Code.NOT_READY
@@ -414,8 +416,8 @@ class ClientProtocol:
     ) -> None:
         if self._state.map is not None and batch.partition in self._state.map.partitions:
             client.refused[batch.partition] = max(batch.epoch, client.refused.get(batch.partition, -1))
-        burst = SendEpoch(client, batch.partition, batch.session, batch.epoch)
-        self._state.outbox.refuse(burst, runs, (code, text), (code, text))
+        send_epoch = SendEpoch(client, batch.partition, batch.session, batch.epoch)
+        self._state.outbox.refuse(send_epoch, runs, (code, text), (code, text))
 
     def _read(self, client: Client, message: Read, _frames: Frames) -> None:
         state = self._state

@@ -54,7 +54,7 @@ class DamagedReplicas:
         self._scrubbed: set[int] = set()
         self._scrub_us = state.now_us + SCRUB_PAUSE_US
 
-    def admit(self, partition: int, reason: str) -> None:
+    def start_repair(self, partition: int, reason: str) -> None:
         """Start to repair a replica that is already out of service."""
         repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason)
         history = self._histories.setdefault(partition, History())
@@ -63,9 +63,11 @@ class DamagedReplicas:
         history.repairs += 1
         if history.repairs > REPAIRS_MAX and not repair.unrepairable:
             repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not fixed")
-        self._state.log.error("a replica is damaged and under quarantine", partition=partition, reason=repair.told)
+        self._state.log.error(
+            "a replica is damaged and under quarantine", partition=partition, reason=repair.description
+        )
 
-    def dismiss(self, partition: int) -> None:
+    def cancel_repair(self, partition: int) -> None:
         """Abandon the repair of a replica whose data is no longer needed."""
         del self._state.repairs[partition], self._histories[partition]
         self._asked_us.pop(partition, None)
@@ -77,7 +79,7 @@ class DamagedReplicas:
             repair.work()
             if repair.unrepairable and partition not in self._given_up:
                 self._given_up.add(partition)
-                self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.told)
+                self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.description)
             if repair.wanted is not None:
                 self._ask(repair, repair.wanted)
             elif repair.unrepairable and partition == CONTROL:
@@ -94,7 +96,7 @@ class DamagedReplicas:
             return
         self._asked_us[partition] = state.now_us
         message = FetchEntries(state.cluster_id, partition, repair.replica, first, first + FETCH_ENTRIES - 1)
-        for link in state.peers.carriers:  # to all: the leader may be newer than the last membership known here
+        for link in state.peers.primary_links:  # to all: the leader may be newer than the last membership known here
             state.peers.send(link, message)
 
     def received(self, message: EntriesAre, frames: Sequence[bytes]) -> None:

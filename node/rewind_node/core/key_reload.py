@@ -40,7 +40,7 @@ class KeyReloader:
         ]:
             raise UsageError(f"{', '.join(old)} cannot encrypt yet: use --insecure with --key until all are upgraded")
 
-    def follow(self) -> None:
+    def apply_changes(self) -> None:
         """Apply changes of users and keys, before any further message is handled."""
         state, keyring = self._state, self._state.keyring
         access = keyring.access
@@ -49,9 +49,9 @@ class KeyReloader:
         if keyring.keys != self._keys:
             state.log.info("the key file has changed", secrets=len(keyring.keys), audit=True)
         if access.secure or (access.secure is False and keyring.stage is Stage.SECURE):
-            keyring.note(state.store, Stage.SECURE if access.secure else Stage.OPEN)
+            keyring.set_stage(state.store, Stage.SECURE if access.secure else Stage.OPEN)
         self._clients.administration.answer_self_revocation()
-        self._clients.reconsider(keys_changed=keyring.keys != self._keys)
+        self._clients.reauthorize(keys_changed=keyring.keys != self._keys)
         self._index, self._keys, self._report_us = access.index, keyring.keys, 0
 
     def work(self) -> None:
@@ -65,7 +65,7 @@ class KeyReloader:
                     state.log.warning("the handshake with another node failed", reason=line)
         if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
             return
-        self.follow()
+        self.apply_changes()
         if state.now_us >= self._report_us:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             self._report()
@@ -77,7 +77,7 @@ class KeyReloader:
         state = self._state
         report = state.key_usage.count(self._clients, state.keyring, state.wall_us)
         message = PeerAccess(state.cluster_id, msgspec.msgpack.encode(report))
-        for link in state.peers.carriers:
+        for link in state.peers.primary_links:
             if link.node is not None and link.node.level >= feature_levels.KEYS:
                 state.peers.send(link, message)
 

@@ -106,7 +106,7 @@ class Node:
         self._sync_us: int | None = None
         self._map_index = 0
         self._moving: dict[int, tuple[int, int]] = {}  # see `end_joint_memberships`
-        self._obstacles: dict[str, bool] = {}
+        self._blockers: dict[str, bool] = {}
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
         self.replica_deletion = ReplicaDeletion(self.state, self.replicas.withdraw)
@@ -115,7 +115,7 @@ class Node:
         self.peer_protocol = PeerProtocol(self.state, self.replicas, creation, self.accept_bootstrap_record)
         self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
-        self._leads = LeaderBalancer(self.state)
+        self._leader_balancer = LeaderBalancer(self.state)
         self.client_protocol = ClientProtocol(self.state, self.subscriptions)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
         packed = store.node_value(BOOTSTRAP_RECORD_KEY)
@@ -138,7 +138,7 @@ class Node:
             return
         bootstrap_record = check_record(packed)
         state.store.put_node_value(BOOTSTRAP_RECORD_KEY, packed)
-        self.replicas.found(bootstrap_record)
+        self.replicas.create_initial(bootstrap_record)
         state.store.commit()
         self._enter_cluster(bootstrap_record)
         state.log.info("joined a cluster", cluster=bootstrap_record.cluster_id, replicas=len(state.replicas))
@@ -155,7 +155,7 @@ class Node:
         self._want_links()
 
     def _want_links(self) -> None:
-        self.state.peers.want(dialled_by(self.state))
+        self.state.peers.set_addresses(dialled_by(self.state))
 
     # Input.
 
@@ -198,7 +198,7 @@ class Node:
         if node_id is not None:
             self._lost(node_id, address)
         if (link := self.state.peers.links.get(address)) is not None:
-            self.peer_protocol.copies.dropped(link)
+            self.peer_protocol.clone_detector.dropped(link)
 
     def _lost(self, node_id: str, address: str) -> None:
         state = self.state
@@ -221,7 +221,7 @@ class Node:
         deadline = 0 if self.subscriptions.waiting else self._maintenance_us
         if self._sync_us is not None:
             deadline = min(deadline, self._sync_us)
-        if self.throttle.under_way:
+        if self.throttle.active:
             deadline = min(deadline, self.throttle.deadline_us)
         return min((deadline, *self.replicas.deadlines.values()))
 
@@ -241,7 +241,7 @@ class Node:
             self._maintain()
         elif self._moving:
             end_joint_memberships(state, self._moving)
-        if self.throttle.under_way and self.throttle.work():
+        if self.throttle.active and self.throttle.work():
             self._sync_us = now_us
 
     def _maintain(self) -> None:
@@ -260,14 +260,14 @@ class Node:
         self._controller.work()
         self._key_reloader.work()
         follow_placements(state)
-        self._leads.work()
-        self.replica_deletion.look()
-        self.throttle.look()
+        self._leader_balancer.work()
+        self.replica_deletion.poll()
+        self.throttle.poll()
         for replica in state.replicas.values():
             if replica.reads_waiting or replica.needs_compaction or replica.checkpointed < replica.raft.commit:
                 state.touch(replica)
         if state.storage_full or state.draining or (state.map and state.map.state(state.me.id) is not NodeState.ACTIVE):
-            self.replicas.hand_over()
+            self.replicas.transfer_leaderships()
         if self._report_us <= state.now_us:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             if state.map is not None and state.map.level >= feature_levels.PLACES:
@@ -276,9 +276,9 @@ class Node:
                     LEVEL_5_RECORDS if state.map.level >= feature_levels.V0_3 else ENTRIES_IN_PIECES
                 )
             self._end_deleted_groups()
-            state.clocks.look()
+            state.clocks.check_skew()
             check_timestamps(state)
-            self.peer_protocol.copies.maintain()
+            self.peer_protocol.clone_detector.maintain()
             self._want_links()
             self.peer_protocol.repeat_hellos()
             self._reporter.send_periodic()
@@ -295,28 +295,28 @@ class Node:
     def _try_bootstrap(self) -> None:
         state = self.state
         own, seeds = state.peers.own_addresses(), state.peers.seeds()
-        obstacles = self.peer_protocol.joining.obstacles() or self._bootstrapper.obstacles(own, seeds)
-        if not obstacles and own:
-            obstacles = self._bootstrapper.restraint(state.now_us - self._started_us)
-        if obstacles != self._obstacles:
-            self._obstacles = obstacles
-            state.obstacles = list(obstacles) or [NO_SEED_YET]
-            for line, is_mistake in obstacles.items():
+        blockers = self.peer_protocol.joining.blockers() or self._bootstrapper.blockers(own, seeds)
+        if not blockers and own:
+            blockers = self._bootstrapper.policy_blockers(state.now_us - self._started_us)
+        if blockers != self._blockers:
+            self._blockers = blockers
+            state.bootstrap_blockers = list(blockers) or [NO_SEED_YET]
+            for line, is_mistake in blockers.items():
                 (state.log.warning if is_mistake else state.log.info)("waiting to bootstrap a cluster", reason=line)
-        if not obstacles and self._bootstrapper.can_bootstrap(own, seeds):
-            bootstrap_record = self._bootstrapper.found(seeds, self._new_id)
+        if not blockers and self._bootstrapper.can_bootstrap(own, seeds):
+            bootstrap_record = self._bootstrapper.create_record(seeds, self._new_id)
             self.accept_bootstrap_record(bootstrap_record.pack())
 
     def answer(self) -> bool:
         """Queue replies to committed appends; return whether to send them now, as no new appends go first."""
-        leads = gathered = False
+        leads = has_new_appends = False
         for replica in self.state.touched.values():
             if replica.led_term != replica.raft.led_term:
                 replica.follow_role()
             if replica.led_term:
                 leads = True
-                gathered = replica.answer() or gathered
-        return leads and not gathered
+                has_new_appends = replica.answer() or has_new_appends
+        return leads and not has_new_appends
 
     def flush(self) -> None:
         """Close the turn's batches, and queue the messages that can be sent before the disk sync."""
@@ -329,28 +329,28 @@ class Node:
     def persist(self) -> bool:
         """Put the turn's writes into the store; return whether the store must commit before `committed`."""
         state = self.state
-        owes = False
+        must_commit = False
         for replica in state.touched.values():
-            owes = replica.persist(state.now_us) or owes
+            must_commit = replica.persist(state.now_us) or must_commit
         self.subscriptions.push()
         if self._map_index != (state.map.index if state.map else 0):
             self._map_changed()
-        if not owes and state.store.engine.dirty:
+        if not must_commit and state.store.engine.dirty:
             if self._sync_us is None:
                 self._sync_us = state.now_us + SYNC_DELAY_US
-            owes = self._sync_us <= state.now_us
-        if owes:
+            must_commit = self._sync_us <= state.now_us
+        if must_commit:
             self._sync_us = None
             if state.clock.latest > self._kept_clock:
                 self._kept_clock = state.clock.latest + CLOCK_KEPT_AHEAD
                 state.store.put_node_value(CLOCK_KEY, U64.pack(self._kept_clock))
-        return owes
+        return must_commit
 
     def committed(self) -> bool:
         """Queue the messages that waited for the disk sync, and return whether there are any."""
         envelopes: list[Envelope] = []
         for replica in self.state.touched.values():
-            if replica.owed:
+            if replica.awaiting_sync:
                 envelopes += replica.persisted()
         if envelopes:
             self.peer_protocol.send(envelopes)
@@ -366,13 +366,13 @@ class Node:
                 self._watch(replica)
             deadlines[partition] = replica.end_turn(state.now_us)
             if replica.damage is not None:
-                self.replicas.take_out(replica, replica.damage)
+                self.replicas.remove_for_repair(replica, replica.damage)
                 self._watch(replica)
 
     def _watch(self, replica: "Replica") -> None:
         """Log a change of a partition's leader, and notify the clients."""
         state = self.state
-        change = state.leaders.watch(replica, state.node_of)
+        change = state.leaders.record(replica, state.node_of)
         if change is None:
             return
         partition, term, leader, role = change.partition, change.term, change.leader, replica.raft.role
@@ -394,7 +394,7 @@ class Node:
         assert cluster_map is not None
         self._map_index = cluster_map.index
         self._moving = dict.fromkeys(cluster_map.moving, (0, 0))
-        self._key_reloader.follow()
+        self._key_reloader.apply_changes()
         if cluster_map.removed:
             self.peer_protocol.forget_removed_node()
         if cluster_map.level >= feature_levels.PLACES:
@@ -408,7 +408,7 @@ class Node:
         """Transfer all leaderships away; this node no longer seeks new ones."""
         self.state.draining = True
         self.subscriptions.end_all("this node stops; ask another")
-        self.replicas.hand_over()
+        self.replicas.transfer_leaderships()
 
     def finish(self) -> None:
         """Checkpoint everything applied before the process exits; a corrupt replica blocks no other."""

@@ -46,7 +46,7 @@ from rewind_node.exits import RemovedNodeError, UsageError
 from rewind_node.health.reports import receive
 from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, contradiction
 from rewind_node.peers.clone_detection import CloneDetector
-from rewind_node.peers.joining import REMOVED, Joining, judge
+from rewind_node.peers.joining import REMOVED, Joining, refusal_for
 from rewind_node.peers.other_clusters import OtherClusters
 from rewind_node.peers.peer_discovery import members_at, seeds_to_share
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
@@ -71,7 +71,7 @@ class PeerProtocol:
         self._replicas = replicas
         self._creation = creation
         self._accept_bootstrap_record = accept_bootstrap_record
-        self.copies = CloneDetector(state, self)
+        self.clone_detector = CloneDetector(state, self)
         self.joining = Joining(state)
         self.other_clusters = OtherClusters(state)
         self._logged: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
@@ -108,7 +108,7 @@ class PeerProtocol:
         state = self._state
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
         for link in state.peers.links.values():
-            is_due = members_at(state, link.address) if link.foreign else link.node is None or is_unknown
+            is_due = members_at(state, link.address) if link.foreign_cluster else link.node is None or is_unknown
             if link.up and is_due and not link.self_link:
                 self.hello(link)
 
@@ -144,7 +144,7 @@ class PeerProtocol:
         """Send this node's status report to the other nodes."""
         if self._state.bootstrap_record is None:
             return
-        for link in self._state.peers.carriers:
+        for link in self._state.peers.primary_links:
             self._state.peers.send(link, message)
 
     def _hello_for(self, link: Link, rival: bytes = b"") -> PeerHello:
@@ -166,7 +166,7 @@ class PeerProtocol:
             state.bootstrap_record.pack() if state.bootstrap_record else None,
             state.clock.latest,
             state.clocks.own_us(state.now_us),
-            self.copies.member_us,
+            self.clone_detector.member_us,
         )
 
     # Incoming messages.
@@ -210,35 +210,35 @@ class PeerProtocol:
     # Handshakes.
 
     def _hello(self, route: bytes, message: PeerHello, _frames: Iterator[bytes]) -> None:
-        self.take_hello(route, message)
+        self.handle_hello(route, message)
 
-    def take_hello(self, route: bytes, message: PeerHello) -> None:
+    def handle_hello(self, route: bytes, message: PeerHello) -> None:
         """Admit or refuse a node that has dialled this one, or defer the answer."""
         state = self._state
-        stranger = NodeInfo.unpack(message.node)
+        peer = NodeInfo.unpack(message.node)
         plan = plan_of(message)
         if message.nonce == state.nonce:
             state.peers.reply(route, self._introduce(PeerWelcome))
             return
         refusal = check_versions(message, state.cluster_id)
         if refusal is not None and refusal.code == "cluster":
-            self.other_clusters.dialled_by(stranger, message)
-        if refusal is None and stranger.id == state.me.id:
-            refusal = self.copies.meet(stranger, message)
-        refusal = refusal or judge(state, stranger, message, plan) or self._uninvited(message)
+            self.other_clusters.dialled_by(peer, message)
+        if refusal is None and peer.id == state.me.id:
+            refusal = self.clone_detector.met_clone(peer, message)
+        refusal = refusal or refusal_for(state, peer, message, plan) or self._uninvited(message)
         if refusal is not None:
-            if self._is_news(stranger.id, refusal):
-                state.log.info("refused a node", name=stranger.name, address=stranger.peer_address, reason=refusal.text)
+            if self._is_news(peer.id, refusal):
+                state.log.info("refused a node", name=peer.name, address=peer.peer_address, reason=refusal.text)
             self.refuse(route, refusal)
             return
-        if not self.copies.may_speak(route, message, stranger):
+        if not self.clone_detector.accepts(route, message, peer):
             return
         if message.bootstrap_record is not None:
             self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
-        self._learn_clocks(stranger.id, message)
+        self._learn_clocks(peer.id, message)
         # An empty node may yet choose another cluster. If it joins this one, it says hello again.
-        if message.cluster_id or not state.cluster_id or self._is_in_map(stranger.id):
-            state.peers.admit(route, Incarnation(message.nonce, stranger, message.member_us, state.now_us))
+        if message.cluster_id or not state.cluster_id or self._is_in_map(peer.id):
+            state.peers.admit(route, Incarnation(message.nonce, peer, message.member_us, state.now_us))
         state.peers.reply(route, self._introduce(PeerWelcome))
 
     def _uninvited(self, message: PeerHello) -> PeerRefused | None:
@@ -271,7 +271,7 @@ class PeerProtocol:
 
     def _learn_wall_clock(self, node_id: str, wall_us: int) -> None:
         if self._is_in_map(node_id):
-            self._state.clocks.heard(node_id, wall_us, self._state.now_us, self._state.clock.latest)
+            self._state.clocks.record(node_id, wall_us, self._state.now_us, self._state.clock.latest)
 
     def forget_removed_node(self) -> None:
         """Drop removed nodes, whose next hello is then refused. Exit if this node was removed."""
@@ -298,7 +298,7 @@ class PeerProtocol:
             return
         other = NodeInfo.unpack(message.node)
         if other.id == state.me.id:
-            self.copies.welcomed_by_copy(other, message.cluster_id)
+            self.clone_detector.welcomed_by_clone(other, message.cluster_id)
             state.peers.met_self(link)
             return
         if state.cluster_id and message.cluster_id and message.cluster_id != state.cluster_id:
@@ -317,14 +317,14 @@ class PeerProtocol:
         self._learn_clocks(other.id, message)
         if message.cluster_id:
             self.other_clusters.met_own()
-            self.copies.joined()
+            self.clone_detector.joined()
         was_up = state.peers.is_up(other.id)
         state.peers.welcomed(link, other, message.nonce, Seed(other, plan_of(message), message.cluster_id))
         if not was_up:
             state.log.info("connected to a node", peer=other.name, address=link.address)
             self._replicas.node_connected(other.id)
         self._check_own_name(other)
-        self.copies.answered(link, message)
+        self.clone_detector.answered(link, message)
 
     def _is_cluster_to_join(self, link: Link, packed: bytes, cluster_id: str) -> bool:
         bootstrap_record = _check_bootstrap_record(packed, cluster_id)
@@ -360,7 +360,7 @@ class PeerProtocol:
         if message.code == "cluster":
             self.other_clusters.met_foreign(link, message.cluster_id)
         if message.code == "copy":
-            self.copies.refused(message)
+            self.clone_detector.refused(message)
 
     def _name_refused(self, why: str) -> None:
         """Exit after a grace period, because the name's holder may be this node before it lost its disk."""
@@ -407,7 +407,7 @@ class PeerProtocol:
             member = replica.raft.memberships.newest.members.get(envelope.sender)
             if member is None or member.node == sender:  # else it speaks for another node's replica
                 if replica.senders or member is None:
-                    replica.heard(envelope.sender, sender)  # else there is nothing to note, nor to forget
+                    replica.record_sender(envelope.sender, sender)  # else there is nothing to note, nor to forget
                 state.backlogs.get(partition, replica.raft).step(envelope, state.now_us)
                 state.touched[partition] = replica
 
@@ -423,7 +423,7 @@ class PeerProtocol:
         self._learn_wall_clock(sender, message.wall_us)
         if self._is_in_map(sender):
             if self._state.peers.is_up(sender):
-                self._state.failure_detector.heard(sender, self._state.now_us)
+                self._state.failure_detector.record_response(sender, self._state.now_us)
             receive(self._state, sender, report)
         elif incarnation is not None:
             incarnation.reported_us = self._state.now_us
@@ -434,13 +434,13 @@ class PeerProtocol:
 
     def _found(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
-        self._state.peers.found.append(message.answer)
+        self._state.peers.lookup_answers.append(message.answer)
 
     def _access(self, route: bytes, message: PeerAccess, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         incarnation = self._state.peers.incarnations.get(self._state.peers.routes[route])
         if incarnation is not None and self._is_in_map(incarnation.node.id):
-            self._state.key_usage.hear(incarnation.node.id, incarnation.nonce, message.report)
+            self._state.key_usage.record_report(incarnation.node.id, incarnation.nonce, message.report)
 
     # Repair.
 

@@ -74,7 +74,7 @@ class Replicas:
 
     # In service and out of it.
 
-    def found(self, bootstrap_record: BootstrapRecord) -> None:
+    def create_initial(self, bootstrap_record: BootstrapRecord) -> None:
         """Create the replicas that a bootstrap record assigns to this node; the caller commits."""
         for partition in range(bootstrap_record.partitions + 1):
             placement = bootstrap_record.placement(partition)
@@ -98,7 +98,7 @@ class Replicas:
         """Take a replica out of service permanently, because other nodes have its data."""
         state, why = self._state, "this node has no replica of it any more; ask another"
         if partition in state.repairs:
-            self.damaged.dismiss(partition)
+            self.damaged.cancel_repair(partition)
             return
         replica = state.replicas.pop(partition)
         del self.deadlines[partition]
@@ -119,7 +119,7 @@ class Replicas:
         try:
             replica = _load(self._state, partition)
         except DamagedError as error:
-            self.damaged.admit(partition, str(error))
+            self.damaged.start_repair(partition, str(error))
             return
         self._state.replicas[partition] = replica
         self.deadlines[partition] = replica.raft.deadline_us
@@ -128,7 +128,7 @@ class Replicas:
         elif replica.raft.replica not in replica.raft.membership.voters:
             self._state.backlogs[partition] = Backlog(replica.raft, self._state.options)
 
-    def take_out(self, replica: Replica, damage: str) -> None:
+    def remove_for_repair(self, replica: Replica, damage: str) -> None:
         """Take a replica that has found corruption in this turn out of service, for repair."""
         partition = replica.partition
         del self._state.replicas[partition], self.deadlines[partition]
@@ -136,7 +136,7 @@ class Replicas:
         if replica is self._state.control:
             self._state.control = None
         self._subscriptions.end_partition(partition, Code.DAMAGED, "this replica is under repair; ask another")
-        self.damaged.admit(partition, damage)
+        self.damaged.start_repair(partition, damage)
 
     # Other nodes.
 
@@ -170,7 +170,7 @@ class Replicas:
                 replica.raft.campaign(state.now_us)
                 state.touch(replica)
 
-    def hand_over(self) -> None:
+    def transfer_leaderships(self) -> None:
         """Transfer every leadership to an eligible node."""
         state = self._state
         led = [each for each in state.replicas.values() if each.raft.role is Role.LEADER and not each.raft.transferring]

@@ -23,7 +23,7 @@ def reasons_not_ready(state: State) -> list[str]:
     """Return why this node is not ready, a line each."""
     if state.bootstrap_record is None:
         return handshake_failure_lines(state) + [
-            f"waiting to bootstrap or join a cluster: {line}" for line in state.obstacles
+            f"waiting to bootstrap or join a cluster: {line}" for line in state.bootstrap_blockers
         ]
     lines = [line for line in (state.joining, state.conflict) if line]
     if state.draining:
@@ -33,7 +33,7 @@ def reasons_not_ready(state: State) -> list[str]:
     if state.out_of_descriptors:
         lines.append("too few free file descriptors: new clients are kept out; end idle ones, or raise LimitNOFILE")
     lines += [
-        f"partition {repair.partition}: the replica here is under quarantine: {repair.told}"
+        f"partition {repair.partition}: the replica here is under quarantine: {repair.description}"
         for repair in state.repairs.values()
     ]
     return lines if state.joining else lines + _replica_reasons(state)

@@ -33,7 +33,7 @@ def report(state: State) -> PeerStatus:
         first_lines(reasons_not_ready(state)),
         state.clocks.own_us(state.now_us),
         moved(state),
-        state.room,
+        state.free_bytes,
         state.metrics.events_appended,
         groups_led(state),
         unheard_nodes(state),
@@ -119,8 +119,8 @@ class Reporter:
             for partition, replica in state.replicas.items()
             if replica.led_term
         ]
-        processes = [link.nonce for link in state.peers.carriers]
-        return led, list(state.reached.items()), processes, unheard_nodes(state), state.draining
+        processes = [link.nonce for link in state.peers.primary_links]
+        return led, list(state.converged.items()), processes, unheard_nodes(state), state.draining
 
 
 def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = True) -> None:

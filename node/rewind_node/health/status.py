@@ -115,7 +115,7 @@ def observe(state: State) -> None:
             for partition, comers in layout.comers.items()
             for node in comers
         }
-    state.pace.look(copies, state.now_us)
+    state.transfer_rate.record(copies, state.now_us)
 
 
 def _fresh_reports(state: State) -> Reports:

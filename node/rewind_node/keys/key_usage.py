@@ -50,14 +50,14 @@ class ReceivedReport(NamedTuple):
 
 
 class KeyUsage:
-    """The key usage on this node, and in `heard` the other nodes' reports, by node ID."""
+    """The key usage on this node, and in `received` the other nodes' reports, by node ID."""
 
     def __init__(self) -> None:
         self._by_key: dict[str, KeyUse] = {}
         self.own: AccessReport | None = None
-        self.heard: dict[str, ReceivedReport] = {}
+        self.received: dict[str, ReceivedReport] = {}
 
-    def saw(self, client: Client, keyring: Keyring, wall_us: int) -> str:
+    def record_client(self, client: Client, keyring: Keyring, wall_us: int) -> str:
         """Record a connected client, and return its key, or "" if it has no key of a known user."""
         key = client.caller.key or (client.file.key if client.file else "")
         if keyring.user_of(key) is None:
@@ -67,7 +67,7 @@ class KeyUsage:
 
     def count(self, clients: Iterable[Client], keyring: Keyring, wall_us: int) -> AccessReport:
         """Count the connected clients, and return this node's report."""
-        keys = {client: self.saw(client, keyring, wall_us) for client in clients}
+        keys = {client: self.record_client(client, keyring, wall_us) for client in clients}
         connections = Counter(keys.values())
         self._by_key = {key: each for key, each in self._by_key.items() if keyring.user_of(key)}
         for key, sighting in self._by_key.items():
@@ -89,10 +89,10 @@ class KeyUsage:
         )
         return self.own
 
-    def hear(self, node_id: str, nonce: bytes, packed: bytes) -> None:
+    def record_report(self, node_id: str, nonce: bytes, packed: bytes) -> None:
         """Record another node's report, or raise `ProtocolError`."""
         try:
-            self.heard[node_id] = ReceivedReport(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
+            self.received[node_id] = ReceivedReport(msgspec.msgpack.decode(packed, type=AccessReport), nonce)
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
             raise ProtocolError(f"a report about keys cannot be read: {error}") from error
 
@@ -107,4 +107,4 @@ class KeyUsage:
         return {key: each.file for key, each in sorted(seen, key=lambda pair: pair[1].seen_s) if each.file}
 
     def _reports(self) -> list[AccessReport]:
-        return [*([self.own] if self.own else []), *(heard.report for heard in self.heard.values())]
+        return [*([self.own] if self.own else []), *(heard.report for heard in self.received.values())]

@@ -57,10 +57,10 @@ class Keyring:
             raise UsageError("this node's cluster is secure: give --key FILE, with the key that the other nodes have")
         keyring = cls(keys, insecure=insecure, stage=stage)
         if stage is not Stage.SECURE and (is_new or not keyring.locks_clients):
-            keyring.note(store, Stage.BORN_LOCKED if keyring.locks_clients else Stage.OPEN)
+            keyring.set_stage(store, Stage.BORN_LOCKED if keyring.locks_clients else Stage.OPEN)
         return keyring
 
-    def note(self, store: Store, stage: Stage) -> None:
+    def set_stage(self, store: Store, stage: Stage) -> None:
         """Change the stage, and persist it."""
         if stage is not self.stage:
             self.stage = stage

@@ -58,7 +58,7 @@ class Appender:
         clock: HybridClock,
         outbox: Outbox,
         has_space: Callable[[], bool],
-        tail: Iterable[Entry],
+        log_tail: Iterable[Entry],
     ) -> None:
         self.term = raft.term
         self.gathered = False  # whether there is anything for `close_turn` to propose
@@ -74,7 +74,7 @@ class Appender:
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
         self._opening: list[tuple[Client, int]] = []
-        self._overlay = UncommittedState(index, tail)
+        self._overlay = UncommittedState(index, log_tail)
         self._validator = AppendValidator(index, self._overlay, cluster_map)
 
     @property
@@ -86,11 +86,11 @@ class Appender:
 
     def open_session(self, client: Client, request: int) -> None:
         """Log a new session, and answer the client once it is committed."""
-        obstacle = self.obstacle()
+        blocker = self.obstacle()
         if len(self._opening) >= OPENING_MAX:
-            obstacle = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
-        if obstacle is not None:
-            self._outbox.send(client, Failed(request, *obstacle, "", 0))
+            blocker = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
+        if blocker is not None:
+            self._outbox.send(client, Failed(request, *blocker, "", 0))
         else:
             self._opening.append((client, request))
             self.gathered = True
@@ -100,45 +100,45 @@ class Appender:
 
         A run of new, valid appends is accepted as a whole. Any other run is split and handled one append at a time.
         """
-        burst = client.burst(self._partition, batch.session, batch.epoch)
-        obstacle = self.obstacle()
+        send_epoch = client.send_epoch(self._partition, batch.session, batch.epoch)
+        blocker = self.obstacle()
         context = self._map.contexts.get(batch.context)
-        tail = self._overlay.session(batch.session)
-        if obstacle is not None:
-            self.refuse(burst, runs, *obstacle)
+        session = self._overlay.session(batch.session)
+        if blocker is not None:
+            self.refuse(send_epoch, runs, *blocker)
         elif context is None and self._map.is_deleted(batch.context):
-            self._outbox.refuse(burst, runs, DELETED, DELETED)
+            self._outbox.refuse(send_epoch, runs, DELETED, DELETED)
         elif context is None:
-            self.refuse(burst, runs, Code.CONTEXT_LAGGING, f"context {batch.context} is not known here yet")
-        elif tail is None:
+            self.refuse(send_epoch, runs, Code.CONTEXT_LAGGING, f"context {batch.context} is not known here yet")
+        elif session is None:
             text = f"partition {self._partition} does not know session {batch.session}"
-            self.refuse(burst, runs, Code.SESSION_UNKNOWN, text)
-        elif not client.may_use(self._owner(batch.session, tail)):
+            self.refuse(send_epoch, runs, Code.SESSION_UNKNOWN, text)
+        elif not client.may_use(self._owner(batch.session, session)):
             text = f"session {batch.session} of partition {self._partition} belongs to another client"
-            self.refuse(burst, runs, Code.SESSION_UNKNOWN, text)
+            self.refuse(send_epoch, runs, Code.SESSION_UNKNOWN, text)
         else:
-            tail.low = max(tail.low, batch.low)
+            session.low = max(session.low, batch.low)
             for number, run in enumerate(runs, 1):
-                if self._take_whole(burst, run, context, tail):
+                if self._take_whole(send_epoch, run, context, session):
                     continue
                 if run.marks and self._map.level < feature_levels.MARKS and self._map.first_changes():
-                    self.refuse(burst, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
+                    self.refuse(send_epoch, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
                     return
-                left = self._take_singles(burst, self._split(burst, run), context, tail)
+                left = self._take_singles(send_epoch, self._split(send_epoch, run), context, session)
                 if left:
                     text = f"more than {SESSION_WINDOW} appends of the session are unsettled"
-                    self.refuse(burst, [*left, *runs[number:]], Code.OVERLOADED, text)
+                    self.refuse(send_epoch, [*left, *runs[number:]], Code.OVERLOADED, text)
                     return
 
-    def _owner(self, session: int, tail: TailSession) -> str:
+    def _owner(self, number: int, session: TailSession) -> str:
         """Return the ID of the client that owns a session, from the log entry whose index is the session's number."""
-        if tail.owner is None:
-            records = iterate_body(self._raft.log.entry(session).body)
+        if session.owner is None:
+            records = iterate_body(self._raft.log.entry(number).body)
             opening = next((record for record in records if record.kind == RecordKind.SESSION), None)
             if opening is None:
-                raise DamagedError(f"session {session} is known, and the entry of this number opens none")
-            tail.owner = unpack_session(opening.payload)
-        return tail.owner
+                raise DamagedError(f"session {number} is known, and the entry of this number opens none")
+            session.owner = unpack_session(opening.payload)
+        return session.owner
 
     def obstacle(self) -> tuple[Code, str] | None:
         """Return why nothing can be logged now, or None. The text is empty if the client should ask another node."""
@@ -153,92 +153,96 @@ class Appender:
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
 
-    def refuse(self, burst: SendEpoch, runs: Sequence[AppendRun], code: Code, text: str) -> None:
+    def refuse(self, send_epoch: SendEpoch, runs: Sequence[AppendRun], code: Code, text: str) -> None:
         """Refuse the rest of a batch for routing or load, and with it the rest of its epoch."""
-        burst.client.refused[self._partition] = burst.epoch
+        send_epoch.client.refused[self._partition] = send_epoch.epoch
         if code is Code.NOT_LEADER:
-            self._outbox.refuse(burst, runs, (code, "", self.term), (code, "", self.term))
+            self._outbox.refuse(send_epoch, runs, (code, "", self.term), (code, "", self.term))
         else:
-            self._outbox.refuse(burst, runs, (code, text), (Code.EPOCH, ""))
+            self._outbox.refuse(send_epoch, runs, (code, text), (Code.EPOCH, ""))
 
-    def _take_whole(self, burst: SendEpoch, run: AppendRun, context: ContextInfo, tail: TailSession) -> bool:
+    def _take_whole(self, send_epoch: SendEpoch, run: AppendRun, context: ContextInfo, session: TailSession) -> bool:
         """Accept a run if all its sequence numbers are new and all its appends are valid; otherwise do nothing."""
         first = run.first_sequence
-        if first <= tail.pending.last or first <= self.conflicts.highest.get(burst.session, 0):
+        if first <= session.pending.last or first <= self.conflicts.highest.get(send_epoch.session, 0):
             return False
-        if first < tail.low:
+        if first < session.low:
             return False
-        if run.last_sequence >= tail.low + SESSION_WINDOW or run.marks:
+        if run.last_sequence >= session.low + SESSION_WINDOW or run.marks:
             return False
         try:
-            judged = self._validator.run(context, run)
+            validated = self._validator.run(context, run)
         except DamagedError:
             raise
         except ClusterError:
             return False
-        if judged.mismatch is not None:
+        if validated.mismatch is not None:
             return False
-        self._write(burst, run, context.number, tail, judged)
+        self._write(send_epoch, run, context.number, session, validated)
         return True
 
-    def _split(self, burst: SendEpoch, run: AppendRun) -> list[AppendRun]:
+    def _split(self, send_epoch: SendEpoch, run: AppendRun) -> list[AppendRun]:
         """Split a run into one run per append, or refuse them all if their events cannot be decoded."""
         if run.append_count == 1:
             return [run]
         try:
             return run.split(unpack_columns(run.events, run.event_count))
         except ProtocolError as error:
-            self._outbox.refuse(burst, [run], (Code.INVALID, str(error)), (Code.INVALID, str(error)))
+            self._outbox.refuse(send_epoch, [run], (Code.INVALID, str(error)), (Code.INVALID, str(error)))
             return []
 
     def _take_singles(
-        self, burst: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, tail: TailSession
+        self, send_epoch: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, session: TailSession
     ) -> Sequence[AppendRun]:
         """Handle appends one by one. Return the rest from the first that is beyond the session's window."""
-        for place, single in enumerate(singles):
-            if self._answered(burst, single, tail):
+        for offset, single in enumerate(singles):
+            if self._answered(send_epoch, single, session):
                 continue
-            if single.first_sequence >= tail.low + SESSION_WINDOW:
-                return singles[place:]
-            self._take_single(burst, single, context, tail)
+            if single.first_sequence >= session.low + SESSION_WINDOW:
+                return singles[offset:]
+            self._take_single(send_epoch, single, context, session)
         return ()
 
-    def _answered(self, burst: SendEpoch, single: AppendRun, tail: TailSession) -> bool:
+    def _answered(self, send_epoch: SendEpoch, single: AppendRun, session: TailSession) -> bool:
         """Deduplicate a retry: repeat its answer, or let it wait for the attempt in flight. False if it is new."""
         sequence = single.first_sequence
-        if sequence < tail.low:
-            text = f"number {sequence} is below the session's low-water mark {tail.low}"
-            self._outbox.answer(burst, [sequence, Code.SETTLED, text])
+        if sequence < session.low:
+            text = f"number {sequence} is below the session's low-water mark {session.low}"
+            self._outbox.answer(send_epoch, [sequence, Code.SETTLED, text])
             return True
-        applied = self._index.sessions.find(burst.session)
+        applied = self._index.sessions.find(send_epoch.session)
         answer = None if applied is None else applied.answer(sequence)
         if answer is not None:
-            self._outbox.answer(burst, answer)
+            self._outbox.answer(send_epoch, answer)
             return True
-        pending = tail.pending.find(sequence)
+        pending = session.pending.find(sequence)
         if pending is not None:
-            pending.waiters.append((burst, sequence, sequence))
+            pending.waiters.append((send_epoch, sequence, sequence))
             return True
-        conflict = self.conflicts.open.get((burst.session, sequence))
+        conflict = self.conflicts.open.get((send_epoch.session, sequence))
         if conflict is not None:
-            conflict.join((burst, sequence, sequence), is_open=single.open)
+            conflict.join((send_epoch, sequence, sequence), is_open=single.open)
         return conflict is not None
 
-    def _take_single(self, burst: SendEpoch, single: AppendRun, context: ContextInfo, tail: TailSession) -> None:
+    def _take_single(
+        self, send_epoch: SendEpoch, single: AppendRun, context: ContextInfo, session: TailSession
+    ) -> None:
         sequence = single.first_sequence
         try:
-            judged = self._validator.marked(context, single) if single.marks else self._validator.run(context, single)
+            validated = (
+                self._validator.marked(context, single) if single.marks else self._validator.run(context, single)
+            )
         except DamagedError:
             raise  # the replica is corrupt; the append is not at fault
         except TooLargeError as error:
-            self._outbox.answer(burst, [sequence, Code.TOO_LARGE, str(error)])
+            self._outbox.answer(send_epoch, [sequence, Code.TOO_LARGE, str(error)])
         except WrongPartitionError as error:
-            self._outbox.answer(burst, [sequence, Code.WRONG_PARTITION, str(error)])
+            self._outbox.answer(send_epoch, [sequence, Code.WRONG_PARTITION, str(error)])
         except ClusterError as error:
-            self._outbox.answer(burst, [sequence, Code.INVALID, str(error)])
+            self._outbox.answer(send_epoch, [sequence, Code.INVALID, str(error)])
         else:
-            if judged.mismatch is None:
-                self._write(burst, single, context.number, tail, judged)
+            if validated.mismatch is None:
+                self._write(send_epoch, single, context.number, session, validated)
                 return
             pieces = starts(single.counts, len(single.streams))
             events = fingerprints(unpack_columns(single.events, single.event_count)) if single.streams else b""
@@ -246,43 +250,54 @@ class Appender:
                 Part(stream, expected, events[start * FINGERPRINT_BYTES : stop * FINGERPRINT_BYTES])
                 for stream, expected, (start, stop) in zip(single.streams, single.expected, pieces, strict=True)
             ]
-            waiters = [(burst, sequence, sequence)]
+            waiters = [(send_epoch, sequence, sequence)]
             self.conflicts.add(
                 Conflict(
                     context.number,
-                    burst.session,
+                    send_epoch.session,
                     sequence,
-                    tail.low,
+                    session.low,
                     single.open,
                     parts,
-                    judged.mismatch,
+                    validated.mismatch,
                     waiters,
                     single.marks or {},
                 )
             )
 
-    def _write(self, burst: SendEpoch, run: AppendRun, context: int, tail: TailSession, judged: ValidatedRun) -> None:
+    def _write(
+        self, send_epoch: SendEpoch, run: AppendRun, context: int, session: TailSession, validated: ValidatedRun
+    ) -> None:
         draft = self._draft(context)
         if draft.body_bytes and draft.body_bytes + len(run.events) > ENTRY_BODY_BYTES_TARGET:
             self._close(self._drafts.pop(context))
             draft = self._draft(context)
         first, last = run.first_sequence, run.last_sequence
-        waiters = [(burst, first, last)]
+        waiters = [(send_epoch, first, last)]
         if run.streams:
-            place = draft.event_count
+            offset = draft.event_count
             stored = RecordBatch(
-                burst.session, first, tail.low, place, run.streams, judged.first_versions, run.counts, run.parts
+                send_epoch.session,
+                first,
+                session.low,
+                offset,
+                run.streams,
+                validated.first_versions,
+                run.counts,
+                run.parts,
             )
-            pending = Pending(burst.session, first, last, waiters)
+            pending = Pending(send_epoch.session, first, last, waiters)
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
-            tail.pending.add(pending)
-            self._overlay.heads[context].update(judged.heads)
+            session.pending.add(pending)
+            self._overlay.heads[context].update(validated.heads)
         if run.marks:  # in the same entry as its events, so that both commit atomically
             self._overlay.marks(context).update(run.marks)
             if run.streams:
                 draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
             else:
-                tail.pending.add(draft.add_marks(Marking(burst.session, first, tail.low, run.marks), waiters))
+                session.pending.add(
+                    draft.add_marks(Marking(send_epoch.session, first, session.low, run.marks), waiters)
+                )
         if draft.body_bytes >= ENTRY_BODY_BYTES_TARGET:
             self._close(self._drafts.pop(context))
 
@@ -354,12 +369,12 @@ class Appender:
         return applied
 
     def _answer(self, ended: Iterable[Ended]) -> None:
-        for (burst, first, last), settled in ended:
+        for (send_epoch, first, last), settled in ended:
             if settled is not None:
-                self._outbox.answer(burst, answer_of(settled, first, last))
+                self._outbox.answer(send_epoch, answer_of(settled, first, last))
                 continue
             for sequence in range(first, last + 1):
-                self._outbox.answer(burst, [sequence, Code.OPEN, "the session was evicted"])
+                self._outbox.answer(send_epoch, [sequence, Code.OPEN, "the session was evicted"])
 
     def reads_ready(self, number: int) -> None:
         """Record that read-index rounds up to `number` have succeeded."""
@@ -371,30 +386,30 @@ class Appender:
         for conflict in self.conflicts.ready(applied):
             answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
             self.conflicts.end(conflict)  # only now, so that `resign` answers it if reading finds corruption
-            tail = self._overlay.session(conflict.session)
+            session = self._overlay.session(conflict.session)
             refused = answer[1] != Code.OK
-            if refused and conflict.open and tail is not None and not self._raft.transferring:
+            if refused and conflict.open and session is not None and not self._raft.transferring:
                 refusal = conflict.refusal
                 pending = Pending(conflict.session, conflict.sequence, conflict.sequence, conflict.waiters)
                 draft = self._draft(conflict.context)
                 draft.add(pack_refusal(refusal), 0, RecordKind.REFUSAL, refusal, pending)
-                tail.pending.add(pending)
+                session.pending.add(pending)
                 continue
             if refused and conflict.open:
                 answer = [conflict.sequence, Code.OPEN, "the refusal could not be logged"]
-            for burst, _, _ in conflict.waiters:
-                self._outbox.answer(burst, answer)
+            for send_epoch, _, _ in conflict.waiters:
+                self._outbox.answer(send_epoch, answer)
 
     def resign(self) -> None:
         """Notify all waiters that this replica no longer leads and that their requests are in doubt."""
-        why = "the partition's leader has changed"
-        gathered = [draft.waiters for draft in (*self._drafts.values(), *self._closed)]
-        waiting = [*self._overlay.resign(), *gathered]
+        reason = "the partition's leader has changed"
+        unproposed = [draft.waiters for draft in (*self._drafts.values(), *self._closed)]
+        waiting = [*self._overlay.resign(), *unproposed]
         ended = [waiter for waiters in waiting for pending in waiters.pending for waiter in pending.waiters]
-        for burst, first, last in (*ended, *self.conflicts.resign()):
-            refused = burst.client.refused
-            refused[self._partition] = max(burst.epoch, refused.get(self._partition, -1))
+        for send_epoch, first, last in (*ended, *self.conflicts.resign()):
+            refused = send_epoch.client.refused
+            refused[self._partition] = max(send_epoch.epoch, refused.get(self._partition, -1))
             for sequence in range(first, last + 1):
-                self._outbox.answer(burst, [sequence, Code.OPEN, why])
+                self._outbox.answer(send_epoch, [sequence, Code.OPEN, reason])
         for client, request in (*(each for waiters in waiting for each in waiters.sessions), *self._opening):
-            self._outbox.send(client, Failed(request, Code.OPEN, why, "", 0))
+            self._outbox.send(client, Failed(request, Code.OPEN, reason, "", 0))

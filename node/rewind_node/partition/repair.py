@@ -87,7 +87,7 @@ class Repair:
             return None
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """A one-line description of the corruption and the repair, for operators."""
         return self.reason if self.unrepairable else f"{self.reason}; it is repaired from its leader"
 

@@ -62,15 +62,15 @@ class Replica(ABC):
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
         self.led_term = 0  # in which this replica leads and takes requests, as `follow_role` left it; 0 for none
         self.last_transfer = 0, 0  # membership index and term of its last leadership transfer before losing its vote
-        self.owed: list[Output] = []  # Raft outputs that wait for the store to commit
-        self._must_commit = False  # `owed` contains writes that must be made durable
+        self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store to commit
+        self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
         self._state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
         self._reads_left = False  # more of them can be served, in the next turn
         self._applies_late = False  # as a follower with entries to acknowledge and no readers
         self.logged_bytes = 0  # since this replica was loaded
-        self.reads_taken = 0  # likewise
+        self.reads_accepted = 0  # likewise
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
         self._has_transferred = False
         self.senders: dict[ReplicaId, str] = {}  # nodes of members that the membership here does not name yet
@@ -169,7 +169,7 @@ class Replica(ABC):
         if is_behind and not self._has_transferred:
             self._has_transferred = self.raft.transfer(None, now_us)
 
-    def heard(self, sender: ReplicaId, node: str) -> None:
+    def record_sender(self, sender: ReplicaId, node: str) -> None:
         """Note the node of a replica that the membership here does not name yet, so that it can be answered."""
         if sender in self.raft.membership.members:
             self.senders.pop(sender, None)
@@ -193,10 +193,10 @@ class Replica(ABC):
         if output.reads:
             self._confirm_reads(output.reads)
         if output.writes:
-            self.owed.append(output)
+            self.awaiting_sync.append(output)
             self._must_commit = True
         elif output.late:
-            self.owed.append(output)
+            self.awaiting_sync.append(output)
         if output.hard_state is not None or output.membership_changed:
             self._state_changed = True
         if output.damage is not None:
@@ -224,7 +224,7 @@ class Replica(ABC):
         """
         if (
             self._applies_late
-            and not self.owed
+            and not self.awaiting_sync
             and (
                 self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
                 or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
@@ -235,7 +235,7 @@ class Replica(ABC):
             if self._state_changed:
                 self.guard(self.put_state)
         if (
-            self.owed
+            self.awaiting_sync
             or self._reads_left
             or (self.led_term and self.wants_turn)
             or (self.applied < self.raft.commit and self.damage is None and not self._applies_late)
@@ -263,12 +263,12 @@ class Replica(ABC):
 
     def _withhold(self) -> None:
         """Drop the messages that wait for this turn's writes, because the writes failed."""
-        self.owed.clear()
+        self.awaiting_sync.clear()
         self._state_changed = False
 
     def _put_log(self) -> None:
         try:
-            for output in self.owed:
+            for output in self.awaiting_sync:
                 if output.truncate_from is not None:
                     assert output.truncate_from > self.applied
                     self.store.truncate(self.partition, output.truncate_from)
@@ -282,7 +282,7 @@ class Replica(ABC):
 
     def persisted(self) -> list[Envelope]:
         """Return the messages that can be sent now that the store has committed."""
-        owed, self.owed = self.owed, []
+        owed, self.awaiting_sync = self.awaiting_sync, []
         envelopes: list[Envelope] = []
         for output in owed:
             envelopes += output.late
@@ -375,7 +375,7 @@ class Replica(ABC):
         else:
             read.index = 0
         self._reads.append(read)
-        self.reads_taken += 1
+        self.reads_accepted += 1
         return True
 
     @property

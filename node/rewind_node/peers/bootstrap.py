@@ -36,7 +36,7 @@ class Bootstrapper:
         self._me = me
         self._plan = plan
 
-    def obstacles(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
+    def blockers(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
         """Return the reasons against a bootstrap now, each with whether it is a mistake that an operator must fix.
 
         `own_addresses`: the seeds at which this node met itself. `answers`: by seed, those of the other nodes.
@@ -63,8 +63,8 @@ class Bootstrapper:
         twice = (claimed_twice(address, those) for address, those in claims.items() if len(those) > 1)
         return lines | dict.fromkeys(twice, True)
 
-    def restraint(self, running_us: int) -> dict[str, bool]:
-        """Return why `--bootstrap` holds back a node that has run for so long, in the form of `obstacles`."""
+    def policy_blockers(self, running_us: int) -> dict[str, bool]:
+        """Return why `--bootstrap` holds back a node that has run for so long, in the form of `blockers`."""
         if self._plan.bootstrap is Bootstrap.NEVER:
             return {NEVER_BOOTSTRAPS: False}
         if self._plan.bootstrap is Bootstrap.AUTO and running_us < BOOTSTRAP_DELAY_US:
@@ -73,9 +73,9 @@ class Bootstrapper:
 
     def can_bootstrap(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
         """Return whether this node is the first seed and there are no obstacles."""
-        return self._plan.first_seed in own_addresses and not self.obstacles(own_addresses, answers)
+        return self._plan.first_seed in own_addresses and not self.blockers(own_addresses, answers)
 
-    def found(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
+    def create_record(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
         Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over

@@ -94,7 +94,7 @@ class Introductions(Protocol):
         """Send a new hello to every connected node."""
         ...
 
-    def take_hello(self, route: bytes, message: PeerHello) -> None:
+    def handle_hello(self, route: bytes, message: PeerHello) -> None:
         """Admit or refuse a node that has dialled this one."""
         ...
 
@@ -143,7 +143,7 @@ class CloneDetector:
         if message.nonce != self.nonce and not is_older(self, message):
             self._end(message.text, permanent=is_clearly_older(message, self))
 
-    def meet(self, other: NodeInfo, claim: Claim) -> PeerRefused:
+    def met_clone(self, other: NodeInfo, claim: Claim) -> PeerRefused:
         """Handle another process with this node's ID: exit, or return the refusal to send it."""
         state = self._state
         by_chance = self.member_us == claim.member_us == 0 and claim.nonce < self.nonce
@@ -156,7 +156,7 @@ class CloneDetector:
         """Return the refusal for a clone; `claim` is the original's."""
         return PeerRefused("copy", _complaint(original, copy), self._state.cluster_id, claim.member_us, claim.nonce)
 
-    def welcomed_by_copy(self, other: NodeInfo, cluster_id: str) -> None:
+    def welcomed_by_clone(self, other: NodeInfo, cluster_id: str) -> None:
         """Exit, unless already a member, for a 0.1.0 process with this ID: that one refuses no clone, and stays."""
         if self.member_us == 0:
             self._end(_complaint(other, self._state.me), permanent=cluster_id != "")
@@ -169,37 +169,37 @@ class CloneDetector:
 
     # Other nodes' processes.
 
-    def may_speak(self, route: bytes, message: PeerHello, stranger: NodeInfo) -> bool:
+    def accepts(self, route: bytes, message: PeerHello, peer: NodeInfo) -> bool:
         """Return whether a process is accepted as the node that it claims to be; otherwise it is answered later."""
-        incarnation = self._state.peers.incarnations.get(stranger.id)
+        incarnation = self._state.peers.incarnations.get(peer.id)
         if incarnation is None or incarnation.nonce == message.nonce:
             return True
         link = self._state.peers.link_answered_by(incarnation.nonce)
         if link is None:
             return True
-        self._ask(link, partial(self._judge, route, message, stranger, incarnation))
+        self._ask(link, partial(self._judge, route, message, peer, incarnation))
         return False
 
     def _ask(self, link: Link, then: Callable[[PeerWelcome | None], None]) -> None:
-        if len(link.questions) < QUESTIONS_MAX:
+        if len(link.probes) < QUESTIONS_MAX:
             self._introductions.hello(link)
-            link.questions.append(PendingHello(link.hellos, then))
+            link.probes.append(PendingHello(link.hellos, then))
 
     def _judge(
-        self, route: bytes, message: PeerHello, stranger: NodeInfo, incarnation: Incarnation, answer: PeerWelcome | None
+        self, route: bytes, message: PeerHello, peer: NodeInfo, incarnation: Incarnation, answer: PeerWelcome | None
     ) -> None:
         """Decide between a process and the current incarnation if that answered; otherwise retry the hello."""
         if answer is None or answer.nonce != incarnation.nonce:
-            self._introductions.take_hello(route, message)
+            self._introductions.handle_hello(route, message)
             return
         if not is_older(message, answer):
-            self._warn(stranger, incarnation.node)
-            self._introductions.refuse(route, self._refusal(incarnation.node, stranger, answer))
+            self._warn(peer, incarnation.node)
+            self._introductions.refuse(route, self._refusal(incarnation.node, peer, answer))
         elif message.rival != incarnation.nonce:
             self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=incarnation.nonce))
         else:
-            self._accept_older(stranger, message, incarnation.node)
-            self._introductions.take_hello(route, message)
+            self._accept_older(peer, message, incarnation.node)
+            self._introductions.handle_hello(route, message)
 
     def _warn(self, copy: NodeInfo, original: NodeInfo) -> None:
         self._state.log.warning(
@@ -211,8 +211,8 @@ class CloneDetector:
 
     def answered(self, link: Link, message: PeerWelcome) -> None:
         """Handle a welcome, which may answer probes, or come from a process older than the accepted one."""
-        due = [question for question in link.questions if question.hello <= link.welcomes]
-        link.questions = [question for question in link.questions if question.hello > link.welcomes]
+        due = [question for question in link.probes if question.hello <= link.welcomes]
+        link.probes = [question for question in link.probes if question.hello > link.welcomes]
         for question in due:
             question.then(message)
         if link.node is not None and self._is_older_than_incarnation(link.node, message):
@@ -220,7 +220,7 @@ class CloneDetector:
 
     def dropped(self, link: Link) -> None:
         """Fail the pending probes of a link that has dropped."""
-        questions, link.questions = link.questions, []
+        questions, link.probes = link.probes, []
         for question in questions:
             question.then(None)
 
@@ -244,7 +244,7 @@ class CloneDetector:
         """Accept the older process in place of the younger, and refuse the younger."""
         state = self._state
         self._warn(younger, older)
-        for route in state.peers.hear(Incarnation(claim.nonce, older, claim.member_us, state.now_us)):
+        for route in state.peers.set_incarnation(Incarnation(claim.nonce, older, claim.member_us, state.now_us)):
             self._introductions.refuse(route, self._refusal(older, younger, claim))
 
 

@@ -47,8 +47,8 @@ class Joining:
         is_complete = answered >= set(state.plan.seeds) or state.now_us - self._first_us >= SEEDS_WAIT_US
         return is_complete and len(set(self._current().values())) <= 1
 
-    def obstacles(self) -> dict[str, bool]:
-        """Return why this node waits though seeds belong to a cluster, in the form of `Bootstrapper.obstacles`."""
+    def blockers(self) -> dict[str, bool]:
+        """Return why this node waits though seeds belong to a cluster, in the form of `Bootstrapper.blockers`."""
         clusters = self._current()
         lines = [f"seed {seed} belongs to cluster {cluster_id}" for seed, cluster_id in sorted(clusters.items())]
         if len(set(clusters.values())) <= 1:
@@ -64,47 +64,43 @@ class Joining:
         self._clusters.pop(seed, None)
 
 
-def judge(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
+def refusal_for(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
     """Return why a node that has dialled this one is refused, or None if it is admitted."""
-    if state.map is not None and stranger.id in state.map.removed:
+    if state.map is not None and peer.id in state.map.removed:
         return PeerRefused("removed", REMOVED, state.cluster_id)
-    return (
-        _too_old(state, stranger)
-        or _name_in_use(state, stranger, message)
-        or _asks_for_others(state, stranger, message, plan)
-    )
+    return _too_old(state, peer) or _name_in_use(state, peer, message) or _asks_for_others(state, peer, message, plan)
 
 
-def _too_old(state: State, stranger: NodeInfo) -> PeerRefused | None:
+def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
     """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move."""
-    if state.map is None or stranger.id in state.map.nodes:
+    if state.map is None or peer.id in state.map.nodes:
         return None
     # An older program would also misread an even placement, which applies before partition 0 has logged any level.
     level = max(state.map.level, feature_levels.V0_3 if state.map.bootstrap_record.is_even else feature_levels.FIRST)
-    if stranger.level >= level:
+    if peer.level >= level:
         return None
-    text = f"the cluster has level {level}, and this node's program only {stranger.level}: upgrade it"
+    text = f"the cluster has level {level}, and this node's program only {peer.level}: upgrade it"
     return PeerRefused("version", text, state.cluster_id)
 
 
-def _name_in_use(state: State, stranger: NodeInfo, message: PeerHello) -> PeerRefused | None:
-    if state.map is not None and state.map.level >= feature_levels.PLACES and stranger.id in state.map.nodes:
+def _name_in_use(state: State, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
+    if state.map is not None and state.map.level >= feature_levels.PLACES and peer.id in state.map.nodes:
         return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
     is_ours = state.bootstrap_record is not None and message.cluster_id == state.cluster_id
-    if is_ours and stranger.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
+    if is_ours and peer.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
         return None  # it may have got the name while this node was down, and be the leader that would report it
-    up = (link.node for link in state.peers.carriers if link.node is not None and link.node.id != stranger.id)
-    namesakes = (other for other in (state.me, *up) if other.name == stranger.name)
+    up = (link.node for link in state.peers.primary_links if link.node is not None and link.node.id != peer.id)
+    namesakes = (other for other in (state.me, *up) if other.name == peer.name)
     holder = next((other for other in namesakes if state.map is None or state.map.keeps_name(other)), None)
     if holder is None:
         return None
-    text = f"the name {stranger.name!r} is in use by the node at {holder.peer_address}; choose another --name"
+    text = f"the name {peer.name!r} is in use by the node at {holder.peer_address}; choose another --name"
     return PeerRefused("name", text, state.cluster_id)
 
 
-def _asks_for_others(state: State, stranger: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
+def _asks_for_others(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
     """Return the refusal for a new node whose options were meant for another cluster, or None."""
-    known = state.map is not None and stranger.id in state.map.nodes
+    known = state.map is not None and peer.id in state.map.nodes
     if state.bootstrap_record is None or message.cluster_id or known:
         return None
     text = contradiction(plan, state.bootstrap_record)

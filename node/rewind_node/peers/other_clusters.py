@@ -64,13 +64,13 @@ class OtherClusters:
     def met_foreign(self, link: Link, cluster_id: str) -> None:
         """Record that another cluster answers at an address that this node dials."""
         state, cluster_id = self._state, cluster_id[:CLUSTER_ID_SHOWN_MAX]
-        if link.foreign != cluster_id:
-            link.foreign = cluster_id
+        if link.foreign_cluster != cluster_id:
+            link.foreign_cluster = cluster_id
             state.log.info("another cluster answers", address=link.address, cluster=cluster_id)
         if self._foreign_since_us is None:
             self._foreign_since_us = state.now_us
 
-    def dialled_by(self, stranger: NodeInfo, hello: PeerHello) -> None:
+    def dialled_by(self, peer: NodeInfo, hello: PeerHello) -> None:
         """Handle the hello of another cluster's node. Raises `BootstrapRevoked`."""
         state = self._state
         if state.me.name not in (hello.expected or ()):
@@ -78,7 +78,7 @@ class OtherClusters:
         cluster_id, before = hello.cluster_id[:CLUSTER_ID_SHOWN_MAX], self._claim
         if _is_alone(state) and _is_unwritten(state):
             raise BootstrapRevoked(f"cluster {cluster_id} has this node as a member")
-        first = before.node if before is not None and before.cluster_id == cluster_id else stranger
+        first = before.node if before is not None and before.cluster_id == cluster_id else peer
         self._claim = _Claim(cluster_id, first, state.now_us)
         self._report()
 
@@ -97,7 +97,7 @@ class OtherClusters:
         displaced = [
             _displaced(state, link, member)
             for link in state.peers.links.values()
-            if link.up and link.foreign
+            if link.up and link.foreign_cluster
             for member in members_at(state, link.address)
             if not state.peers.is_up(member.id)
         ]
@@ -116,10 +116,10 @@ class OtherClusters:
         known = {node.peer_address for node in (*state.map.bootstrap_record.nodes, *state.map.nodes.values())}
         for seed in sorted(set(state.plan.seeds) - known):
             link = state.peers.links.get(seed)
-            if link is not None and link.foreign and seed not in self._stored_seeds():
+            if link is not None and link.foreign_cluster and seed not in self._stored_seeds():
                 raise ForeignClusterError(
                     f"the data directory belongs to cluster {state.cluster_id}, but {seed} to cluster "
-                    f"{link.foreign}; check --data-dir and --seeds"
+                    f"{link.foreign_cluster}; check --data-dir and --seeds"
                 )
 
     def _stored_seeds(self) -> set[str]:
@@ -162,7 +162,8 @@ def _claimed(state: State, claim: _Claim, *, is_fenced: bool) -> str:
 
 def _displaced(state: State, link: Link, member: NodeInfo) -> str:
     return (
-        f"another cluster ({link.foreign}) answers at {link.address}, the address of {member.name}. If {member.name} "
-        "lost its disk and bootstrapped by accident, export its events, then restart it with an empty data directory "
+        f"another cluster ({link.foreign_cluster}) answers at {link.address}, the address of {member.name}. "
+        f"If {member.name} lost its disk and bootstrapped by accident, export its events, then restart it with an "
+        "empty data directory "
         f"and --seeds {state.me.peer_address}. If the machine was reused: rewind node remove {member.name}"
     )

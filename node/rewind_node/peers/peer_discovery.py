@@ -50,7 +50,7 @@ def _seeds_needed(state: State) -> set[str]:
     if state.me.id not in state.map.nodes or not others or not all(map(state.peers.is_up, others)):
         return set(state.plan.seeds)
     links = (link for seed in state.plan.seeds if (link := state.peers.links.get(seed)) is not None)
-    return {link.address for link in links if link.self_link or link.led_to in others}
+    return {link.address for link in links if link.self_link or link.last_node_id in others}
 
 
 def members_at(state: State, address: str) -> list[NodeInfo]:
@@ -87,7 +87,7 @@ def _is_elsewhere(state: State, info: NodeInfo) -> bool:
 
 
 def _connected(state: State) -> Iterator[NodeInfo]:
-    for link in state.peers.carriers:
+    for link in state.peers.primary_links:
         if link.node is not None:
             yield link.node
 
@@ -120,5 +120,5 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
         and incarnation is not None
         and state.now_us - incarnation.reported_us
         < ALIVE_US  # it may have lost its disk once more, and be gone for ever
-        and len(state.failure_detector.of(holders, state.now_us)) == len(holders)
+        and len(state.failure_detector.unresponsive(holders, state.now_us)) == len(holders)
     )

@@ -36,7 +36,7 @@ class Controller:
         self._plan_us = 0
         self._planned_index = 0
         self._well_since_us = 0
-        state.failure_detector.begin(
+        state.failure_detector.reset(
             state.now_us
         )  # else a node not heard since the start is silent since the machine's boot
 
@@ -49,7 +49,7 @@ class Controller:
         if control.led_term != self._term:
             self._term = control.led_term
             self._well_since_us = self._plan_us = state.now_us
-            state.failure_detector.begin(state.now_us)
+            state.failure_detector.reset(state.now_us)
         control.learn_nodes(unlogged(state))  # after the failure detector's reset, on which name takeover depends
         if not control.idle or self._follow_nodes(control):
             return
@@ -61,7 +61,7 @@ class Controller:
         state = self._state
         if not may_change(control, state.now_us):
             return True
-        failure_detector = state.failure_detector.of(control.map.nodes, state.now_us)
+        failure_detector = state.failure_detector.unresponsive(control.map.nodes, state.now_us)
         timeout_us = min(VOTE_SILENCE_US, control.map.settings.replace_after_us or VOTE_SILENCE_US)
         silent = [
             node for node, silent_us in failure_detector.items() if silent_us >= timeout_us and node != state.me.id
@@ -89,7 +89,7 @@ class Controller:
         moving = {partition: state.map.placement(partition).index for partition in state.map.moving}
         if not moving:
             return []
-        reached = set(state.reached.items())
+        reached = set(state.converged.items())
         for report in state.peers.reports.values():
             reached.update((row.partition, row.place) for row in report.replicas if row.partition in moving)
         return [PlacementConverged(*each) for each in sorted(reached.intersection(moving.items()))]
@@ -141,8 +141,8 @@ def current_situation(state: State) -> Situation:
     assert state.map is not None
     others = [node for node in state.map.nodes if node != state.me.id]
     room = {node: report.room for node, report in state.peers.reports.items() if report.room is not None}
-    if state.room is not None:
-        room[state.me.id] = state.room
+    if state.free_bytes is not None:
+        room[state.me.id] = state.free_bytes
     sizes: dict[int, int] = {}
     lost: list[tuple[int, ReplicaId]] = []
     for row in _rows(state):
@@ -150,17 +150,17 @@ def current_situation(state: State) -> Situation:
             sizes[row.partition] = max(sizes.get(row.partition, 0), row.bytes)
         if row.lost:
             lost.append((row.partition, ReplicaId(row.replica)))
-    running = {link.node.id: link.node.level for link in state.peers.carriers if link.node is not None}
+    running = {link.node.id: link.node.level for link in state.peers.primary_links if link.node is not None}
     return Situation(
         state.map,
         [member.node for member in state.membership(CONTROL).members.values()],
-        silent_us=state.failure_detector.of(others, state.now_us),
+        silent_us=state.failure_detector.unresponsive(others, state.now_us),
         room=room,
         full={*state.peers.full, *([state.me.id] if state.storage_full else [])},
         sizes=sizes,
         complete=set(_complete(state)),
         lost=lost,
-        pace=state.pace.bytes_per_s,
+        pace=state.transfer_rate.bytes_per_s,
         unconfirmed=[node for node in others if running.get(node) != state.map.nodes[node].level],
         cuts=_cuts(state),
     )

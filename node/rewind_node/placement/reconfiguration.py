@@ -24,7 +24,7 @@ from rewind_node.state import State
 
 def follow_placements(state: State) -> None:
     """Take the next step in each group that this node leads and that has not reached its placement."""
-    state.reached.clear()
+    state.converged.clear()
     if state.map is None or state.map.level < feature_levels.PLACES:
         return
     for partition in state.map.moving:
@@ -55,7 +55,7 @@ def _follow_placement(state: State, replica: Replica) -> None:
     if change is not None:
         take_step(state, replica, change, list(placement.replicas.values()))
     elif has_converged(raft.membership, placement, complete_replicas(state, raft)):
-        state.reached[replica.partition] = placement.index
+        state.converged[replica.partition] = placement.index
 
 
 def take_step(state: State, replica: Replica, change: Membership, targets: Sequence[ReplicaId]) -> bool:

@@ -92,7 +92,7 @@ class ReplicaDeletion:
             return self.make_way(partition)
         return True
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Find the replicas that are no longer needed, and schedule their deletion."""
         if self._state.now_us < self._look_us:
             return

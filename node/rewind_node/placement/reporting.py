@@ -37,7 +37,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
         replica.applied,
         [(raft.membership.members[each].node, match) for each, match in matches.items()],
         raft.replica,
-        state.reached.get(partition, 0),
+        state.converged.get(partition, 0),
         state.sizes.of(replica),
         voters=[member.node for member in raft.membership.members.values() if member.voter] if leads else None,
         in_sync=in_sync_nodes(state, replica) if leads else None,

@@ -47,10 +47,10 @@ class DutyCycle:
 
 
 class RebalanceThrottle:
-    """A node's throttle. While `under_way`, each turn calls `work` and ends with `turn_took`."""
+    """A node's throttle. While `active`, each turn calls `work` and ends with `turn_took`."""
 
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
-        self.under_way = False
+        self.active = False
         self.deadline_us = FOREVER_US  # when a slice needs a turn
         self._state = state
         self._replica_deletion = replica_deletion
@@ -60,7 +60,7 @@ class RebalanceThrottle:
         self._ends: dict[tuple[int, int], int] = {}  # last log indexes then, by partition and last term
         self._sliced = False  # in this turn
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll for pending work and for client activity; called ten times a second."""
         state = self._state
         data = [each for partition, each in state.replicas.items() if partition != CONTROL]
@@ -71,7 +71,7 @@ class RebalanceThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
-        self.under_way = bool(self._senders or state.backlogs) or self._replica_deletion.due is not None
+        self.active = bool(self._senders or state.backlogs) or self._replica_deletion.due is not None
 
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
@@ -81,7 +81,7 @@ class RebalanceThrottle:
             for each in replicas
             if each.partition not in self._state.backlogs
         }
-        self._reads = self._state.metrics.events_pushed + sum(each.reads_taken for each in replicas)
+        self._reads = self._state.metrics.events_pushed + sum(each.reads_accepted for each in replicas)
         self._ends = {key: raft.log.last_index for key, raft in rafts.items()}
         return self._reads > reads or any(
             self._ends[key] > max(end, rafts[key].membership_index) for key, end in ends.items() if key in rafts
@@ -110,7 +110,9 @@ class RebalanceThrottle:
             replica = state.replicas[partition]
             votes = replica.raft.replica in replica.raft.membership.voters
             if backlog and (votes or backlog.ends_copy or not wait):  # at the end appends may wait for it any moment
-                (backlog.take_all if votes or self._share.is_quiet(state.now_us) else backlog.take_slice)(state.now_us)
+                (backlog.deliver_all if votes or self._share.is_quiet(state.now_us) else backlog.deliver_slice)(
+                    state.now_us
+                )
                 state.touch(replica)
                 taken = taken or not backlog.ends_copy
             if votes:

@@ -50,7 +50,7 @@ class Backlog:
         self._bytes += size
         self.ends_copy = append.prev_index + len(append.entries) >= append.commit
 
-    def take_slice(self, now_us: int) -> None:
+    def deliver_slice(self, now_us: int) -> None:
         """Pass the oldest append on, and those behind it that make one slice with it."""
         count, size = self._take_next(now_us)
         while self._appends:
@@ -60,7 +60,7 @@ class Backlog:
                 return
             self._take_next(now_us)
 
-    def take_all(self, now_us: int) -> None:
+    def deliver_all(self, now_us: int) -> None:
         """Pass all appends on."""
         while self._appends:
             self._take_next(now_us)
@@ -94,7 +94,7 @@ class TransferRate:
         self.bytes_per_s = 0
         self._seen: dict[tuple[int, str], _Seen] = {}  # by partition and node, when its percentage last changed
 
-    def look(self, copied: Mapping[tuple[int, str], Copy], now_us: int) -> None:
+    def record(self, copied: Mapping[tuple[int, str], Copy], now_us: int) -> None:
         """Record the progress of each running catch-up. Growth of the log does not count as progress."""
         seen = {}
         for copy, (percent, size) in copied.items():

@@ -14,14 +14,14 @@ class FailureDetector:
     """When each node has last answered, by ID."""
 
     def __init__(self) -> None:
-        self._since_us = 0  # until `begin`
+        self._since_us = 0  # until `reset`
         self._answered_us: dict[str, int] = {}
 
-    def begin(self, now_us: int) -> None:
+    def reset(self, now_us: int) -> None:
         """Restart the timers of all nodes."""
         self._since_us = now_us
 
-    def heard(self, node: str, now_us: int) -> None:
+    def record_response(self, node: str, now_us: int) -> None:
         """Record that a node has responded."""
         self._answered_us[node] = now_us
 
@@ -29,7 +29,7 @@ class FailureDetector:
         """Forget a node that is out of the cluster."""
         self._answered_us.pop(node, None)
 
-    def of(self, nodes: Iterable[str], now_us: int) -> dict[str, int]:
+    def unresponsive(self, nodes: Iterable[str], now_us: int) -> dict[str, int]:
         """Return how long each of these nodes has been unresponsive, leaving out responsive ones."""
         found = {}
         for node in nodes:

@@ -29,7 +29,7 @@ class Leaders:
 
     def __init__(self) -> None:
         self.known: dict[int, tuple[int, str]] = {}
-        # Term and leading replica, once the above has its node. `watch` finds nothing new while these stay the same: a
+        # Term and leading replica, once the above has its node. `record` finds nothing new while these stay the same: a
         # term has one leader, and a replica never moves.
         self.seen: dict[int, tuple[int, ReplicaId]] = {}
         self._latest: dict[int, str] = {}  # the last known leader, also while there is none
@@ -43,7 +43,7 @@ class Leaders:
         _, leader = self.of(partition)
         return elsewhere(partition, leader)
 
-    def watch(self, replica: "Replica", node_of: "Callable[[Replica, ReplicaId], str]") -> Change | None:
+    def record(self, replica: "Replica", node_of: "Callable[[Replica, ReplicaId], str]") -> Change | None:
         """Record a replica's term and leader after a turn, and return the change, if any."""
         raft, partition = replica.raft, replica.partition
         leader = node_of(replica, raft.leader) if raft.leader else ""

@@ -26,7 +26,7 @@ class WallClocks:
         self._agreed_us = self._offset_us
         self._sightings: dict[str, int] = {}  # how often in a row a node's clock was seen ahead, "" for our own
 
-    def heard(self, node_id: str, wall_us: int, now_us: int, latest: int) -> None:
+    def record(self, node_id: str, wall_us: int, now_us: int, latest: int) -> None:
         """Record another node's wall clock, which is 0 if it reports none. `latest` as in `agree`."""
         if wall_us:
             self._others[node_id] = wall_us - now_us
@@ -54,7 +54,7 @@ class WallClocks:
             clocks = credible
         self._agreed_us = clocks[(len(clocks) - 1) // 2]
 
-    def look(self) -> None:
+    def check_skew(self) -> None:
         """Check which clocks are ahead; to be called once a second."""
         seen = {node_id for node_id, clock in (("", self._offset_us), *self._others.items()) if self._is_ahead(clock)}
         self._sightings = {node_id: self._sightings.get(node_id, 0) + 1 for node_id in seen}

@@ -135,7 +135,7 @@ def test_the_swap_waits_for_each_step_of_a_users_file(keyed, tmp_path):
     assert advice() == ("renew", "rewind user renew shop")
     keyed.operate("user renew", name="shop", key=new_key)
     assert advice() == ("renew", "restart the application with its renewed file")
-    keyed.host.core.client_protocol.gone(application.route(keyed.host))
+    keyed.host.core.client_protocol.disconnected(application.route(keyed.host))
     assert advice()[1].startswith("give the application its renewed file, then")
     connect(keyed, new_key, keyed.host.state.keyring.public)
     assert advice() == ("renew", "the renewed file is in use, so run: rewind user renew shop --drop-old")

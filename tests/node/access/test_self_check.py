@@ -79,7 +79,7 @@ class Checked:
 @pytest.fixture
 def node(three, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    three.cluster.until(lambda: sum(each.report.locked for each in three.host.state.key_usage.heard.values()) == 2)
+    three.cluster.until(lambda: sum(each.report.locked for each in three.host.state.key_usage.received.values()) == 2)
     return Checked(three, tmp_path)
 
 

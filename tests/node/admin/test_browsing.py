@@ -252,7 +252,7 @@ def test_an_idle_lookup_scheduler_does_not_wake_the_loop(alone):
 
 def test_a_peer_message_that_is_not_a_lookup_is_ignored(alone):
     alone.state.peers.lookups.extend((b"\0peer", each) for each in (b"", b"\xc1", LOOKUP_CODEC.encode(Found(1, []))))
-    alone.state.peers.found.append(b"\xc1")
+    alone.state.peers.lookup_answers.append(b"\xc1")
 
     assert get(alone, "contexts").json == {"contexts": ["default"]}
 

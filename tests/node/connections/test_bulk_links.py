@@ -204,8 +204,8 @@ def test_a_bulk_link_stays_while_its_address_is_wanted_and_no_longer(cluster, cl
     bulk = next(address for address in peers.dialled if address.endswith(BULK_SUFFIX))
     links = {address for address in peers.dialled if not address.endswith(BULK_SUFFIX)}
 
-    peers.want(links)
+    peers.set_addresses(links)
     kept = bulk in peers.dialled
-    peers.want(links - {bulk.removesuffix(BULK_SUFFIX)})
+    peers.set_addresses(links - {bulk.removesuffix(BULK_SUFFIX)})
 
     assert (kept, bulk in peers.dialled) == (True, False)

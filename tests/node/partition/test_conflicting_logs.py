@@ -120,7 +120,7 @@ def test_a_replica_that_applied_a_conflicting_entry_must_be_replaced():
 
     begun.received(2, [another(entries[1]).data])
 
-    assert begun.told == "entry 2 differs from the committed entry, so it must be replaced under a new ID"
+    assert begun.description == "entry 2 differs from the committed entry, so it must be replaced under a new ID"
     assert store.farthest_index(0) == 4
 
 

@@ -436,7 +436,7 @@ def test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended(app
 
     for message in (settlement(7), settlement(7, [1, 2])):
         desk.settle(client, message)
-    refused = outbox.take(0)
+    refused = outbox.drain(0)
     bodies = []
     desk.close_turn(lambda body: bodies.append(body) or 8)
 
@@ -457,7 +457,7 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
 
     desk.settle(client, settlement(7))
 
-    assert len(outbox.take(0)) == answers
+    assert len(outbox.drain(0)) == answers
 
 
 def test_a_settlement_of_an_unapplied_claim_counts_as_a_heartbeat():

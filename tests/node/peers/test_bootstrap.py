@@ -39,7 +39,7 @@ def test_there_is_no_bootstrap_while_a_seed_is_missing(make_cluster):
     cluster.turns(5000)
 
     assert cluster_ids(cluster) == {""}
-    assert cluster.hosts[0].state.obstacles == [f"seed {cluster.seeds[2]} has not answered yet"]
+    assert cluster.hosts[0].state.bootstrap_blockers == [f"seed {cluster.seeds[2]} has not answered yet"]
 
 
 @pytest.mark.parametrize("crash_at", range(0, 160, 4))
@@ -112,7 +112,7 @@ def test_a_name_is_free_soon_after_its_node_has_gone(cluster):
 
     cluster.hosts[0].crash()
 
-    cluster.until(lambda: second.state.cluster_id and second.state.peers.carriers, 8000)
+    cluster.until(lambda: second.state.cluster_id and second.state.peers.primary_links, 8000)
 
 
 def test_seeds_with_different_plans_do_not_bootstrap(make_cluster):
@@ -124,7 +124,7 @@ def test_seeds_with_different_plans_do_not_bootstrap(make_cluster):
     cluster.turns(3000)
 
     assert cluster_ids(cluster) == {""}
-    assert any("--partitions 7" in line for line in cluster.hosts[0].state.obstacles)
+    assert any("--partitions 7" in line for line in cluster.hosts[0].state.bootstrap_blockers)
 
 
 def test_a_node_of_another_cluster_exits_with_an_error_and_does_no_harm(make_cluster):
@@ -209,7 +209,7 @@ def test_two_nodes_that_advertise_one_address_do_not_bootstrap_and_both_are_name
     founder = Bootstrapper(info("a", "a"), plan)
     right, copied = Seed(info("b", "b"), plan, ""), Seed(info("b", "a"), plan, "")
 
-    obstacles = founder.obstacles(frozenset(seeds[:1]), {"b:7071": copied})
+    obstacles = founder.blockers(frozenset(seeds[:1]), {"b:7071": copied})
 
     assert founder.can_bootstrap(frozenset(seeds[:1]), {"b:7071": right})
     assert not founder.can_bootstrap(frozenset(seeds[:1]), {"b:7071": copied})

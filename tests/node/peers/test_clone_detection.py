@@ -178,7 +178,11 @@ def test_of_two_members_the_older_stays_whichever_more_nodes_accept(make_cluster
     cluster.cut(twin, near)
     cluster.cut(twin, original)
     twin.start()
-    cluster.until(lambda: 0 < twin.core.peer_protocol.copies.member_us < original.core.peer_protocol.copies.member_us)
+    cluster.until(
+        lambda: (
+            0 < twin.core.peer_protocol.clone_detector.member_us < original.core.peer_protocol.clone_detector.member_us
+        )
+    )
     assert all(original.node_id in host.state.peers.routes.values() for host in far)
 
     cluster.heal()
@@ -213,7 +217,7 @@ def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monk
         incarnation = host.state.peers.incarnations[original.node_id]
         host.state.peers.incarnations[original.node_id] = Incarnation(incarnation.nonce, incarnation.node, None, 0)
     monkeypatch.setattr(original.core.peer_protocol, "_introduce", first_release(original))
-    monkeypatch.setattr("rewind_node.peers.clone_detection.CloneDetector.meet", lambda *_: None)
+    monkeypatch.setattr("rewind_node.peers.clone_detection.CloneDetector.met_clone", lambda *_: None)
     twin = clone(cluster, original)
 
     twin.start()

@@ -64,7 +64,7 @@ def test_a_node_that_may_never_bootstrap_says_what_it_waits_for(make_cluster):
 
     cluster.turns(5000)
 
-    assert (cluster.hosts[0].state.cluster_id, cluster.hosts[0].state.obstacles) == ("", [NEVER_BOOTSTRAPS])
+    assert (cluster.hosts[0].state.cluster_id, cluster.hosts[0].state.bootstrap_blockers) == ("", [NEVER_BOOTSTRAPS])
 
 
 def test_a_sole_seed_with_a_new_disk_joins_the_members_that_dial_it_in_time(grown):
@@ -158,7 +158,7 @@ def test_a_member_that_restarts_alone_is_not_ended_by_another_cluster_at_its_see
     n2.start(seeds=(seed,))
     reused.turns(5000)
 
-    assert n2.state.peers.links[seed].foreign == n1.state.cluster_id
+    assert n2.state.peers.links[seed].foreign_cluster == n1.state.cluster_id
 
 
 def test_a_new_node_whose_seeds_belong_to_two_clusters_joins_neither(reused):
@@ -170,7 +170,7 @@ def test_a_new_node_whose_seeds_belong_to_two_clusters_joins_neither(reused):
     reused.turns(3000)
 
     assert late.state.cluster_id == ""
-    assert late.state.obstacles[0].endswith("start this node with the --seeds of one cluster only")
+    assert late.state.bootstrap_blockers[0].endswith("start this node with the --seeds of one cluster only")
     assert late.node_id not in {*n1.state.map.nodes, *n2.state.map.nodes}
 
 
@@ -202,7 +202,7 @@ def test_the_bootstrap_record_spreads_the_first_voters_of_partition_0_over_zones
     )
     plan = Plan(tuple(each.peer_address for each in (me, *others)), 2, 3)
 
-    bootstrap_record = Bootstrapper(me, plan).found(
+    bootstrap_record = Bootstrapper(me, plan).create_record(
         {each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id"
     )
 

@@ -83,7 +83,7 @@ def test_data_is_kept_until_the_map_says_that_the_group_has_settled_without_it(e
     monkeypatch.setattr(Controller, "_settled", lambda _: [])
     n1, n2, n3, n4 = elastic.hosts
     index = place(elastic, n1, n2, n4)
-    elastic.until(lambda: elastic.await_leader(1).state.reached.get(1) == index)
+    elastic.until(lambda: elastic.await_leader(1).state.converged.get(1) == index)
 
     elastic.turns(2 * GRACE_US // 1000)
     kept = 1 in n3.state.replicas
@@ -233,7 +233,7 @@ def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(el
     for host in (leader, stays):
         host.core.replicas.node_connected(away.node_id)
     index = place(elastic, away, leader, stays)
-    elastic.until(lambda: leader.state.reached.get(1) == index)
+    elastic.until(lambda: leader.state.converged.get(1) == index)
 
     raft.transfer(transfer_target, elastic.now_us)
     elastic.turns(4000)

@@ -265,7 +265,7 @@ def test_the_leader_of_partition_0_never_counts_itself_unresponsive_and_keeps_it
     state = elastic.await_leader(CONTROL).state
     namesake = NodeInfo("f" * 32, state.me.name, "h:1", "h:2", "h:3", {}, state.me.level)
 
-    state.peers.hear(Incarnation(b"nonce", namesake, 0, state.now_us, reported_us=state.now_us))
+    state.peers.set_incarnation(Incarnation(b"nonce", namesake, 0, state.now_us, reported_us=state.now_us))
 
     assert unlogged(state) == []
 
@@ -276,7 +276,7 @@ def test_a_new_controller_reassigns_no_name_for_downtime_before_its_election(ela
     elastic.cut(new, holder)
     elastic.turns(6000)
     namesake = NodeInfo("f" * 32, holder.name, "h:1", "h:2", "h:3", {}, holder.level)
-    new.state.peers.hear(Incarnation(b"nonce", namesake, 0, elastic.now_us, reported_us=elastic.now_us))
+    new.state.peers.set_incarnation(Incarnation(b"nonce", namesake, 0, elastic.now_us, reported_us=elastic.now_us))
 
     old.state.touch(old.state.control).raft.transfer(new.state.control.raft.replica, elastic.now_us)
     elastic.turns(1000)

@@ -291,7 +291,7 @@ def test_a_log_whose_last_page_hides_rows_is_not_taken_for_shorter(
 
     assert len(rows) == count - hidden
     assert repairs[-1].unrepairable
-    assert "must be replaced" in repairs[-1].told
+    assert "must be replaced" in repairs[-1].description
 
 
 @pytest.mark.parametrize("bit", [0, 3, 5, 6, 11, 40, 63])

@@ -88,7 +88,7 @@ def test_a_replica_one_of_whose_pages_cannot_be_found_is_given_up(
     store.engine.close()
 
     assert repair.unrepairable
-    assert repair.told.endswith("must be replaced under a new ID")
+    assert repair.description.endswith("must be replaced under a new ID")
     assert after is not None
     assert (after.replica, after.term, after.vote) == (STATE.replica, STATE.term, STATE.vote)
 

@@ -13,7 +13,7 @@ def clocks(own_us: int, *others_us: int, stamped_us: int = RIGHT_US) -> WallCloc
     """Return what a node knows whose own clock and whose peers' show this, where events carry `stamped_us`."""
     made = WallClocks(NOW_US, own_us)
     for number, wall_us in enumerate(others_us):
-        made.heard(f"node-{number}", wall_us, NOW_US, stamped_us << 12)
+        made.record(f"node-{number}", wall_us, NOW_US, stamped_us << 12)
     return made
 
 
@@ -54,9 +54,9 @@ def test_a_clock_is_reported_as_ahead_after_several_consecutive_checks() -> None
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
 
     for _ in range(CHECKS_AHEAD_MIN - 1):
-        known.look()
+        known.check_skew()
     early = known.ahead_us("node-0")
-    known.look()
+    known.check_skew()
 
     assert (early, known.ahead_us("node-0"), known.ahead_us("node-1"), known.ahead_us("")) == (0, DAY_US, 0, 0)
 
@@ -64,9 +64,9 @@ def test_a_clock_is_reported_as_ahead_after_several_consecutive_checks() -> None
 def test_a_corrected_clock_is_no_longer_reported() -> None:
     known = clocks(RIGHT_US, RIGHT_US + DAY_US, RIGHT_US)
     for _ in range(CHECKS_AHEAD_MIN):
-        known.look()
+        known.check_skew()
 
-    known.heard("node-0", RIGHT_US, NOW_US, RIGHT_US << 12)
-    known.look()
+    known.record("node-0", RIGHT_US, NOW_US, RIGHT_US << 12)
+    known.check_skew()
 
     assert known.ahead_us("node-0") == 0

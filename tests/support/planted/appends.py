@@ -38,7 +38,7 @@ PLANTS = (
                 Appender._take_single,
                 """
                 + from rewind_node.partition.sessions import wrong_version
-                + self._outbox.answer(burst, [sequence, *wrong_version(*judged.mismatch, logged=True)])
+                + self._outbox.answer(send_epoch, [sequence, *wrong_version(*validated.mismatch, logged=True)])
                 + return
                   pieces = starts(single.counts, len(single.streams))
                 """,
@@ -107,14 +107,14 @@ PLANTS = (
             Change(
                 Appender._answered,
                 """
-                - if sequence < tail.low:
+                - if sequence < session.low:
                 + if False:
                 """,
             ),
             Change(
                 Appender._take_whole,
                 """
-                - if first < tail.low:
+                - if first < session.low:
                 + if False:
                 """,
             ),
@@ -166,8 +166,9 @@ PLANTS = (
                 +             parts=[1] if several else None,
                 +             events=pack_events(events.slice(start, stop)),
                 +         )
-                +         first_versions = judged.first_versions[number : number + 1]
-                +         self._write(burst, part, context, tail, replace(judged, first_versions=first_versions))
+                +         first_versions = validated.first_versions[number : number + 1]
+                +         own = replace(validated, first_versions=first_versions)
+                +         self._write(send_epoch, part, context, session, own)
                 +         self._close(self._drafts.pop(context))
                 +     return
                   draft = self._draft(context)

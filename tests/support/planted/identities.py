@@ -10,10 +10,10 @@ from rewind_node.peers.peer_discovery import unlogged
 
 ALL = tuple(flavour.name for flavour in FLAVOURS)
 NOBODY_MEETS_ITSELF = Change(
-    PeerProtocol.take_hello,
+    PeerProtocol.handle_hello,
     """
-    - if refusal is None and stranger.id == state.me.id:
-    + if refusal is None and stranger.id == state.me.id:
+    - if refusal is None and peer.id == state.me.id:
+    + if refusal is None and peer.id == state.me.id:
     +     return
     + if False:
     """,
@@ -30,8 +30,8 @@ PLANTS = (
             Change(
                 Appender.take,
                 """
-                - elif not client.may_use(self._owner(batch.session, tail)):
-                + elif self._owner(batch.session, tail) is None:
+                - elif not client.may_use(self._owner(batch.session, session)):
+                + elif self._owner(batch.session, session) is None:
                 """,
             ),
         ),
@@ -46,7 +46,7 @@ PLANTS = (
         (
             NOBODY_MEETS_ITSELF,
             Change(
-                CloneDetector.may_speak,
+                CloneDetector.accepts,
                 """
                 - if link is None:
                 + if True:

@@ -11,7 +11,7 @@ from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import pass_on_log
-from rewind_node.peers.joining import judge
+from rewind_node.peers.joining import refusal_for
 from rewind_node.placement.reconfiguration import follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion, keep_id
 from rewind_node.placement.replica_progress import complete_replicas
@@ -133,9 +133,9 @@ PLANTS = (
         ALL,
         (
             Change(
-                judge,
+                refusal_for,
                 """
-                - if state.map is not None and stranger.id in state.map.removed:
+                - if state.map is not None and peer.id in state.map.removed:
                 + if False:
                 """,
             ),
@@ -241,7 +241,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                FailureDetector.begin,
+                FailureDetector.reset,
                 """
                 - self._since_us = now_us
                 + self._since_us = 0

@@ -275,7 +275,7 @@ class Invariants:
     def _decision(self, state: State, control: ControlPartition) -> Decision:
         """Return the state at the moment a controller logs an entry, computed without the planner's code."""
         cluster_map, raft = control.map, control.raft
-        silent = set(state.failure_detector.of(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
+        silent = set(state.failure_detector.unresponsive(cluster_map.nodes.keys() - {state.me.id}, state.now_us))
         stuck = silent | state.peers.full | ({state.me.id} if state.storage_full else set())
         intended = _intended(cluster_map)
         coming = {

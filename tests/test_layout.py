@@ -46,7 +46,7 @@ LAYERS = {
         "new_events tracing",
     ),
     "rewind_cluster": (
-        "planning",
+        "backups planning",
         "cluster_map",
         "bootstrap",
         "placements lineage",

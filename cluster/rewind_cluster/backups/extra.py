@@ -1,0 +1,14 @@
+"""The check for the extra `backup`. Commands run it before they import a module that needs those libraries."""
+
+from importlib.util import find_spec
+
+from rewind_cluster.backups.errors import MissingExtraError
+from rewind_cluster.formatting import listed
+
+LIBRARIES = ("cryptography", "obstore", "zstandard")
+
+
+def require_extra() -> None:
+    """Raise `MissingExtraError` unless the libraries for backups are installed."""
+    if missing := [name for name in LIBRARIES if find_spec(name) is None]:
+        raise MissingExtraError(f"backups need {listed(missing)}: pip install 'rewind-eventstore[backup]'")

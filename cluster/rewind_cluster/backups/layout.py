@@ -1,0 +1,116 @@
+"""The header and the table of a backup file, and their encoding. `cluster/BACKUP_FORMAT.md` has the bytes."""
+
+from struct import Struct
+from typing import Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
+from xxhash import xxh3_128_digest
+
+from rewind_cluster.backups.errors import DamagedFileError, NewerFormatError
+from rewind_cluster.entry import DIGEST_BYTES, NO_DIGEST, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import PARTITIONS_MAX
+
+MAGIC = b"REWINDBK"
+FORMAT = 1
+PREFIX = Struct(">8sII")  # magic, format, length of the header's fields
+SALT_BYTES = 32
+TAG_BYTES = 16  # of a checksum or an authentication tag
+HEADER_BYTES_MAX = 64 * 1024  # a path and eight cluster IDs take under 1 KiB
+BLOCK_BYTES_MAX = 24 * 1024 * 1024  # uncompressed: about 1 MiB of entries, and then one of the largest size
+FILE_BYTES_MAX = 64 * 1024 * 1024
+TIME_MAX_US = 253_402_300_799_999_999  # the end of the year 9999, the last that a name can hold
+
+Number = Annotated[int, Meta(ge=0)]
+Time = Annotated[int, Meta(ge=0, le=TIME_MAX_US)]
+Size = Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
+T = TypeVar("T")
+
+
+class Header(msgspec.Struct, frozen=True, array_like=True):
+    """The unencrypted part of a file. `events` and `entry_bytes` count the chain up to and including this file."""
+
+    path: str
+    salt: Annotated[bytes, Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
+    key_id: str | None
+    table_bytes: Size
+    blocks_bytes: Size
+    partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
+    ancestors: tuple[str, ...]  # the IDs of the clusters that this one was restored or recovered from, oldest first
+    until_us: Time | None  # None unless this file ends at a recovery point
+    events: Number
+    entry_bytes: Number
+
+    @property
+    def source_cluster(self) -> str | None:
+        """The ID of the cluster that this one was restored or recovered from."""
+        return self.ancestors[-1] if self.ancestors else None
+
+    def pack(self) -> bytes:
+        """Return the header's bytes: prefix, fields and checksum."""
+        fields = msgspec.msgpack.encode(self)
+        covered = PREFIX.pack(MAGIC, FORMAT, len(fields)) + fields
+        return covered + xxh3_128_digest(covered)
+
+
+class LogEnd(msgspec.Struct, frozen=True, array_like=True):
+    """The last entry of a log; the defaults describe an empty one."""
+
+    index: Number = 0
+    digest: Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)] = NO_DIGEST
+
+    def after(self, entries: list[Entry]) -> "LogEnd":
+        """Return the end of the log with these entries added, or raise `DamagedError` if they do not continue it."""
+        index, digest = self.index, self.digest
+        for entry in entries:
+            if entry.index != index + 1 or entry.previous_digest != digest:
+                raise DamagedError(f"entry {entry.index} does not continue the log that ends at entry {index}")
+            index, digest = entry.index, entry.digest
+        return LogEnd(index, digest)
+
+
+class Block(msgspec.Struct, frozen=True, array_like=True):
+    """A row of the table: consecutive entries of one partition. `offset` counts from the end of the table."""
+
+    partition: Number
+    first_index: Number
+    last_index: Number
+    first_timestamp: Number
+    entry_bytes: Annotated[int, Meta(ge=0, le=BLOCK_BYTES_MAX)]
+    offset: Size
+    stored_bytes: Size
+
+
+class Table(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of a file. `ends` has the end of each log after this file, indexed by partition."""
+
+    blocks: tuple[Block, ...]
+    ends: tuple[LogEnd, ...]
+    bootstrap_record: bytes  # packed; it has the replication factor and the lineage
+
+
+def unpack_header(path: str, start: bytes) -> tuple[Header, bytes]:
+    """Return the header at the start of a file, and its bytes. Raises `DamagedFileError` or `NewerFormatError`."""
+    if not MAGIC.startswith(start[: len(MAGIC)]):
+        raise DamagedFileError(path, "is corrupt, or no backup file")
+    if len(start) < PREFIX.size:
+        raise DamagedFileError(path, "is truncated in its header")
+    _, file_format, fields_bytes = PREFIX.unpack_from(start)
+    end = PREFIX.size + fields_bytes
+    if len(start) < end + TAG_BYTES <= HEADER_BYTES_MAX:
+        raise DamagedFileError(path, "is truncated in its header, or corrupt")
+    # The checksum comes first, so that a flipped bit is never mistaken for a newer format or another key.
+    if xxh3_128_digest(start[:end]) != start[end : end + TAG_BYTES]:
+        raise DamagedFileError(path, "is corrupt: its header fails its checksum")
+    if file_format != FORMAT:
+        raise NewerFormatError(f"{path} has backup format {file_format}, and this program reads {FORMAT}: upgrade it")
+    return unpack(path, "header", start[PREFIX.size : end], Header), start[: end + TAG_BYTES]
+
+
+def unpack(path: str, what: str, packed: bytes, kind: type[T]) -> T:
+    """Decode a header or a table, or raise `DamagedFileError`."""
+    try:
+        return msgspec.msgpack.decode(packed, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise DamagedFileError(path, f"is corrupt: its {what} is invalid ({error})") from None

@@ -1,0 +1,91 @@
+"""A repository in an S3 bucket, configured by the usual `AWS_*` variables. It needs no conditional writes."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+
+from obstore.exceptions import BaseError
+from obstore.store import S3Store
+
+from rewind_cluster.backups.errors import MissingFileError, RepositoryError
+from rewind_cluster.backups.repository import StoredFile
+
+RETRIES_MAX = 5
+RETRY_FOR = timedelta(seconds=60)
+REQUEST_TIMEOUT = timedelta(seconds=300)  # a file of the largest size, at 2 Mbit/s
+SILENCE_TIMEOUT = timedelta(seconds=30)
+PAGE_FILES = 1000
+ERROR_CHARACTERS_MAX = 300
+_S3_ERROR = re.compile(r"<Code>(.*?)</Code>(?:.*?<Message>(.*?)</Message>)?", re.DOTALL)
+_CAUSE = re.compile(r'^\s*message: "(.*?)",?$', re.MULTILINE)
+
+
+class S3Repository:
+    """A repository at `s3://BUCKET/PREFIX`."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        bucket, _, prefix = url.removeprefix("s3://").partition("/")
+        if not bucket:
+            raise RepositoryError(f"{url} names no bucket: write s3://BUCKET/PREFIX")
+        with self._errors("open it"):
+            store = partial(
+                S3Store,
+                bucket,
+                prefix=prefix.strip("/") or None,
+                retry_config={"max_retries": RETRIES_MAX, "retry_timeout": RETRY_FOR},
+            )
+            self._store = store(client_options={"timeout": REQUEST_TIMEOUT, "read_timeout": SILENCE_TIMEOUT})
+            # A server is silent during an upload, so only the limit for the whole request applies there.
+            self._uploads = store(client_options={"timeout": REQUEST_TIMEOUT})
+
+    def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
+        """Return the files below a folder, sorted by path."""
+        with self._errors(f"list {folder}"):
+            pages = self._store.list(folder.removesuffix("/") or None, offset=after or None, chunk_size=PAGE_FILES)
+            return sorted(StoredFile(row["path"], row["size"]) for page in pages for row in page)
+
+    def read(self, path: str, start: int, end: int) -> bytes:
+        """Return a range of a file."""
+        with self._errors(f"read {path}"):
+            try:
+                return bytes(self._store.get_range(path, start=start, end=end)) if start < end else b""
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                raise MissingFileError(path) from None
+            except BaseError as error:
+                # S3 refuses a range that starts beyond the end of the file.
+                if "Range" in str(error) and self._store.head(path)["size"] <= start:
+                    return b""
+                raise
+
+    def write(self, path: str, data: bytes) -> None:
+        """Store a file with one request, because an interrupted multipart upload leaves parts behind."""
+        with self._errors(f"write {path}"):
+            self._uploads.put(path, data, use_multipart=False)
+
+    def delete(self, path: str) -> None:
+        """Delete a file, if it exists."""
+        with self._errors(f"delete {path}"), suppress(FileNotFoundError):
+            self._store.delete(path)
+
+    @contextmanager
+    def _errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as error:
+            raise RepositoryError(f"{self.url}: cannot {action.strip()}: {_one_line(str(error))}") from error
+
+
+def _one_line(text: str) -> str:
+    """Return the cause in an error of `obstore`, which has dozens of lines."""
+    if found := _S3_ERROR.search(text):
+        line = ": ".join(filter(None, found.groups()))
+    elif "BadScheme" in text:
+        line = "the endpoint is not HTTPS; set AWS_ALLOW_HTTP=true if that is intended"
+    else:
+        line = ": ".join([text.partition("\n")[0], *_CAUSE.findall(text)[-1:]])
+    return " ".join(line.split())[:ERROR_CHARACTERS_MAX]

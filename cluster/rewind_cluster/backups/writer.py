@@ -1,0 +1,141 @@
+"""The writer of a chain: it collects entries in memory and turns them into files, which the caller stores."""
+
+from typing import NamedTuple
+
+import msgspec
+from zstandard import ZstdCompressor
+
+from rewind_cluster.backups.entries import split_entries
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.layout import (
+    BLOCK_BYTES_MAX,
+    FILE_BYTES_MAX,
+    SALT_BYTES,
+    TAG_BYTES,
+    Block,
+    Header,
+    LogEnd,
+    Table,
+)
+from rewind_cluster.backups.names import ID_BYTES, NO_PARENT, FileName, RandomBytes
+from rewind_cluster.backups.reader import BackupFile
+from rewind_cluster.backups.sealing import Seal
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.errors import TooLargeError
+
+COMPRESSION_LEVEL = 1  # level 3 saves 3 % more, at two thirds of the speed
+FULL_BYTES = 32 * 1024 * 1024  # with one more block of the largest size and the table, a file stays under its limit
+FULL_BLOCKS = 2048  # keeps the table under 100 KiB
+
+
+class NewFile(NamedTuple):
+    """A finished file, to be written to `name.path`."""
+
+    name: FileName
+    header: Header
+    data: bytes
+
+
+class ChainWriter:
+    """The writer of one chain's next files. After a failed write to the repository, it must not be used again.
+
+    `ends` has the end of each log, indexed by partition. It, `events` and `entry_bytes` cover the whole chain, and
+    include entries that are in no file yet. `last` is the newest finished file.
+    """
+
+    def __init__(
+        self, cluster_id: str, chain: str, partitions: int, key: BackupKey | None, random_bytes: RandomBytes
+    ) -> None:
+        self.cluster_id = cluster_id
+        self.chain = chain
+        self.key = key
+        self.ends = [LogEnd()] * (partitions + 1)
+        self.events = 0
+        self.entry_bytes = 0
+        self.last: FileName | None = None
+        self._random_bytes = random_bytes
+        self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
+        self._blocks: list[Block] = []
+        self._compressed: list[bytes] = []
+        self._blocks_bytes = 0
+
+    @classmethod
+    def after(cls, file: BackupFile, random_bytes: RandomBytes) -> "ChainWriter":
+        """Return a writer that continues a chain after this file, with the same key."""
+        writer = cls(file.name.cluster_id, file.name.chain, file.header.partitions, file.key, random_bytes)
+        writer.ends = list(file.table.ends)
+        writer.events, writer.entry_bytes = file.header.events, file.header.entry_bytes
+        writer.last = file.name
+        return writer
+
+    @property
+    def is_full(self) -> bool:
+        """Whether `finish` must be called before the next `add`."""
+        return self._blocks_bytes >= FULL_BYTES or len(self._blocks) >= FULL_BLOCKS
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether every added entry is in a finished file."""
+        return not self._blocks
+
+    def add(self, partition: int, data: bytes) -> None:
+        """Add about 1 MiB of concatenated entries as one block.
+
+        Raises `DamagedError`, and adds nothing, if they are corrupt or do not continue the partition's log.
+        """
+        assert not self.is_full
+        if len(data) > BLOCK_BYTES_MAX:
+            raise TooLargeError(f"a block of {len(data)} bytes is over the limit of {BLOCK_BYTES_MAX}")
+        if not (entries := split_entries(data)):
+            return
+        self.ends[partition] = self.ends[partition].after(entries)
+        compressed = self._compressor.compress(data)
+        first, stored_bytes = entries[0], len(compressed) + TAG_BYTES
+        self._blocks.append(
+            Block(
+                partition, first.index, entries[-1].index, first.timestamp, len(data), self._blocks_bytes, stored_bytes
+            )
+        )
+        self._compressed.append(compressed)
+        self._blocks_bytes += stored_bytes
+        self.events += sum(entry.event_count for entry in entries)
+        self.entry_bytes += len(data)
+
+    def finish(self, until_us: int | None, bootstrap_record: bytes) -> NewFile:
+        """Return a file with the entries added since the last one.
+
+        `until_us` makes it a recovery point, and must be later than the chain's previous one. `bootstrap_record` is
+        the cluster's, packed.
+        """
+        name = self._next_name(until_us)
+        ancestors = BootstrapRecord.unpack(bootstrap_record).ancestors
+        table = msgspec.msgpack.encode(Table(tuple(self._blocks), tuple(self.ends), bootstrap_record))
+        header = Header(
+            path=name.path,
+            salt=self._random_bytes(SALT_BYTES),
+            key_id=self.key.id if self.key else None,
+            table_bytes=len(table) + TAG_BYTES,
+            blocks_bytes=self._blocks_bytes,
+            partitions=len(self.ends) - 1,
+            ancestors=tuple(ancestor.cluster_id for ancestor in ancestors),
+            until_us=until_us,
+            events=self.events,
+            entry_bytes=self.entry_bytes,
+        )
+        packed_header = header.pack()
+        seal, offset = Seal(packed_header, header.salt, self.key), len(packed_header)
+        parts, self._compressed = [table, *self._compressed], []
+        for place, part in enumerate(parts):  # in place, so that the blocks are in memory only once
+            parts[place] = seal.close(offset, part)
+            offset += len(parts[place])
+        assert offset <= FILE_BYTES_MAX
+        self.last, self._blocks, self._blocks_bytes = name, [], 0
+        return NewFile(name, header, b"".join([packed_header, *parts]))
+
+    def _next_name(self, until_us: int | None) -> FileName:
+        time_us, number, parent = (
+            (self.last.time_us, self.last.number, self.last.id) if self.last else (0, 0, NO_PARENT)
+        )
+        assert until_us is None or until_us > time_us
+        file_id = self._random_bytes(ID_BYTES).hex()
+        return FileName(self.cluster_id, self.chain, until_us or time_us, number + 1, file_id, parent)

@@ -151,7 +151,7 @@ class Entry(msgspec.Struct, frozen=True):
         )
 
 
-def read_place(data: bytes | memoryview) -> tuple[int, int]:
+def read_position_and_timestamp(data: bytes | memoryview) -> tuple[int, int]:
     """Return position and timestamp of an entry, its header verified but not its body, or raise `DamagedError`."""
     fields = _unpack_header(data)
     return fields[6], fields[9]

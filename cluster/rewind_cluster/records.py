@@ -70,7 +70,7 @@ class Record(msgspec.Struct, frozen=True):
 class RecordBatch(NamedTuple):
     """Appends of one session, numbered from `first_sequence` on, as columns: see `rewind_cluster.columns`.
 
-    `place` is the offset of its first event within the entry; `streams` and `first_versions` give each part's stream
+    `offset` is the offset of its first event within the entry; `streams` and `first_versions` give each part's stream
     and its first event's version. A named tuple because one is made per batch on every replica: a frozen dataclass
     costs five times as much.
     """
@@ -78,7 +78,7 @@ class RecordBatch(NamedTuple):
     session: int
     first_sequence: int
     low: int  # the session's low-water mark: the client has the results of all lower sequence numbers
-    place: int
+    offset: int
     streams: Sequence[str]
     first_versions: Sequence[int]
     counts: Counts
@@ -194,7 +194,7 @@ def unpack_run(payload: Sequence[Any]) -> RecordBatch:
     run = RecordBatch._make(payload[:RUN_FIELDS])
     if (
         set(map(type, run[:NUMBERS])) != _INTEGERS_ONLY
-        or min(run.session, run.first_sequence, run.low, run.place) < 0
+        or min(run.session, run.first_sequence, run.low, run.offset) < 0
         or type(run.streams) is not list
         or type(run.first_versions) is not list
         or not len(run.first_versions) == len(run.streams) > 0

@@ -15,25 +15,25 @@ _UNSAFE_IN_LINES = re.compile(rf"[\x00-\x09\x0b-\x1f{_BEYOND_C0}]")
 _UNSAFE_IN_JSON = re.compile(f"[{_BEYOND_C0}]")
 
 
-def shown_text(text: str) -> str:
+def escape_text(text: str) -> str:
     """Return a text on one line, with Python's escapes for the characters that a terminal would obey."""
     return _UNSAFE_IN_LINE.sub(_python_escape, text)
 
 
-def shown_lines(text: str) -> str:
-    """Return a text escaped as by `shown_text`, but with its line feeds."""
+def escape_lines(text: str) -> str:
+    """Return a text escaped as by `escape_text`, but with its line feeds."""
     return _UNSAFE_IN_LINES.sub(_python_escape, text)
 
 
-def shown_json(text: str) -> str:
+def escape_json(text: str) -> str:
     """Return JSON text that has the same value and is safe for a terminal. JSON has escaped the C0 controls already."""
     return _UNSAFE_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-def shown_error(message: str) -> str:
+def escape_error(message: str) -> str:
     """Return an error message as one line of bounded length. The middle is cut, because the advice is at the end."""
     half = ERROR_CHARACTERS_MAX // 2
-    line = shown_text(message.replace("\n", " "))
+    line = escape_text(message.replace("\n", " "))
     return line if len(line) <= ERROR_CHARACTERS_MAX else f"{line[:half]} ... {line[-half:]}"
 
 

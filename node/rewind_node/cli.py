@@ -16,7 +16,7 @@ import structlog
 
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
-from rewind_cluster.terminal import shown_error, shown_json, shown_lines
+from rewind_cluster.terminal import escape_error, escape_json, escape_lines
 from rewind_node.base import logs
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.base.version import VERSION
@@ -111,7 +111,7 @@ def key(file: Path, **flags: bool) -> None:
     step, *others = [step for flag, step in steps.items() if flags[flag]] or [key_file.make]
     if others:
         raise click.UsageError("take one step at a time, and copy the file to each node after it")
-    click.echo(shown_lines(step(file)))
+    click.echo(escape_lines(step(file)))
 
 
 @command_line.command()
@@ -147,7 +147,7 @@ def dump(data_dir: Path) -> None:
     from rewind_node.storage.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
 
     write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
-    dump_directory(data_dir, (lambda line: write(shown_json(line))) if sys.stdout.isatty() else write)
+    dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write)
 
 
 def execute(arguments: Sequence[str]) -> int:
@@ -165,7 +165,7 @@ def execute(arguments: Sequence[str]) -> int:
         message, code = _explain(error)
         if not structlog.is_configured() and _asks_for_json(arguments):
             wrap_plain_lines()
-        click.echo(f"{PROGRAM}: {shown_error(' '.join(message.split()))}", err=True)
+        click.echo(f"{PROGRAM}: {escape_error(' '.join(message.split()))}", err=True)
         return code
     return result if isinstance(result, int) else 0
 

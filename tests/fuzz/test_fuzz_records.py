@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.columns import Events, check_events, pack_events, unpack_columns, unpack_events
-from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, Entry, EntryKind, read_place
+from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, Entry, EntryKind, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
 from rewind_cluster.names import STREAM_BYTES_MAX, check_context_name, check_stream_name, slot
 from rewind_cluster.raft.membership import Member, Membership
@@ -67,7 +67,7 @@ ENTRIES = st.builds(
 @given(ENTRIES)
 def test_an_entry_round_trips(entry: Entry) -> None:
     assert Entry.decode(entry.data) == entry
-    assert read_place(entry.data) == (entry.first_position, entry.timestamp)
+    assert read_position_and_timestamp(entry.data) == (entry.first_position, entry.timestamp)
 
 
 @search(600)
@@ -91,7 +91,7 @@ def test_any_corruption_of_a_header_is_detected_when_only_the_header_is_read(dat
         return
 
     with pytest.raises(DamagedError):
-        read_place(damaged)
+        read_position_and_timestamp(damaged)
 
 
 # Records.

@@ -77,9 +77,9 @@ class IndexModel(RuleBasedStateMachine):
             self.mark, self.frozen = self.frozen, 0
 
     @rule(times=st.integers(1, 60))
-    def tidy(self, times: int) -> None:
+    def compact(self, times: int) -> None:
         for _ in range(times):
-            self.index.segments.tidy(20)
+            self.index.segments.compact(20)
 
     @rule()
     def commit(self) -> None:
@@ -137,7 +137,7 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
 
 def compact(index: StreamIndex) -> None:
     while index.segments.needs_compaction:
-        index.segments.tidy(100)
+        index.segments.compact(100)
 
 
 def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged() -> None:

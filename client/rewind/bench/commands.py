@@ -29,7 +29,7 @@ from rewind.bench.plan import (
 from rewind.bench.tasks import Shell
 from rewind.bench.workloads import Bench
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, shown_text
+from rewind.cli.output import escape_text, result_console
 from rewind_cluster.names import APPEND_EVENTS_MAX, DATA_BYTES_MAX
 
 EXIT_LOSS = 1
@@ -248,4 +248,4 @@ def _carry_out(
 
 
 def _say(text: str) -> None:
-    click.echo(shown_text(text), err=True)  # other programs' command lines are in it
+    click.echo(escape_text(text), err=True)  # other programs' command lines are in it

@@ -8,7 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rewind.bench.figures import Findings, Spread
-from rewind.cli.output import result_table, shown_text
+from rewind.cli.output import escape_text, result_table
 
 SMALL = 100  # below it a figure is shown with decimals
 TINY = 1
@@ -37,16 +37,16 @@ def show(found: Findings, console: Console) -> None:
     """Print findings for people."""
     plain = not console.is_terminal
     summary = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
-    console.print(Text(shown_text(f"{found.workload}: {summary}")))
+    console.print(Text(escape_text(f"{found.workload}: {summary}")))
     console.print()
     console.print(_table(found.spreads, len(found.runs), plain=plain))
     for kind, histogram in found.latencies.items():
         quantiles = ", ".join(f"{name} {shown(value)}" for name, value in histogram.quantiles_ms().items())
         console.print(Text(f"{kind}, all runs together, ms: {quantiles or 'none'}"))
     for name, count in found.failures.items():
-        console.print(Text(shown_text(f"{name}: {count:,}"), style="" if plain else "bold red"))
+        console.print(Text(escape_text(f"{name}: {count:,}"), style="" if plain else "bold red"))
     for warning in found.warnings:
-        console.print(Text(shown_text(f"attention: {warning}"), style="" if plain else "bold yellow"))
+        console.print(Text(escape_text(f"attention: {warning}"), style="" if plain else "bold yellow"))
 
 
 def _table(spreads: Mapping[str, Spread], runs: int, *, plain: bool) -> Table:
@@ -55,7 +55,7 @@ def _table(spreads: Mapping[str, Spread], runs: int, *, plain: bool) -> Table:
     for column in (f"MEDIAN OF {runs}", "LOWEST", "HIGHEST"):
         table.add_column(column, justify="right")
     for name, spread in spreads.items():
-        table.add_row(Text(shown_text(name)), shown(spread.median), shown(spread.lowest), shown(spread.highest))
+        table.add_row(Text(escape_text(name)), shown(spread.median), shown(spread.lowest), shown(spread.highest))
     return table
 
 

@@ -16,7 +16,7 @@ import click
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, shown_text, text_table
+from rewind.cli.output import escape_text, result_console, text_table
 from rewind.credentials import VARIABLE, file_text
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
@@ -318,9 +318,9 @@ def print_done(options: Options, plan: OperationPlan, done: str, **fields: str) 
     if options.as_json:
         print_json({**fields, "away": plan.result["away"]})
         return
-    click.echo(shown_text(done))
+    click.echo(escape_text(done))
     for line in plan.lines:
-        click.echo(shown_text(line), err=True)
+        click.echo(escape_text(line), err=True)
 
 
 def show(

@@ -10,7 +10,7 @@ from rich.text import Text
 from rewind.blocking.store import Store
 from rewind.cli.events import AFTER_FORMS, parse_after
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import event_fields, result_console, result_table, shown_text
+from rewind.cli.output import escape_text, event_fields, result_console, result_table
 from rewind.engine.group_admin import PARKED_PAGE
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind_cluster.wire import UINT_MAX
@@ -85,8 +85,8 @@ def show(options: Options, name: str) -> None:
     console.print(_table(rows, plain=not console.is_terminal))
     for member in members:
         has = ",".join(map(str, member["holds"])) or "nothing"
-        wants = f", wants {shown_text(member['wanted'])}" if member["wanted"] else ""
-        click.echo(f"member {shown_text(member['label'])} ({member['member']}) has {has}{wants}")
+        wants = f", wants {escape_text(member['wanted'])}" if member["wanted"] else ""
+        click.echo(f"member {escape_text(member['label'])} ({member['member']}) has {has}{wants}")
     if len({member["wanted"] for member in members} - {""}) > 1:
         click.echo(UNLIKE)
 
@@ -98,7 +98,7 @@ def _table(rows: Sequence[dict[str, Any]], *, plain: bool) -> Table:
     table.add_column("OWNER", overflow="fold")
     for row in rows:
         table.add_row(
-            str(row["partition"]), *(f"{row[column]:,}" for column in SHOWN), Text(shown_text(row["owner"] or "-"))
+            str(row["partition"]), *(f"{row[column]:,}" for column in SHOWN), Text(escape_text(row["owner"] or "-"))
         )
     return table
 
@@ -162,7 +162,7 @@ def _parked_line(each: ParkedEvent) -> str:
     event = each.event
     replaying = "  (replaying)" if each.replaying else ""
     place = f"{event.partition}:{event.position}"
-    stream, kind, reason = map(shown_text, (event.stream, event.type, each.reason))
+    stream, kind, reason = map(escape_text, (event.stream, event.type, each.reason))
     return f"{place:>10}  {stream} {event.version}  {kind}  attempts {each.attempts}  {reason}{replaying}"
 
 

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan, Status
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import shown_text
+from rewind.cli.output import escape_text
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
 
@@ -62,7 +62,7 @@ def _print_plan(options: Options, asked: Operation, plan: OperationPlan, *, dry_
 
 def _sentence(line: str, names: Any) -> str:
     """Return a line of a plan as a sentence; one that begins with a node's name leaves that as it is."""
-    shown = shown_text(line)
+    shown = escape_text(line)
     return f"{shown if line.split(' ', maxsplit=1)[0] in names else shown[:1].upper() + shown[1:]}."
 
 
@@ -77,7 +77,7 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
                 if found is not None and found["map_index"] >= map_index:
                     if until(found):
                         break
-                    lines = [Text(shown_text(f"work: {line}")) for line in found["work"]]
+                    lines = [Text(escape_text(f"work: {line}")) for line in found["work"]]
                     if console.is_terminal:
                         live.update(Group(*lines), refresh=True)
                     elif lines and time.monotonic() - printed_s >= PROGRESS_S:

@@ -16,7 +16,7 @@ from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
 from rewind.events import Event
-from rewind_cluster.terminal import shown_text as shown_text  # noqa: PLC0414 - commands import it from here
+from rewind_cluster.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
 UNFOLDED_CHARS = 10_000  # wider than any line
 
@@ -42,7 +42,7 @@ def text_table(
     for column in columns:
         table.add_column(column, justify="right" if column in right else "left", overflow="fold")
     for row in rows:
-        table.add_row(*(cell if isinstance(cell, Text) else Text(shown_text(cell)) for cell in row))
+        table.add_row(*(cell if isinstance(cell, Text) else Text(escape_text(cell)) for cell in row))
     return table
 
 
@@ -82,11 +82,11 @@ def shown(data: bytes) -> str:
         text = data.decode()
     except UnicodeDecodeError:
         return f"<{len(data)} bytes>"
-    if shown_text(text) == text:
+    if escape_text(text) == text:
         return text
     with suppress(InvalidArgument, ValueError):
-        return shown_text(compact(load(data)).decode())  # JSON of several lines
-    return "'" + shown_text(text.replace("\\", "\\\\")) + "'"
+        return escape_text(compact(load(data)).decode())  # JSON of several lines
+    return "'" + escape_text(text.replace("\\", "\\\\")) + "'"
 
 
 def notes(event: Event) -> str:
@@ -94,4 +94,4 @@ def notes(event: Event) -> str:
     metadata = json_metadata(event.packed_metadata)
     if metadata is None:
         return f"  <{len(event.packed_metadata or ())} bytes of metadata>"
-    return f"  {shown_text(json.dumps(metadata, ensure_ascii=False))}" if metadata else ""
+    return f"  {escape_text(json.dumps(metadata, ensure_ascii=False))}" if metadata else ""

@@ -30,7 +30,7 @@ from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
 from rewind_cluster.names import shown
-from rewind_cluster.terminal import shown_error
+from rewind_cluster.terminal import escape_error
 
 DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"
@@ -129,7 +129,7 @@ def _run(arguments: Sequence[str]) -> int:
         error.show()
         return error.exit_code
     except click.ClickException as error:
-        click.UsageError(shown_error(error.format_message()), getattr(error, "ctx", None)).show()
+        click.UsageError(escape_error(error.format_message()), getattr(error, "ctx", None)).show()
         if isinstance(error, click.NoSuchOption) and any(error.option_name in each.opts for each in cli.params):
             click.echo(f"It stands before the command: rewind {error.option_name} … COMMAND", err=True)
         elif isinstance(error, click.NoSuchOption) and not error.possibilities:
@@ -142,7 +142,7 @@ def _run(arguments: Sequence[str]) -> int:
         if _is_broken_pipe(error):
             _discard_output()
         else:
-            click.echo("rewind: " + shown_error(_explained(error)), err=True)
+            click.echo("rewind: " + escape_error(_explained(error)), err=True)
         return EXIT_ERROR
     return result if isinstance(result, int) else 0
 
@@ -167,7 +167,7 @@ def _hint_at_dashes(option: str, arguments: Sequence[str]) -> None:
     """Print a hint on how to name a stream that begins with a dash."""
     name = next((each for each in arguments if each.startswith(option)), option)
     hint = f"If {shown(name)} is a stream's name, put -- before it, behind all options: … -- {name}"
-    click.echo(shown_error(hint), err=True)
+    click.echo(escape_error(hint), err=True)
 
 
 def main() -> None:

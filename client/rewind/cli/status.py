@@ -20,7 +20,7 @@ from rewind.arguments import TIMEOUT_MAX_S, check_timeout
 from rewind.cli.cluster_operator import ClusterOperator, Status
 from rewind.cli.nodes import node_name
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.output import result_console, shown_text, text_table
+from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S
 from rewind_cluster.names import CONTROL
@@ -199,4 +199,4 @@ def _known(value: Any) -> str:
 
 def _text(value: object, style: str = "") -> Text:
     """Return a node's text literally: brackets are not markup, and control characters are escaped."""
-    return Text(shown_text(str(value)), style=style)
+    return Text(escape_text(str(value)), style=style)

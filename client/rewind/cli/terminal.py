@@ -1,8 +1,8 @@
 """The command's standard output and standard error: all text that is written to them is escaped here.
 
 A command needs to do nothing for that, whether it uses `click.echo`, `logging` or a console of this module. Only line
-feeds pass, so a value that may contain one goes through `shown_text` first, unless it is a table's cell. JSON keeps its
-values: it is written as it is to a file or a pipe, and with JSON's own escapes to a terminal.
+feeds pass, so a value that may contain one goes through `escape_text` first, unless it is a table's cell. JSON keeps
+its values: it is written as it is to a file or a pipe, and with JSON's own escapes to a terminal.
 """
 
 import io
@@ -18,7 +18,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from rewind_cluster.terminal import shown_json, shown_lines, shown_text
+from rewind_cluster.terminal import escape_json, escape_lines, escape_text
 
 
 class _EscapingStream(io.TextIOBase):
@@ -30,7 +30,7 @@ class _EscapingStream(io.TextIOBase):
         self.fileno = target.fileno  # type: ignore[method-assign]
 
     def write(self, text: str) -> int:
-        self.target.write(shown_lines(text))
+        self.target.write(escape_lines(text))
         return len(text)
 
     def flush(self) -> None:
@@ -59,7 +59,7 @@ def json_writer() -> Callable[[bytes], object]:
     """Return a function that writes JSON in UTF-8 to standard output, whatever its encoding. It does not flush."""
     output = _unescaped(sys.stdout)
     if output.isatty():
-        return lambda text: output.buffer.write(shown_json(text.decode()).encode())
+        return lambda text: output.buffer.write(escape_json(text.decode()).encode())
     return output.buffer.write
 
 
@@ -78,7 +78,7 @@ class EscapingConsole(Console):
 
     def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
         """Render as any console does. Each part of a table or a group comes through here, too."""
-        return super().render(_escaped(renderable, shown_lines), options)
+        return super().render(_escaped(renderable, escape_lines), options)
 
 
 class EscapingTable(Table):
@@ -86,7 +86,7 @@ class EscapingTable(Table):
 
     def add_row(self, *renderables: RenderableType | None, **options: Any) -> None:
         """Add a row, with each text on one line."""
-        super().add_row(*(_escaped(cell, shown_text) for cell in renderables), **options)
+        super().add_row(*(_escaped(cell, escape_text) for cell in renderables), **options)
 
 
 def _escaped(renderable: Any, escape: Callable[[str], str]) -> Any:

@@ -217,7 +217,7 @@ class Raft(Elector):
             self._answer_heartbeat(self.leader, 0)
 
     @property
-    def asking(self) -> bool:
+    def awaits_commit_index(self) -> bool:
         """Whether this follower has begun to listen and has not yet received the leader's commit index."""
         return self._asks and self.leader != NOBODY
 

@@ -12,7 +12,7 @@ from typing import Any, TextIO, cast
 
 import structlog
 
-from rewind_cluster.terminal import shown_json, shown_lines, shown_text
+from rewind_cluster.terminal import escape_json, escape_lines, escape_text
 from rewind_node.base.log_writer import LogWriter, wrap_plain_lines
 
 AUDIT_QUIET_US = 60_000_000  # an identical line is written at most once in this interval
@@ -82,17 +82,17 @@ def _render(processors: list[structlog.typing.Processor], event: str, **details:
 def _quote(_logger: Any, _method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
     """Quote unsafe values, because names and reasons can come from other nodes and from users."""
     return {
-        key: _Quoted(value) if isinstance(value, str) and shown_text(value) != value else value
+        key: _Quoted(value) if isinstance(value, str) and escape_text(value) != value else value
         for key, value in event.items()
     }
 
 
 def _escape(_logger: Any, _method: str, line: Any) -> str:
-    return shown_json(line)
+    return escape_json(line)
 
 
 def _escaped_traceback(output: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
-    output.write("\n" + shown_lines("".join(traceback.format_exception(*exc_info))).rstrip("\n"))
+    output.write("\n" + escape_lines("".join(traceback.format_exception(*exc_info))).rstrip("\n"))
 
 
 def _binder(bound: dict[str, Any]) -> structlog.typing.Processor:

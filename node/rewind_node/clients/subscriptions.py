@@ -249,7 +249,7 @@ class Subscriptions:
         new, self._new = self._new, []
         for subscription in new:
             replica = self._replica(subscription)
-            is_early = replica is not None and replica.raft.asking
+            is_early = replica is not None and replica.raft.awaits_commit_index
             (self._new if is_early else self._past).append(subscription)
 
     def _gather_news(self) -> None:

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from rich.console import Console
 from rich.table import Table
 
-from rewind_cluster.terminal import shown_text
+from rewind_cluster.terminal import escape_text
 from rewind_node.base.log_writer import stream_to
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, interrupt_on_termination
@@ -77,9 +77,9 @@ def _introduce(cluster: LocalCluster, directory: Path, console: Console) -> None
         f"{rewind} status --watch",
         f"kill -9 {first.pid}        # {first.name}; it comes back",
     ):
-        console.print(f"    {shown_text(command)}", soft_wrap=True, markup=False)
+        console.print(f"    {escape_text(command)}", soft_wrap=True, markup=False)
     console.print(
-        f"\n  Data and logs are in {shown_text(str(directory))}. Ctrl-C stops everything.\n",
+        f"\n  Data and logs are in {escape_text(str(directory))}. Ctrl-C stops everything.\n",
         style="dim",
         markup=False,
         soft_wrap=True,
@@ -132,5 +132,5 @@ class Watch:
 
     def _say(self, node: LocalNode, text: str) -> None:
         self._console.print(
-            f"{time.strftime('%H:%M:%S')}  {node.name} {shown_text(text)}", markup=False, soft_wrap=True
+            f"{time.strftime('%H:%M:%S')}  {node.name} {escape_text(text)}", markup=False, soft_wrap=True
         )

@@ -141,8 +141,8 @@ class EventIndex:
     def _apply_run(self, entry: Entry, record: Record, place: int, applied: Applied) -> int:
         """Apply a run of appends at event offset `place` of its entry, and return the offset after it."""
         run = unpack_run(record.payload)
-        if run.place != place:
-            raise self._mismatch(entry, f"a run has offset {run.place}, after {place} events")
+        if run.offset != place:
+            raise self._mismatch(entry, f"a run has offset {run.offset}, after {place} events")
         if not place and entry.first_position != self.positions.head(entry.context) + 1:
             raise self._mismatch(entry, f"it begins at position {entry.first_position}, not after this replica's last")
         place += run.event_count
@@ -209,9 +209,9 @@ class EventIndex:
         added, streams.added = streams.added, 0
         if self._checkpoint is not None:
             self.write_checkpoint(max(SLICE_ROWS, 2 * added))
-            streams.segments.tidy(MERGE_PACE * added)
+            streams.segments.compact(MERGE_PACE * added)
         elif streams.segments.needs_compaction:
-            streams.segments.tidy(max(SLICE_ROWS // 2, MERGE_PACE * added))
+            streams.segments.compact(max(SLICE_ROWS // 2, MERGE_PACE * added))
 
     def write_checkpoint(self, rows_max: int) -> bool:
         """Write a slice of the checkpoint; return whether it is complete and `checkpointed` has advanced."""

@@ -99,7 +99,7 @@ class RangeReader:
             row = next(index.positions.rows(context, middle, reverse=True), None)
             if row is None or not row.first_position <= middle <= row.last_position:
                 raise DamagedError(f"context {context} has a hole at position {middle} of partition {index.partition}")
-            position, stamped = self._store.entry_place(index.partition, row.index)
+            position, stamped = self._store.entry_position_and_timestamp(index.partition, row.index)
             if position != row.first_position:
                 raise DamagedError(f"the index of position {middle} leads to another entry than {row.index}")
             if timestamp < stamped:
@@ -180,8 +180,8 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> list[LoggedRun]:
         if record.kind != RecordKind.RUN:
             continue
         run = unpack_run(record.payload)
-        if run.place != place:
-            raise DamagedError(f"entry {entry.index} has a run at {run.place}, not at {place}")
+        if run.offset != place:
+            raise DamagedError(f"entry {entry.index} has a run at {run.offset}, not at {place}")
         runs.append(LoggedRun(entry.first_position + place, entry.timestamp + place, run, record.events))
         place += size_of(run.counts, len(run.streams))
     if place != entry.event_count:

@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from rewind_cluster.client_messages import ChunkRow, Code
 from rewind_cluster.columns import ID_BYTES, Events, pack_events, unpack_events
-from rewind_cluster.entry import HEADER_BYTES, read_place
+from rewind_cluster.entry import HEADER_BYTES, read_position_and_timestamp
 from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX
@@ -41,15 +41,15 @@ class StoredRun:
     """A record of appends, verified and unpacked: the parts of one stream are often found in one record."""
 
     def __init__(self, data: bytes, offset: int, length: int) -> None:
-        position, timestamp = read_place(data)
+        position, timestamp = read_position_and_timestamp(data)
         record = unpack_record(data[HEADER_BYTES + offset : HEADER_BYTES + offset + length])
         if record.kind != RecordKind.RUN:
             raise DamagedError("an index leads to a record that holds no appends")
         run = unpack_run(record.payload)
         self._events = unpack_events(record.events)
         self._packed = record.events
-        self._position = position + run.place
-        self._timestamp = timestamp + run.place
+        self._position = position + run.offset
+        self._timestamp = timestamp + run.offset
         # Where each part starts among the events, and where the last one stops.
         bounds = range(len(run.streams) + 1) if run.counts is None else accumulate(run.counts, initial=0)
         self._parts = dict(zip(zip(run.streams, run.first_versions, strict=True), pairwise(bounds), strict=True))

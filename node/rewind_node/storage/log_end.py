@@ -11,7 +11,7 @@ leader that lacks them. So no single source is trusted:
 The log is intact only if they agree. Repair uses the highest of them.
 """
 
-from rewind_cluster.entry import HEADER, read_place
+from rewind_cluster.entry import HEADER, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.tables import TablesReader
@@ -42,7 +42,7 @@ def log_end(reader: TablesReader, partition: int) -> int:
 def index_of(data: bytes) -> int | None:
     """Return which entry these bytes are, or begin, or None if its header is damaged."""
     try:
-        read_place(data)
+        read_position_and_timestamp(data)
     except DamagedError:
         return None
     index: int = HEADER.unpack_from(data)[_INDEX_FIELD]

@@ -161,7 +161,7 @@ class StreamSegments:
         """Whether there may be something to merge or to delete."""
         return bool(self._garbage or self._unchecked) or self._merging is not None
 
-    def tidy(self, rows: int) -> None:
+    def compact(self, rows: int) -> None:
         """Do about `rows` rows' worth of merging and deleting."""
         while rows > 0 and self.needs_compaction:
             rows -= STEP_COST

@@ -16,7 +16,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from rewind_cluster.entry import Entry, read_place
+from rewind_cluster.entry import Entry, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage import dropping, layout, mark_rows
 from rewind_node.storage.damaged_keys import check_adjacent_rows, delete_misfiled, delete_out_of_order, scan_verified
@@ -155,9 +155,9 @@ class Store:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
         return data if len(data) != PIECE_BYTES else whole(self.engine, partition, index, data)
 
-    def entry_place(self, partition: int, index: int) -> tuple[int, int]:
+    def entry_position_and_timestamp(self, partition: int, index: int) -> tuple[int, int]:
         """Return position and timestamp of an entry's first event, without gathering its pieces."""
-        return read_place(self.engine.get(layout.log_table(partition), U64.pack(index)) or b"")
+        return read_position_and_timestamp(self.engine.get(layout.log_table(partition), U64.pack(index)) or b"")
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         """Return entries `first` to `last`, at least one and then as many as `bytes_max` allows; a hole is damage."""

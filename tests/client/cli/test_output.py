@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from rewind.cli import run
-from rewind.cli.output import notes, shown, shown_text
+from rewind.cli.output import escape_text, notes, shown
 from rewind.events import Event
 
 
@@ -18,7 +18,7 @@ from rewind.events import Event
     ],
 )
 def test_a_text_is_shown_on_one_line_with_control_characters_escaped(text: str, seen: str) -> None:
-    assert shown_text(text) == seen
+    assert escape_text(text) == seen
 
 
 def test_control_characters_in_metadata_are_escaped() -> None:

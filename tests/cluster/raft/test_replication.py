@@ -78,10 +78,10 @@ def test_a_follower_that_begins_to_listen_is_answered_though_there_is_no_news(ma
     group.advance(HEARTBEAT_MS)
 
     follower.listen(group.now_us + 1000, group.now_us)
-    asked = follower.asking
+    asked = follower.awaits_commit_index
     group.settle()
 
-    assert (asked, follower.asking) == (True, False)
+    assert (asked, follower.awaits_commit_index) == (True, False)
 
 
 def test_a_new_leader_first_commits_an_empty_entry_right_after_the_last_timestamp(make_group: Any) -> None:

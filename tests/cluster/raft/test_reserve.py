@@ -143,7 +143,7 @@ def test_a_read_round_in_flight_does_not_give_a_new_listener_a_stale_commit_inde
 
     group.raft(3).listen(group.now_us + HEARTBEAT_MS * 1000, group.now_us)
     group[3].turn()
-    while group.raft(3).asking:
+    while group.raft(3).awaits_commit_index:
         envelope = group.wire.popleft()
         group.deliver(envelope)
         group[envelope.to].turn()

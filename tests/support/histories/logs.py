@@ -154,8 +154,8 @@ def _stored_appends(entry: Entry, run: RecordBatch, events: Events) -> Iterator[
             yield StoredAppend(
                 run.streams[part],
                 run.first_versions[part],
-                entry.first_position + run.place + start,
-                entry.timestamp + run.place + start,
+                entry.first_position + run.offset + start,
+                entry.timestamp + run.offset + start,
                 tuple(ids[start:stop]),
                 tuple(digests[start:stop]),
                 run.session,

@@ -32,10 +32,10 @@ class Watcher:
         self.events: list[Event] = []
         self._lab = lab
         self.inbox = ReceiveBuffer(
-            tail.origin, tail.positions, lambda batch: lab.core.feeds.consumed(batch, lab.now_us)
+            tail.origin, tail.positions, lambda batch: lab.core.subscriptions.consumed(batch, lab.now_us)
         )
         tail.consumer = self
-        lab.core.feeds.add(tail, lab.now_us)
+        lab.core.subscriptions.add(tail, lab.now_us)
 
     def put(self, batch: Batch) -> None:
         self.inbox.put(batch)
@@ -55,7 +55,7 @@ class Watcher:
 
     def close(self) -> None:
         self.inbox.end(None)
-        self._lab.core.feeds.remove(self.tail, self._lab.now_us)
+        self._lab.core.subscriptions.remove(self.tail, self._lab.now_us)
 
 
 class Lab:
@@ -252,9 +252,9 @@ class Lab:
         return self._watch(self.calls.subscribe_stream(stream, after, None), eager)
 
     def _watch(self, beginning: StartPosition, eager: bool) -> "Watcher":
-        for partition, request in beginning.wanted():
+        for partition, request in beginning.requests():
             beginning.accept(partition, self.ask(request).result)
-        return Watcher(self, beginning.tail(), eager)
+        return Watcher(self, beginning.subscription(), eager)
 
     def ask(self, request: Request) -> Request:
         """Make a request and wait for its end."""

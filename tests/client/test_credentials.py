@@ -63,11 +63,15 @@ def test_what_is_wrong_is_refused_without_repeating_the_secret(where, given):
 
 def test_a_new_cluster_key_is_learnt_and_the_old_one_forgotten_when_no_node_names_it():
     keychain = Keychain(load_credentials(TEXT))
-    keychain.ways_in = {"a:1": keychain.ways()[0], "b:1": keychain.ways()[0], "plain:1": None}
+    keychain.security_by_address = {
+        "a:1": keychain.security_options()[0],
+        "b:1": keychain.security_options()[0],
+        "plain:1": None,
+    }
 
     def after(address, *keys):
         keychain.learn(address, keys)
-        return {way.port for way in keychain.ways()}
+        return {way.port for way in keychain.security_options()}
 
     assert after("plain:1", NEW) == {OLD}
     assert after("a:1", OLD, NEW) == after("b:1", OLD) == after("a:1", NEW) == {OLD, NEW}

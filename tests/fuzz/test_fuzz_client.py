@@ -210,7 +210,7 @@ def test_answers_that_cannot_be_shown_or_counted_break_the_connection_only() -> 
             node.hears.clear()
         append = lab.append("s")
         lab.settle()
-        writer = next(iter(lab.core._writers.by_place.values()))
+        writer = next(iter(lab.core._writers.by_partition.values()))
         assert append in lab.ended
         lab.core.received("host-1:7070", [raw_answer(writer, answer)], lab.now_us)
 

@@ -16,7 +16,7 @@ from simulator.shrink import shrink
 from simulator.story import story
 from simulator.two_leaders import two_leaders_plan
 
-from rewind.core.subscriptions import Feeds
+from rewind.core.subscriptions import Subscriptions
 from rewind_cluster.raft import voter_set
 from rewind_node.core.node import Node
 from rewind_node.partition.replica import Replica
@@ -175,7 +175,7 @@ def test_a_cluster_that_stops_serving_is_found_out(monkeypatch):
 
 
 def test_a_client_that_hands_nothing_on_to_its_consumers_is_found_out(monkeypatch):
-    monkeypatch.setattr(Feeds, "told", lambda *_: None)
+    monkeypatch.setattr(Subscriptions, "received", lambda *_: None)
 
     kinds = {finding.kind for finding in run(small(9)).findings}
 

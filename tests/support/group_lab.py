@@ -19,9 +19,9 @@ class Worker:
         self._lab = lab
         core = lab.core
         joining = lab.calls.group(name, max_attempts, options.get("after"), options.get("types"), "", None)
-        for partition, request in joining.beginning.wanted():
-            joining.beginning.accept(partition, lab.ask(request).result)
-        self.who = replace(joining.membership(), window=options.get("window", GROUP_WINDOW))
+        for partition, request in joining.start_position.requests():
+            joining.start_position.accept(partition, lab.ask(request).result)
+        self.who = replace(joining.resolved_spec(), window=options.get("window", GROUP_WINDOW))
         self.deliveries = Deliveries(
             nullcontext(), lambda: lab.now_us, lambda: None, lambda news: news(lab.now_us), lambda: None
         )

@@ -26,6 +26,6 @@ def in_a_thread(call: Callable[[], object]) -> CallInThread:
 def submit_with_callback(store: rewind.Store, stream: str, callback: Callable[[object], None]) -> None:
     """Submit an append whose callback runs in the store's thread; a finished future would run it in this one."""
     is_added = threading.Event()
-    store._engine.tell(lambda _: is_added.wait())
+    store._engine.run_in_core(lambda _: is_added.wait())
     store.submit(stream, rewind.NewEvent("T", b"")).add_done_callback(callback)
     is_added.set()

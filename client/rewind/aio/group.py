@@ -148,7 +148,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             threading.RLock(),
             now_us,
             self._changed.set,
-            lambda news: engine.for_groups().tell(news),
+            lambda callback: engine.for_groups().run_in_core(callback),
             lambda: engine.for_groups().check_process(),
         )
         self._in_a_row = 0
@@ -157,7 +157,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     @property
     def name(self) -> str:
         """The group's name."""
-        return self._joining.who.group
+        return self._joining.spec.group
 
     @property
     def partitions(self) -> tuple[int, ...]:
@@ -171,7 +171,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     async def __aenter__(self) -> Self:
         await self._begin()
         with suppress(TimeoutError):  # so that `group_status` finds the group once this returns
-            async with time_limit(min(JOIN_WAIT_US, self._joining.beginning.timeout_us)):
+            async with time_limit(min(JOIN_WAIT_US, self._joining.start_position.timeout_us)):
                 while not (self._deliveries.is_registered or self._deliveries.ended):
                     self._changed.clear()
                     await self._changed.wait()
@@ -186,19 +186,19 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         async with self._begun:
             if self._joined or self._deliveries.ended:
                 return
-            engine, beginning = self._engine, self._joining.beginning
+            engine, start_position = self._engine, self._joining.start_position
             engine.check_open()
-            for partition, newest in await engine.ask_all(beginning.wanted()):
-                beginning.accept(partition, newest)
+            for partition, newest in await engine.execute_all(start_position.requests()):
+                start_position.accept(partition, newest)
             engine.check_open()
             if not self._deliveries.ended:
                 thread = engine.for_groups()
                 groups = thread.core.groups
-                leave = partial(thread.tell, partial(groups.abandon, self._deliveries))
+                leave = partial(thread.run_in_core, partial(groups.abandon, self._deliveries))
                 self._deliveries.changed = _LoopNotifier(self._changed, leave).ring
                 self._deliveries.holder = weakref.ref(self, lambda _: leave())
                 thread.register_consumer(
-                    self._deliveries, partial(groups.join, self._joining.membership(), self._deliveries)
+                    self._deliveries, partial(groups.join, self._joining.resolved_spec(), self._deliveries)
                 )
                 self._joined = True  # last: what has failed is begun again
 
@@ -284,7 +284,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             return
         thread = self._engine.for_groups()
         groups = thread.core.groups
-        thread.tell(partial(groups.leave, self._deliveries))
+        thread.run_in_core(partial(groups.leave, self._deliveries))
         try:
             async with time_limit(timeout_us):
                 while not self._deliveries.left:
@@ -293,7 +293,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         except TimeoutError:
             pass  # the member will time out in the cluster
         finally:
-            thread.tell(partial(groups.forget, self._deliveries))
+            thread.run_in_core(partial(groups.forget, self._deliveries))
 
 
 def _this_task() -> int | None:

@@ -20,21 +20,21 @@ class AsyncEventReader(AsyncIterator[Event]):
         self._read = read
         self._events: deque[Event] = deque()
         self._next: AsyncReply | None = None
-        self._ask()
+        self._prefetch()
 
     @property
     def token(self) -> str:
         """A token for `at_least`: a read with it sees all that this one has seen."""
         return self._read.token
 
-    def _ask(self) -> None:
+    def _prefetch(self) -> None:
         request = self._read.next_request()
         self._next = None if request is None else self._engine.prefetch(request)
 
     async def __anext__(self) -> Event:
         while not self._events:
             if self._next is None:
-                self._ask()
+                self._prefetch()
             if (reply := self._next) is None:
                 raise StopAsyncIteration
             self._engine.check_loop()
@@ -43,7 +43,7 @@ class AsyncEventReader(AsyncIterator[Event]):
             finally:
                 if reply.done:  # else the caller has given up, and finds the chunk here when it comes back
                     self._next = None
-            self._ask()
+            self._prefetch()
         return self._events.popleft()
 
 
@@ -53,43 +53,43 @@ class AsyncContextReader(AsyncIterator[Event]):
     def __init__(self, engine: LoopEngine, read: ContextRead) -> None:
         self._engine = engine
         self._read = read
-        self._asked: deque[tuple[int, AsyncReply]] = deque()
-        self._ask()
+        self._replies: deque[tuple[int, AsyncReply]] = deque()
+        self._prefetch()
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         return self._read.checkpoint
 
-    def _ask(self) -> None:
+    def _prefetch(self) -> None:
         while (wanted := self._read.next_request()) is not None:
             partition, request = wanted
             try:
-                self._asked.append((partition, self._engine.prefetch(request)))
+                self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
                 self._read.put_back(partition)
                 raise
 
     async def __anext__(self) -> Event:
         while (event := self._read.pop()) is None:
-            self._ask()
-            if not self._asked or self._read.full:
+            self._prefetch()
+            if not self._replies or self._read.full:
                 raise StopAsyncIteration
             self._engine.check_loop()
             await self._accept_next()
-            self._ask()
+            self._prefetch()
         return event
 
     async def _accept_next(self) -> None:
-        partition, reply = self._asked[0]
+        partition, reply = self._replies[0]
         try:
             self._read.accept(partition, await reply.result())
         except BaseException:
             if reply.done:  # else the caller has given up, and the chunk is still on its way
-                self._asked.popleft()
+                self._replies.popleft()
                 self._read.put_back(partition)
             raise
-        self._asked.popleft()
+        self._replies.popleft()
 
 
 class AsyncNameReader(AsyncIterator[str]):
@@ -102,7 +102,7 @@ class AsyncNameReader(AsyncIterator[str]):
 
     async def __anext__(self) -> str:
         while not self._names:
-            chunks = await self._engine.ask_all(self._listing.wanted())
+            chunks = await self._engine.execute_all(self._listing.requests())
             for partition, chunk in chunks:
                 self._listing.accept(partition, chunk)
             self._names.extend(self._listing.pop())

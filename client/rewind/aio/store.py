@@ -223,14 +223,14 @@ class AsyncStore:
         engine.check_open()
         append = self._calls.append(stream, events, expected, timeout)
         try:
-            if not engine.room.enter(append):
+            if not engine.in_flight_limit.enter(append):
                 await engine.wait_for_capacity(append)
             future = engine.append(append)
         except RewindError as error:
             self._calls.failed(append, error)
             del append  # avoids a reference cycle through the error's traceback
             raise
-        append.asker = self._calls.repeats, asyncio.current_task(future.get_loop())
+        append.submitter = self._calls.deduplicator, asyncio.current_task(future.get_loop())
         if self._ownership.owner is not None:
             self._ownership.track(future)
         return future
@@ -254,7 +254,7 @@ class AsyncStore:
         """Make an append and return its result."""
         engine = self._engine
         try:
-            if not engine.room.enter(append):
+            if not engine.in_flight_limit.enter(append):
                 await engine.wait_for_capacity(append)
             return await engine.append(append)
         except RewindError as error:
@@ -344,8 +344,8 @@ class AsyncStore:
         'OrderPaid'
         """
         self._engine.check_open()
-        beginning = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
-        return self._ownership.adopt(AsyncSubscription(self._engine, beginning, self._calls.timeout_us))
+        start_position = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -361,8 +361,8 @@ class AsyncStore:
         ['OrderPaid', 'OrderSent']
         """
         self._engine.check_open()
-        beginning = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
-        return self._ownership.adopt(AsyncSubscription(self._engine, beginning, self._calls.timeout_us))
+        start_position = self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders)
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
 
     def group(
         self,
@@ -430,7 +430,7 @@ class AsyncStore:
         {'orders': 17}
         """
         self._engine.check_open()
-        answers = await self._engine.ask_all(self._calls.marks(timeout))
+        answers = await self._engine.execute_all(self._calls.marks(timeout))
         return dict(sorted(mark for _, found in answers for mark in found.items()))
 
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[str]:
@@ -464,7 +464,7 @@ class AsyncStore:
         >>> [group.name for group in await store.groups()]
         ['mailer']
         """
-        return await run_async(GroupAdmin(self._calls, timeout).groups(), self._engine.ask_all)
+        return await run_async(GroupAdmin(self._calls, timeout).groups(), self._engine.execute_all)
 
     async def group_status(self, name: str, *, timeout: float | None = None) -> GroupStatus:
         """Return a consumer group's lag, its number of parked events, its partitions and its members.
@@ -477,7 +477,7 @@ class AsyncStore:
         >>> status.lag, status.parked
         (1, 0)
         """
-        return await run_async(GroupAdmin(self._calls, timeout).status(name), self._engine.ask_all)
+        return await run_async(GroupAdmin(self._calls, timeout).status(name), self._engine.execute_all)
 
     async def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
@@ -487,7 +487,7 @@ class AsyncStore:
         >>> await store.reset_group("mailer", after=rewind.NOW), await store.reset_group("mailer", after=None)
         (True, False)
         """
-        return await run_async(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.ask_all)
+        return await run_async(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.execute_all)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a consumer group, with its checkpoint and its list of parked events.
@@ -499,7 +499,7 @@ class AsyncStore:
         >>> await store.groups()
         []
         """
-        await run_async(GroupAdmin(self._calls, timeout).delete(name), self._engine.ask_all)
+        await run_async(GroupAdmin(self._calls, timeout).delete(name), self._engine.execute_all)
 
     async def parked(
         self, name: str, *, after: ParkedEvent | None = None, limit: int | None = None, timeout: float | None = None
@@ -514,7 +514,7 @@ class AsyncStore:
         >>> [(each.event.stream, each.reason) for each in await store.parked("mailer")]
         [('order-1', 'no address')]
         """
-        return await run_async(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.ask_all)
+        return await run_async(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.execute_all)
 
     async def replay_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
         """Have parked events delivered once more, and return how many. Each stays parked until it is acknowledged.
@@ -528,7 +528,7 @@ class AsyncStore:
         1
         """
         return await run_async(
-            GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.ask_all
+            GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.execute_all
         )
 
     async def discard_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
@@ -543,7 +543,7 @@ class AsyncStore:
         1
         """
         return await run_async(
-            GroupAdmin(self._calls, timeout).replay(name, events, discard=True), self._engine.ask_all
+            GroupAdmin(self._calls, timeout).replay(name, events, discard=True), self._engine.execute_all
         )
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────

@@ -28,22 +28,22 @@ class AsyncSubscription(AsyncIterator[Event]):
     `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: LoopEngine, beginning: StartPosition, timeout_us: int) -> None:
+    def __init__(self, engine: LoopEngine, start_position: StartPosition, timeout_us: int) -> None:
         self._timeout_us = timeout_us
         self._engine = engine
-        self._beginning = beginning
+        self._start_position = start_position
         self._begun = asyncio.Lock()
-        self._tail: SubscriptionState | None = None
-        self._waiting: _AsyncBuffer | None = None
+        self._state: SubscriptionState | None = None
+        self._buffer: _AsyncBuffer | None = None
         self._closed = False
         self._in_a_row = 0
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text. To resume, pass it to `subscribe` as `after`."""
-        if self._waiting is None:
+        if self._buffer is None:
             raise InvalidArgument("the subscription has not begun: enter it, await it, or ask it for an event")
-        return self._waiting.inbox.checkpoint
+        return self._buffer.inner.checkpoint
 
     @property
     def caught_up(self) -> bool:
@@ -51,7 +51,7 @@ class AsyncSubscription(AsyncIterator[Event]):
 
         See `Subscription.caught_up` for when it turns true.
         """
-        return self._waiting is not None and self._waiting.inbox.caught_up
+        return self._buffer is not None and self._buffer.inner.caught_up
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -67,38 +67,40 @@ class AsyncSubscription(AsyncIterator[Event]):
 
     async def _begin(self) -> "_AsyncBuffer | None":
         async with self._begun:
-            if self._waiting is None and not self._closed:
+            if self._buffer is None and not self._closed:
                 self._engine.check_open()
-                for partition, newest in await self._engine.ask_all(self._beginning.wanted()):
-                    self._beginning.accept(partition, newest)
+                for partition, newest in await self._engine.execute_all(self._start_position.requests()):
+                    self._start_position.accept(partition, newest)
                 self._start()
-        return self._waiting
+        return self._buffer
 
     def _start(self) -> None:
         self._engine.check_open()
         if self._closed:
             return
-        engine, feeds = self._engine, self._engine.core.feeds
-        tail = self._beginning.tail()
-        inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
-        tail.consumer = waiting = _AsyncBuffer(inbox)
-        engine.register_consumer(waiting, partial(feeds.add, tail))
-        if tail.error is not None:  # the store has too many subscriptions
-            raise tail.error
-        self._tail, self._waiting = tail, waiting
+        engine, subscriptions = self._engine, self._engine.core.subscriptions
+        state = self._start_position.subscription()
+        inner = ReceiveBuffer(
+            state.origin, state.positions, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch))
+        )
+        state.consumer = buffer = _AsyncBuffer(inner)
+        engine.register_consumer(buffer, partial(subscriptions.add, state))
+        if state.error is not None:  # the store has too many subscriptions
+            raise state.error
+        self._state, self._buffer = state, buffer
         # Unsubscribe on garbage collection, because a caller that leaves its loop with `break` may never close it.
-        leave = partial(feeds.remove, self._tail)
-        self._waiting.holder = weakref.ref(self, lambda _: engine.tell_soon(leave))
+        leave = partial(subscriptions.remove, self._state)
+        self._buffer.holder = weakref.ref(self, lambda _: engine.run_in_core_soon(leave))
 
     async def __anext__(self) -> Event:
         self._engine.check_loop()
-        waiting = self._waiting or await self._begin()
-        if waiting is None:
+        buffer = self._buffer or await self._begin()
+        if buffer is None:
             raise StopAsyncIteration
         self._in_a_row += 1
         if self._in_a_row % EVENTS_IN_A_ROW == 0:
             await asyncio.sleep(0)
-        event = await waiting.take()
+        event = await buffer.take()
         if event is None:
             raise StopAsyncIteration
         return event
@@ -121,13 +123,13 @@ class AsyncSubscription(AsyncIterator[Event]):
         if self._closed:
             raise Closed("the subscription is closed; subscribe again")
         deadline_us = now_us() + wait_us
-        if self._waiting is None:
+        if self._buffer is None:
             await self._begin()
         else:
             await asyncio.sleep(0)  # a loop of polls that never wait must not starve the engine
-        if self._waiting is None:
+        if self._buffer is None:
             return []
-        return await self._waiting.poll(max_events, deadline_us)
+        return await self._buffer.poll(max_events, deadline_us)
 
     async def close(self) -> None:
         """End the iteration, in whichever task it waits. Closing again has no effect."""
@@ -135,43 +137,43 @@ class AsyncSubscription(AsyncIterator[Event]):
             return
         self._engine.check_loop()
         self._closed = True
-        if self._waiting is not None and self._tail is not None:
-            self._waiting.end(None)
-            self._engine.tell(partial(self._engine.core.feeds.remove, self._tail))
+        if self._buffer is not None and self._state is not None:
+            self._buffer.end(None)
+            self._engine.run_in_core(partial(self._engine.core.subscriptions.remove, self._state))
 
 
 class _AsyncBuffer:
     """An inbox that the engine fills and tasks empty."""
 
-    def __init__(self, inbox: ReceiveBuffer) -> None:
-        self.inbox = inbox
+    def __init__(self, inner: ReceiveBuffer) -> None:
+        self.inner = inner
         self.holder: weakref.ref[AsyncSubscription] | None = None  # kept here: a finalizer would keep the whole store
         self._changed = asyncio.Event()
 
     def put(self, batch: Batch) -> None:
-        self.inbox.put(batch)
-        if batch.rows.count or self.inbox.is_holding:
+        self.inner.put(batch)
+        if batch.rows.count or self.inner.is_holding:
             self._changed.set()
 
     def end(self, error: RewindError | None) -> None:
-        self.inbox.end(error)
+        self.inner.end(error)
         self._changed.set()
 
     async def poll(self, max_events: int, deadline_us: int) -> list[Event]:
         """Return the events at hand, after waiting for the first until the deadline at most."""
         left_us = deadline_us - now_us()
-        while not self.inbox.ended:
-            if events := self.inbox.poll(max_events):
+        while not self.inner.ended:
+            if events := self.inner.poll(max_events):
                 return events
-            held_us = self.inbox.wait_us(now_us())
+            held_us = self.inner.wait_us(now_us())
             if left_us <= 0:
                 break
             wait_us = left_us if held_us is None else min(left_us, held_us)
             if not await self._wait(wait_us):
                 left_us -= wait_us  # also where a test has frozen the clock
             left_us = min(left_us, deadline_us - now_us())
-        if self.inbox.error is not None:
-            raise self.inbox.error
+        if self.inner.error is not None:
+            raise self.inner.error
         return []
 
     async def _wait(self, wait_us: int | None) -> bool:
@@ -186,11 +188,11 @@ class _AsyncBuffer:
 
     async def take(self) -> Event | None:
         """Wait for the next event and return it, or None at the end."""
-        while not self.inbox.ended:
-            event = self.inbox.pop()
+        while not self.inner.ended:
+            event = self.inner.pop()
             if event is not None:
                 return event
-            await self._wait(self.inbox.wait_us(now_us()))
-        if self.inbox.error is not None:
-            raise self.inbox.error
+            await self._wait(self.inner.wait_us(now_us()))
+        if self.inner.error is not None:
+            raise self.inner.error
         return None

@@ -75,21 +75,21 @@ class Group(Iterator[Delivery]):
     ('OrderPlaced', 1, 2, True, True)
     """
 
-    def __init__(self, engine: Engine, who: MemberSpec, timeout_us: int, join_timeout_us: int) -> None:
+    def __init__(self, engine: Engine, spec: MemberSpec, timeout_us: int, join_timeout_us: int) -> None:
         self._engine = engine
-        self._who = who
+        self._spec = spec
         self._timeout_us = timeout_us
         self._changed = changed = threading.Condition()
         self._deliveries = Deliveries(
             changed,
             now_us,
             changed.notify_all,
-            engine.tell,
+            engine.run_in_core,
             engine.check_process,
             lambda known: engine.is_current or changed.wait_for(known, min(VERDICT_WAIT_US, timeout_us) / 1e6),
         )
-        engine.register_consumer(self._deliveries, partial(engine.core.groups.join, who, self._deliveries))
-        weakref.finalize(self, engine.tell, partial(engine.core.groups.abandon, self._deliveries)).atexit = False
+        engine.register_consumer(self._deliveries, partial(engine.core.groups.join, spec, self._deliveries))
+        weakref.finalize(self, engine.run_in_core, partial(engine.core.groups.abandon, self._deliveries)).atexit = False
         if not engine.is_current:  # so that `group_status` finds the group once this returns
             with changed:
                 wait_s = min(JOIN_WAIT_US, join_timeout_us) / 1e6
@@ -98,7 +98,7 @@ class Group(Iterator[Delivery]):
     @property
     def name(self) -> str:
         """The group's name."""
-        return self._who.group
+        return self._spec.group
 
     @property
     def partitions(self) -> tuple[int, ...]:
@@ -179,8 +179,8 @@ class Group(Iterator[Delivery]):
             return
         self._deliveries.fail(error, Delivery, guess=guess)
         self._deliveries.end(None)
-        engine.tell(partial(engine.core.groups.leave, self._deliveries))
+        engine.run_in_core(partial(engine.core.groups.leave, self._deliveries))
         if not engine.is_current:
             with self._changed:
                 self._changed.wait_for(lambda: self._deliveries.left, timeout_us / 1e6)
-            engine.tell(partial(engine.core.groups.forget, self._deliveries))
+            engine.run_in_core(partial(engine.core.groups.forget, self._deliveries))

@@ -24,21 +24,21 @@ class EventReader(Iterator[Event]):
         self._read = read
         self._events: deque[Event] = deque()
         self._next: Reply | None = None
-        self._ask()
+        self._prefetch()
 
     @property
     def token(self) -> str:
         """A token for `at_least`: a read with it sees all that this one has seen."""
         return self._read.token
 
-    def _ask(self) -> None:
+    def _prefetch(self) -> None:
         request = self._read.next_request()
         self._next = None if request is None else self._engine.prefetch(request)
 
     def __next__(self) -> Event:
         while not self._events:
             if self._next is None:
-                self._ask()
+                self._prefetch()
             if (reply := self._next) is None:
                 raise StopIteration
             try:
@@ -46,7 +46,7 @@ class EventReader(Iterator[Event]):
             finally:
                 if reply.done:  # else the wait was interrupted, and the chunk is still on its way
                     self._next = None
-            self._ask()
+            self._prefetch()
         return self._events.popleft()
 
 
@@ -56,19 +56,19 @@ class ContextReader(Iterator[Event]):
     def __init__(self, engine: Engine, read: ContextRead) -> None:
         self._engine = engine
         self._read = read
-        self._asked: deque[tuple[int, Reply]] = deque()
-        self._ask()
+        self._replies: deque[tuple[int, Reply]] = deque()
+        self._prefetch()
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
         return self._read.checkpoint
 
-    def _ask(self) -> None:
+    def _prefetch(self) -> None:
         while (wanted := self._read.next_request()) is not None:
             partition, request = wanted
             try:
-                self._asked.append((partition, self._engine.prefetch(request)))
+                self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
                 self._read.put_back(partition)
                 raise
@@ -79,30 +79,30 @@ class ContextReader(Iterator[Event]):
         After an error, resume with a new loop or with `next`.
         """
         yield from self._read.rest()
-        while self._go_on():
+        while self._receive_next():
             yield from self._read.rest()
 
     def __next__(self) -> Event:
         while (event := self._read.pop()) is None:
-            if not self._go_on():
+            if not self._receive_next():
                 raise StopIteration
         return event
 
-    def _go_on(self) -> bool:
+    def _receive_next(self) -> bool:
         """Receive the next chunk; return False at the end."""
-        self._ask()
-        if not self._asked or self._read.full:
+        self._prefetch()
+        if not self._replies or self._read.full:
             return False
-        partition, reply = self._asked[0]
+        partition, reply = self._replies[0]
         try:
             self._read.accept(partition, self._engine.wait(reply))
         except BaseException:
             if reply.done:  # else the wait was interrupted, and the chunk is still on its way
-                self._asked.popleft()
+                self._replies.popleft()
                 self._read.put_back(partition)
             raise
-        self._asked.popleft()
-        self._ask()
+        self._replies.popleft()
+        self._prefetch()
         return True
 
 
@@ -116,7 +116,7 @@ class NameReader(Iterator[str]):
 
     def __next__(self) -> str:
         while not self._names:
-            chunks = self._engine.ask_all(self._listing.wanted())
+            chunks = self._engine.execute_all(self._listing.requests())
             for partition, chunk in chunks:
                 self._listing.accept(partition, chunk)
             self._names.extend(self._listing.pop())

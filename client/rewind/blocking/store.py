@@ -83,9 +83,9 @@ class Store:
         left_us = timeout_us or self._target.timeout_us
         if self._ownership.owner is None:
             deadline_us = now_us() + left_us
-            self._engine.ask(request_types.get_map(left_us))
+            self._engine.execute(request_types.get_map(left_us))
             left_us = max(1, deadline_us - now_us())
-        found: Context = self._engine.ask(request_types.find_context(self._target.context, left_us))
+        found: Context = self._engine.execute(request_types.find_context(self._target.context, left_us))
         self._calls.open_context(found, self._engine.core.cluster_id)
 
     def with_context(self, name: str, *, timeout: float | None = None) -> "Store":
@@ -181,7 +181,7 @@ class Store:
         self._engine.check_open()
         append = self._calls.append(stream, events, expected, timeout, idempotent)
         try:
-            return self._engine.ask(append)  # type: ignore[no-any-return]
+            return self._engine.execute(append)  # type: ignore[no-any-return]
         except RewindError as error:
             self._calls.failed(append, error)
             del append  # avoids a reference cycle through the error's traceback
@@ -201,7 +201,7 @@ class Store:
         """
         self._engine.check_open()
         append = self._calls.append(stream, events, expected, timeout)
-        append.asker = self._calls.repeats, this_caller()
+        append.submitter = self._calls.deduplicator, this_caller()
         try:
             future = self._engine.start(append)
         except RewindError as error:
@@ -231,7 +231,7 @@ class Store:
         self._engine.check_open()
         append = self._calls.append_many(appends, timeout, marks)
         try:
-            return self._engine.ask(append)  # type: ignore[no-any-return]
+            return self._engine.execute(append)  # type: ignore[no-any-return]
         except RewindError as error:
             self._calls.failed(append, error)
             del append  # avoids a reference cycle through the error's traceback
@@ -359,13 +359,13 @@ class Store:
         self._engine.check_open()
         return self._subscribe(self._calls.subscribe_stream(stream, after, timeout, from_leaders=from_leaders))
 
-    def _subscribe(self, beginning: StartPosition) -> Subscription:
-        deadline_us = now_us() + beginning.timeout_us
-        for partition, newest in self._engine.ask_all(beginning.wanted()):
-            beginning.accept(partition, newest)
-        tail = beginning.tail()
-        subscription = Subscription(self._engine, tail, self._calls.timeout_us)
-        self._engine.check_admitted(tail, max(0, deadline_us - now_us()))
+    def _subscribe(self, start_position: StartPosition) -> Subscription:
+        deadline_us = now_us() + start_position.timeout_us
+        for partition, newest in self._engine.execute_all(start_position.requests()):
+            start_position.accept(partition, newest)
+        state = start_position.subscription()
+        subscription = Subscription(self._engine, state, self._calls.timeout_us)
+        self._engine.check_admitted(state, max(0, deadline_us - now_us()))
         return self._ownership.adopt(subscription)
 
     def group(
@@ -396,9 +396,9 @@ class Store:
         """
         self._engine.check_open()
         joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
-        for partition, newest in self._engine.ask_all(joining.beginning.wanted()):
-            joining.beginning.accept(partition, newest)
-        group = Group(self._engine, joining.membership(), self._target.timeout_us, joining.beginning.timeout_us)
+        for partition, newest in self._engine.execute_all(joining.start_position.requests()):
+            joining.start_position.accept(partition, newest)
+        group = Group(self._engine, joining.resolved_spec(), self._target.timeout_us, joining.start_position.timeout_us)
         return self._ownership.adopt(group)
 
     def version(
@@ -417,7 +417,7 @@ class Store:
         0
         """
         self._engine.check_open()
-        return self._engine.ask(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+        return self._engine.execute(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
 
     def mark(self, name: str, *, timeout: float | None = None) -> int:
         """Return a mark's value as set by `append_many`, 0 if it was never set. Raises `DeadlineExceeded`.
@@ -428,7 +428,7 @@ class Store:
         17
         """
         self._engine.check_open()
-        found: dict[str, int] = self._engine.ask(self._calls.mark(name, timeout))
+        found: dict[str, int] = self._engine.execute(self._calls.mark(name, timeout))
         return found.get(name, 0)
 
     def marks(self, *, timeout: float | None = None) -> dict[str, int]:
@@ -439,7 +439,7 @@ class Store:
         {'orders': 17}
         """
         self._engine.check_open()
-        answers = self._engine.ask_all(self._calls.marks(timeout))
+        answers = self._engine.execute_all(self._calls.marks(timeout))
         return dict(sorted(mark for _, found in answers for mark in found.items()))
 
     def streams(self, prefix: str = "", *, timeout: float | None = None) -> Iterator[str]:
@@ -473,7 +473,7 @@ class Store:
         >>> [group.name for group in store.groups()]
         ['mailer']
         """
-        return run(GroupAdmin(self._calls, timeout).groups(), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).groups(), self._engine.execute_all)
 
     def group_status(self, name: str, *, timeout: float | None = None) -> GroupStatus:
         """Return a consumer group's lag, its number of parked events, its partitions and its members.
@@ -486,7 +486,7 @@ class Store:
         >>> status.lag, status.parked
         (1, 0)
         """
-        return run(GroupAdmin(self._calls, timeout).status(name), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).status(name), self._engine.execute_all)
 
     def reset_group(self, name: str, after: After | Now, *, timeout: float | None = None) -> bool:
         """Make a consumer group continue after `after`, as in `subscribe`. Returns whether that created the group.
@@ -497,7 +497,7 @@ class Store:
         >>> store.reset_group("mailer", after=rewind.NOW), store.reset_group("mailer", after=None)
         (True, False)
         """
-        return run(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).reset(name, after), self._engine.execute_all)
 
     def delete_group(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a consumer group, with its checkpoint and its list of parked events.
@@ -510,7 +510,7 @@ class Store:
         >>> store.groups()
         []
         """
-        run(GroupAdmin(self._calls, timeout).delete(name), self._engine.ask_all)
+        run(GroupAdmin(self._calls, timeout).delete(name), self._engine.execute_all)
 
     def parked(
         self,
@@ -531,7 +531,7 @@ class Store:
         >>> [(each.event.stream, each.reason) for each in store.parked("mailer")]
         [('order-1', 'no address')]
         """
-        return run(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).parked(name, after, limit), self._engine.execute_all)
 
     def replay_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
         """Have parked events delivered once more, and return how many. Each stays parked until it is acknowledged.
@@ -545,7 +545,7 @@ class Store:
         >>> store.replay_parked("mailer")
         1
         """
-        return run(GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).replay(name, events, discard=False), self._engine.execute_all)
 
     def discard_parked(self, name: str, events: Chosen | None = None, *, timeout: float | None = None) -> int:
         """Remove events from a group's parked ones, and return how many. The events stay in their streams.
@@ -558,7 +558,7 @@ class Store:
         >>> store.discard_parked("mailer", store.parked("mailer"))
         1
         """
-        return run(GroupAdmin(self._calls, timeout).replay(name, events, discard=True), self._engine.ask_all)
+        return run(GroupAdmin(self._calls, timeout).replay(name, events, discard=True), self._engine.execute_all)
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -571,7 +571,7 @@ class Store:
         >>> store.create_context("ledger", ordered=True).ordered
         True
         """
-        return self._engine.ask(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
+        return self._engine.execute(self._calls.create_context(name, ordered, timeout))  # type: ignore[no-any-return]
 
     def delete_context(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a context permanently. Its name can be reused; its data stays on the nodes' disks.
@@ -585,8 +585,8 @@ class Store:
         False
         """
         listing = self._calls.contexts(timeout)
-        self._engine.ask(listing)
-        self._engine.ask(self._calls.delete_context(name, listing, now_us()))
+        self._engine.execute(listing)
+        self._engine.execute(self._calls.delete_context(name, listing, now_us()))
 
     def contexts(self, *, timeout: float | None = None) -> list[Context]:
         """Return all contexts of the cluster. Raises `DeadlineExceeded`.
@@ -594,7 +594,7 @@ class Store:
         >>> store.contexts()[0].name
         'default'
         """
-        return self._engine.ask(self._calls.contexts(timeout))  # type: ignore[no-any-return]
+        return self._engine.execute(self._calls.contexts(timeout))  # type: ignore[no-any-return]
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return a node's view of the cluster, as in `/api/status`. No quorum is needed.
@@ -604,4 +604,4 @@ class Store:
         >>> sorted(node["state"] for node in store.status()["nodes"])
         ['up', 'up', 'up']
         """
-        return self._engine.ask(self._calls.status(timeout))  # type: ignore[no-any-return]
+        return self._engine.execute(self._calls.status(timeout))  # type: ignore[no-any-return]

@@ -23,23 +23,25 @@ class Subscription(Iterator[Event]):
     `Store.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: Engine, tail: SubscriptionState, timeout_us: int) -> None:
+    def __init__(self, engine: Engine, state: SubscriptionState, timeout_us: int) -> None:
         self._engine = engine
         self._timeout_us = timeout_us
-        feeds = engine.core.feeds
-        inbox = ReceiveBuffer(tail.origin, tail.positions, lambda batch: engine.tell(partial(feeds.consumed, batch)))
-        self._waiting = _BlockingBuffer(inbox)
-        tail.consumer = self._waiting
-        engine.register_consumer(self._waiting, partial(feeds.add, tail))
+        subscriptions = engine.core.subscriptions
+        inner = ReceiveBuffer(
+            state.origin, state.positions, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch))
+        )
+        self._buffer = _BlockingBuffer(inner)
+        state.consumer = self._buffer
+        engine.register_consumer(self._buffer, partial(subscriptions.add, state))
         # Also on garbage collection, because a caller that leaves its loop with `break` may never close it.
-        self._leave = weakref.finalize(self, engine.tell, partial(feeds.remove, tail))
+        self._leave = weakref.finalize(self, engine.run_in_core, partial(subscriptions.remove, state))
         self._leave.atexit = False
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text. To resume, pass it to `subscribe` as `after`."""
         self._engine.check_process()
-        return self._waiting.checkpoint
+        return self._buffer.checkpoint
 
     @property
     def caught_up(self) -> bool:
@@ -51,7 +53,7 @@ class Subscription(Iterator[Event]):
         event is yielded with `caught_up` still false.
         """
         self._engine.check_process()
-        return self._waiting.caught_up
+        return self._buffer.caught_up
 
     def __iter__(self) -> Self:
         return self
@@ -59,7 +61,7 @@ class Subscription(Iterator[Event]):
     def __next__(self) -> Event:
         self._engine.check_process()
         self._engine.check_thread()
-        event = self._waiting.take()
+        event = self._buffer.take()
         if event is None:
             raise StopIteration
         return event
@@ -83,7 +85,7 @@ class Subscription(Iterator[Event]):
         wait_us = check_poll(max_events, timeout, self._timeout_us)
         self._engine.check_process()
         self._engine.check_thread()
-        return self._waiting.poll(max_events, wait_us)
+        return self._buffer.poll(max_events, wait_us)
 
     def __enter__(self) -> Self:
         return self
@@ -96,66 +98,66 @@ class Subscription(Iterator[Event]):
     def close(self) -> None:
         """End the iteration, in whichever thread it waits. Closing again has no effect."""
         if self._engine.is_ours:
-            self._waiting.end(None)
+            self._buffer.end(None)
             self._leave()
 
 
 class _BlockingBuffer:
     """A receive buffer behind a lock: the I/O thread fills it, and other threads empty it."""
 
-    def __init__(self, inbox: ReceiveBuffer) -> None:
-        self._inbox = inbox
+    def __init__(self, inner: ReceiveBuffer) -> None:
+        self._inner = inner
         self._changed = threading.Condition()
 
     @property
     def checkpoint(self) -> str:
         with self._changed:
-            return self._inbox.checkpoint
+            return self._inner.checkpoint
 
     @property
     def caught_up(self) -> bool:
         with self._changed:
-            return self._inbox.caught_up
+            return self._inner.caught_up
 
     def put(self, batch: Batch) -> None:
         with self._changed:
-            self._inbox.put(batch)
-            if batch.rows.count or self._inbox.is_holding:
+            self._inner.put(batch)
+            if batch.rows.count or self._inner.is_holding:
                 self._changed.notify_all()
 
     def end(self, error: RewindError | None) -> None:
         with self._changed:
-            self._inbox.end(error)
+            self._inner.end(error)
             self._changed.notify_all()
 
     def poll(self, max_events: int, left_us: int) -> list[Event]:
         """Return the events at hand, after waiting for the first for `left_us` at most."""
-        inbox, deadline_us = self._inbox, now_us() + left_us
+        inner, deadline_us = self._inner, now_us() + left_us
         with self._changed:
-            inbox.check_open()
-            while not inbox.ended:
-                if events := inbox.poll(max_events):
+            inner.check_open()
+            while not inner.ended:
+                if events := inner.poll(max_events):
                     return events
-                held_us = inbox.wait_us(now_us())
+                held_us = inner.wait_us(now_us())
                 if left_us <= 0:
                     break
                 wait_us = left_us if held_us is None else min(left_us, held_us)
                 if not self._changed.wait(wait_us / 1e6):
                     left_us -= wait_us  # also where a test has frozen the clock
                 left_us = min(left_us, deadline_us - now_us())
-        if inbox.error is not None:
-            raise inbox.error
+        if inner.error is not None:
+            raise inner.error
         return []
 
     def take(self) -> Event | None:
         """Wait for the next event and return it, or None at the end."""
         with self._changed:
-            while not self._inbox.ended:
-                event = self._inbox.pop()
+            while not self._inner.ended:
+                event = self._inner.pop()
                 if event is not None:
                     return event
-                wait_us = self._inbox.wait_us(now_us())
+                wait_us = self._inner.wait_us(now_us())
                 self._changed.wait(None if wait_us is None else wait_us / 1e6)
-        if self._inbox.error is not None:
-            raise self._inbox.error
+        if self._inner.error is not None:
+            raise self._inner.error
         return None

@@ -72,7 +72,7 @@ class ClusterOperator(Store):
         request = get_status(OTHER_NODE_US)
         request.node_id = node_id
         try:
-            return dict(self._engine.ask(request))
+            return dict(self._engine.execute(request))
         except DeadlineExceeded:
             return None
 
@@ -81,7 +81,7 @@ class ClusterOperator(Store):
         _check_leader(dict(self.status()))
         request = _operate(operation, self._calls.timeout_us, dry_run=dry_run)
         try:
-            plan: OperationPlan = self._engine.ask(request)
+            plan: OperationPlan = self._engine.execute(request)
         except InvalidArgument:
             assert request.last_refusal is not None
             raise InvalidArgument(request.last_refusal.text) from None  # the node's text needs no prefix
@@ -107,7 +107,7 @@ def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request
         lambda number, deadline_us: Operate(number, operation.verb, dict(operation.arguments), dry_run, deadline_us),
         OperateDone,
         take,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         kind=RequestKind.READ if dry_run else RequestKind.WRITE,
     )
 

@@ -38,7 +38,7 @@ class AppendAttempt:
     """An append whose outcome is unknown, as it was sent. `given` keeps its events alive, and so their identities."""
 
     caller: ref[object]
-    told_s: float
+    reported_s: float
     same: Same
     given: object
     single: Single | None
@@ -49,7 +49,7 @@ class AppendAttempt:
 class Deduplicator(Protocol):
     """Recognizes an application's retry of an append."""
 
-    def told(self, append: "Append", caller: object) -> None:
+    def record_unknown(self, append: "Append", caller: object) -> None:
         """Record that a caller got `OutcomeUnknown` for an append."""
 
 
@@ -62,7 +62,6 @@ class Append(Call):
 
     __slots__ = (
         "_parts",
-        "asker",
         "given",
         "idempotent",
         "many",
@@ -70,11 +69,12 @@ class Append(Call):
         "open",
         "origin",
         "partition",
+        "previous_attempt",
         "refusal",
-        "repeats",
         "sequence",
         "single",
         "size",
+        "submitter",
     )
 
     # This runs for nearly every event, so it inlines `Call.__init__`: calling that would double its cost.
@@ -89,8 +89,8 @@ class Append(Call):
         single: Single | None = None,
         given: NewEvent | tuple[Given, ...] = (),
     ) -> None:
-        self.future = self.told = self.result = self.error = self.trace = None
-        self.asker: tuple[Deduplicator, object] | None = None  # if it has a future: its deduplicator and its caller
+        self.future = self.done_lock = self.result = self.error = self.trace = None
+        self.submitter: tuple[Deduplicator, object] | None = None  # if it has a future: its deduplicator and its caller
         self.timeout_us = timeout_us
         self.deadline_us = 0
         self.partition = partition
@@ -102,7 +102,7 @@ class Append(Call):
         self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given
-        self.repeats: AppendAttempt | None = None  # the earlier attempt, which ended with `OutcomeUnknown`
+        self.previous_attempt: AppendAttempt | None = None  # the earlier attempt, which ended with `OutcomeUnknown`
         self.sequence = 0
         self.open: tuple[int, ...] = ()  # epochs of the attempts that are in doubt
         self.refusal: tuple[int, str] | None = None  # code and text of the last one
@@ -136,7 +136,7 @@ class Append(Call):
         """Return whether too little time is left for an answer: less than `ANSWER_US` and a tenth of the timeout."""
         return self.deadline_us - now_us < min(ANSWER_US, self.timeout_us // 10)
 
-    def what(self) -> str:
+    def describe(self) -> str:
         """Return a description for error messages."""
         streams = [f"stream {stream!r}" for stream, _, _ in self.parts]
         return "append to " + first_few([*streams, *(f"mark {name!r}" for name in self.marks or ())])

@@ -63,21 +63,21 @@ class Connection:
         self.refusal_code = ""  # of the last refusal
         self.level = feature_levels.FIRST  # the feature level that the node supports
         self.refusal = ""
-        self.obstacle = ""  # why connecting fails, if known
+        self.connect_error = ""  # why connecting fails, if known
         self.handshake_failure: tuple[type[RewindError], str] | None = (
             None  # error class and text of a failed handshake
         )
-        self.suspect = False  # ignore its messages until a `Welcome` authenticates the node
+        self.is_unverified = False  # ignore its messages until a `Welcome` authenticates the node
         self.outbox: list[tuple[Frame, ...]] = []
         self.requests: dict[int, Request] = {}
         self._next_request = 1
         self._time_ahead_us = 0  # the node's monotonic clock minus ours
-        self._heard_us = 0
-        self.asked_us = 0  # when the first thing was sent since it was last heard from
+        self._received_us = 0
+        self.waiting_since_us = 0  # when the first thing was sent since it was last heard from
         self.flowed_us = 0  # when a partial message last made progress while an answer was pending
         self._polled_us = 0  # when the kernel was last asked
         self._seen = Traffic(0, 0, 0, is_jammed=False)  # its statistics then, or at the last sufficient progress
-        self._polled_wait_us = 0  # `asked_us` at that poll: `_seen` is valid only for the same wait
+        self._polled_wait_us = 0  # `waiting_since_us` at that poll: `_seen` is valid only for the same wait
         self._pings_unanswered = 0
         self.next_ping_us = 0  # or, while greeting, the next `Hello`
         self._ping_interval_us = PING_INTERVAL_US
@@ -88,12 +88,12 @@ class Connection:
         return self.phase is Phase.READY
 
     @property
-    def trouble(self) -> str:
+    def problem(self) -> str:
         """Why the connection is not ready, for error messages."""
         if self.handshake_failure is not None:
             return self.handshake_failure[1]
-        obstacle = self.obstacle if self.phase is Phase.DOWN else ""
-        return f"{self.address}: {obstacle or self.refusal or self.phase.value}"
+        connect_error = self.connect_error if self.phase is Phase.DOWN else ""
+        return f"{self.address}: {connect_error or self.refusal or self.phase.value}"
 
     @property
     def is_starting(self) -> bool:
@@ -103,10 +103,10 @@ class Connection:
     def send(self, now_us: int, *frames: Frame) -> None:
         """Queue one message."""
         self.outbox.append(frames)
-        if not self.asked_us:
-            self.asked_us = now_us
+        if not self.waiting_since_us:
+            self.waiting_since_us = now_us
 
-    def tell(self, *frames: Frame) -> None:
+    def send_oneway(self, *frames: Frame) -> None:
         """Queue one message that gets no answer."""
         self.outbox.append(frames)
 
@@ -117,7 +117,7 @@ class Connection:
     def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
         """Send the `Hello` that must come first."""
         self.phase = Phase.GREETING
-        self.obstacle = ""
+        self.connect_error = ""
         self.outbox.clear()
         self.next_ping_us = now_us + HELLO_AGAIN_US
         hello = Hello(list(PROTOCOL_VERSIONS), cluster_id, program, clock, {}, file, client_id)
@@ -136,10 +136,10 @@ class Connection:
         self._pings_unanswered = 0
         self.next_ping_us = now_us + self._ping_interval_us
 
-    def refused(self, why: str, now_us: int) -> None:
+    def refused(self, reason: str, now_us: int) -> None:
         """Record that the node has refused the handshake, which is retried later."""
         self.phase = Phase.REFUSED
-        self.refusal = why
+        self.refusal = reason
         self.next_ping_us = now_us + HELLO_AGAIN_US
 
     def dropped(self) -> None:
@@ -147,13 +147,13 @@ class Connection:
         self.handshake_failure = None
         self.phase = Phase.DOWN
         self.outbox.clear()
-        self.asked_us = 0
+        self.waiting_since_us = 0
         self._pings_unanswered = 0
 
-    def heard(self, now_us: int) -> None:
+    def record_received(self, now_us: int) -> None:
         """Record that a message has arrived."""
-        self._heard_us = now_us
-        self.asked_us = 0
+        self._received_us = now_us
+        self.waiting_since_us = 0
         self._pings_unanswered = 0
 
     def ponged(self, pong: Pong, now_us: int) -> None:
@@ -169,9 +169,9 @@ class Connection:
         self.next_ping_us = now_us + self._ping_interval_us
         return True
 
-    def next_look_us(self) -> int | None:
+    def next_poll_us(self) -> int | None:
         """Return when to poll the kernel's statistics, if an answer is pending."""
-        return max(self.asked_us, self._polled_us) + TRAFFIC_US if self.asked_us else None
+        return max(self.waiting_since_us, self._polled_us) + TRAFFIC_US if self.waiting_since_us else None
 
     def is_alive(self, traffic: Traffic | None, now_us: int) -> bool:
         """Return whether the node is alive, judging by the kernel's statistics while an answer is pending.
@@ -182,8 +182,8 @@ class Connection:
         self._polled_us = now_us
         if traffic is None:
             return True  # there is no evidence to the contrary
-        if self._polled_wait_us != self.asked_us:
-            self._polled_wait_us = self.asked_us
+        if self._polled_wait_us != self.waiting_since_us:
+            self._polled_wait_us = self.waiting_since_us
             self._seen = traffic
         # Delivery alone proves nothing: the kernel of a stopped process accepts small messages for a long time.
         elif traffic.received >= self._seen.received + FLOWING_BYTES or (
@@ -192,14 +192,14 @@ class Connection:
             self._seen = traffic
             self.flowed_us = now_us
             self._pings_unanswered = 0
-        flowed = self.flowed_us > self.asked_us
+        flowed = self.flowed_us > self.waiting_since_us
         return traffic.quiet_us < QUIET_US or (flowed and now_us - self.flowed_us < STUCK_US)
 
     def silent_us(self, now_us: int) -> int:
         """Return how long an answer has been pending without any progress."""
-        return now_us - max(self.asked_us or self._heard_us, self.flowed_us)
+        return now_us - max(self.waiting_since_us or self._received_us, self.flowed_us)
 
-    def ask(self, request: Request, now_us: int, until_us: int) -> None:
+    def send_request(self, request: Request, now_us: int, until_us: int) -> None:
         """Send a request, which the node must refuse if it cannot serve it by `until_us`."""
         number = self.number()
         self.requests[number] = request

@@ -99,7 +99,7 @@ class Connections:
         self._has_lingering = bool(lingering)
         for address in sorted(unwanted - lingering):
             self._lose(self.by_address.pop(address))
-            self._keychain.hung_up(address)
+            self._keychain.disconnected(address)
             self._changed = True
         for address in sorted(wanted - self.by_address.keys()):
             self.by_address[address] = Connection(address, next(self._generations))
@@ -130,7 +130,7 @@ class Connections:
         if connection.ready:
             logger.info("lost the connection to node %s at %s", connection.name, connection.address)
         connection.dropped()
-        self._keychain.hung_up(connection.address)
+        self._keychain.disconnected(connection.address)
         self._lose(connection)
         self.dial_wanted()
 
@@ -140,7 +140,7 @@ class Connections:
         """Restart a connection's handshake. Its messages in flight may or may not have arrived."""
         self._lose(connection)
         connection.greet(
-            now_us, self.cluster_id, self._program, self._clock.latest, self._client_id, self._keychain.said
+            now_us, self.cluster_id, self._program, self._clock.latest, self._client_id, self._keychain.credentials_info
         )
 
     def tick(self, now_us: int) -> None:
@@ -163,11 +163,11 @@ class Connections:
                 self.redial(connection)
 
     def _is_alive(self, connection: Connection, now_us: int) -> bool:
-        if self.traffic is None or not connection.asked_us or now_us - connection.asked_us < TRAFFIC_US:
+        if self.traffic is None or not connection.waiting_since_us or now_us - connection.waiting_since_us < TRAFFIC_US:
             return True
         return connection.is_alive(self.traffic(connection.address), now_us)
 
-    def complain(self, now_us: int, *, is_waited_for: bool) -> None:
+    def warn_if_unreachable(self, now_us: int, *, is_waited_for: bool) -> None:
         """Log once, and early, why no node is reachable: a waiting call reports that only at its deadline."""
         if not is_waited_for or any(each.phase is not Phase.DOWN and not each.is_starting for each in self):
             self._alone_us = 0
@@ -176,10 +176,12 @@ class Connections:
         elif (
             self._alone_us is not None
             and now_us - self._alone_us >= ALONE_US
-            and all(each.obstacle or each.is_starting for each in self)
+            and all(each.connect_error or each.is_starting for each in self)
         ):
             self._alone_us = None
-            logger.warning("no node is %s, still trying: %s", "ready" if self.starting else "reached", self.troubles())
+            logger.warning(
+                "no node is %s, still trying: %s", "ready" if self.starting else "reached", self.describe_states()
+            )
 
     @property
     def starting(self) -> bool:
@@ -191,7 +193,7 @@ class Connections:
         up = [each for each in self.by_address.values() if each.phase is not Phase.DOWN]
         due = [each.next_ping_us for each in up]
         if self.traffic is not None:
-            due.extend(look_us for each in up if (look_us := each.next_look_us()) is not None)
+            due.extend(poll_us for each in up if (poll_us := each.next_poll_us()) is not None)
         return min(due, default=None)
 
     # ── handshake failures ──────────────────────────────────────────────────────────────────────────────────────────
@@ -203,25 +205,25 @@ class Connections:
             error = Unavailable if handshake_failure is HandshakeFailure.FOREIGN else AccessDenied
             connection.handshake_failure = error, self._keychain.explain(connection.address, handshake_failure)
             if connection.handshake_failure != before and self.cluster_id and self.rejection_by_all() is None:
-                logger.warning("%s; going on with the other nodes", connection.trouble)
+                logger.warning("%s; going on with the other nodes", connection.problem)
         return connection.handshake_failure != before
 
-    def believes(self, connection: Connection, message: object, now_us: int) -> bool:
+    def is_trusted(self, connection: Connection, message: object, now_us: int) -> bool:
         """Return whether to accept a message from a node that is not yet authenticated."""
         if isinstance(message, Welcome):
-            connection.suspect = not self._keychain.is_consent(message.consent, self._client_id)
-            if connection.suspect:
+            connection.is_unverified = not self._keychain.is_consent(message.consent, self._client_id)
+            if connection.is_unverified:
                 connection.refused("", now_us)
                 self.handshake_failed(connection, HandshakeFailure.PLAIN)
-        return not connection.suspect or isinstance(message, Refused)
+        return not connection.is_unverified or isinstance(message, Refused)
 
     def rejection_by_all(self) -> tuple[type[RewindError], str] | None:
         """Return the error for all calls, if every address rejects this client and a retry would not help."""
-        rebuffs = [each.handshake_failure for each in self if each.handshake_failure is not None]
-        if len(rebuffs) < len(self.by_address):
+        failures = [each.handshake_failure for each in self if each.handshake_failure is not None]
+        if len(failures) < len(self.by_address):
             return None
         # Something else at a node's address, such as a proxy's error page, may be gone in a moment.
-        return next((each for each in rebuffs if each[0] is not Unavailable or not self.cluster_id), None)
+        return next((each for each in failures if each[0] is not Unavailable or not self.cluster_id), None)
 
     # ── finding ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -237,36 +239,36 @@ class Connections:
         return next((each for each in self.ready() if each.node_id == node_id), None) if node_id else None
 
     def any_ready(
-        self, node_ids: Sequence[str] | None = None, avoid: str = "", unheard_us: int = 0
+        self, node_ids: Sequence[str] | None = None, avoid: str = "", overdue_before_us: int = 0
     ) -> Connection | None:
         """Return a ready connection at random: to one of these nodes, and not to `avoid` if there is another.
 
-        Those that have owed an answer since before `unheard_us` come last.
+        Those that have owed an answer since before `overdue_before_us` come last.
         """
         fit = [each for each in self.ready() if node_ids is None or each.node_id in node_ids]
-        best = [each for each in fit if each.node_id != avoid and not 0 < each.asked_us < unheard_us]
+        best = [each for each in fit if each.node_id != avoid and not 0 < each.waiting_since_us < overdue_before_us]
         fit = best or [each for each in fit if each.node_id != avoid] or fit
         return fit[int(self._random() * len(fit))] if fit else None
 
-    def troubles(self) -> str:
+    def describe_states(self) -> str:
         """Return the state of all connections, for error messages."""
-        bad = [connection.trouble for connection in self.by_address.values() if not connection.ready]
+        bad = [connection.problem for connection in self.by_address.values() if not connection.ready]
         good = [f"{each.address}: connected to node {each.name}" for each in self.ready()]
         return "; ".join(sorted(bad) + sorted(good))
 
-    def add_leader(self, troubles: str, partition: int) -> str:
+    def explain_missing_leader(self, troubles: str, partition: int) -> str:
         """Return `troubles`, prefixed with a note if the partition's leader is unreachable."""
         leader = self._routing.leader(partition).node_id
         if self.to_node(leader) is not None:
             return troubles
-        why = f"no leader of partition {partition} is within reach; {troubles}"
+        reason = f"no leader of partition {partition} is within reach; {troubles}"
         advertised = self._routing.addresses.get(leader)
         if advertised is None:
-            return why
+            return reason
         name = self._routing.name(leader)
         return (
-            f"{why}; node {name} leads it and advertises {advertised}: if it runs, connect to an address that leads to "
-            f"it from here, or change the --advertise of {name}"
+            f"{reason}; node {name} leads it and advertises {advertised}: if it runs, connect to an address that leads "
+            f"to it from here, or change the --advertise of {name}"
         )
 
     def take_work(self, work: Work) -> None:

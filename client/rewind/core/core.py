@@ -20,7 +20,7 @@ from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
 from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
-from rewind.core.subscriptions import Feeds
+from rewind.core.subscriptions import Subscriptions
 from rewind.core.writers import Writers
 from rewind.errors import AccessDenied, Closed, ProtocolError, RewindError
 from rewind_cluster.access.dialling import HandshakeFailure
@@ -42,11 +42,11 @@ from rewind_cluster.errors import ProtocolError as FrameError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
-LOOK_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
+CHECK_INTERVAL_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
 CALM_POLL_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
 DEADLINE_GRAIN_US = 5_000  # minimum interval of deadline checks, because each scans all calls in flight
 # Messages that can change more than the request that they answer.
-NEWS = frozenset(
+STATE_CHANGING_MESSAGES = frozenset(
     (ClusterKeysAre, EventsAre, Failed, HelloRequired, LeaderIs, MapIs, Pong, Refused, SubscriptionEnded, Welcome)
 )
 
@@ -79,15 +79,15 @@ class Core:
             seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
         )
         self._requests = RequestQueue(self._connections, self.routing, random, self._request_done)
-        self.feeds = Feeds(self._connections, self.routing, random, self.request)
-        self.groups = Groups(self.feeds, random, self.request)
+        self.subscriptions = Subscriptions(self._connections, self.routing, random, self.request)
+        self.groups = Groups(self.subscriptions, random, self.request)
         self._writers = Writers(
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
         )
         self._idempotent = IdempotentAppends(self.append, self.request)
         self._in_flight = 0
         self._has_new_requests = False  # since requests were last dispatched
-        self._look_us = 0
+        self._check_us = 0
         self._deadline_us: int | None = None  # no call in flight has an earlier deadline
         self._map_backoff = Backoff(random)
         self._map_due_us = 0
@@ -103,7 +103,7 @@ class Core:
     def append(self, append: Append, now_us: int) -> None:
         """Submit an append."""
         deadline_us = append.deadline_us = append.deadline_us or now_us + append.timeout_us
-        if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
+        if not self._check_us or self._deadline_us is None or deadline_us < self._deadline_us:
             self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         if append.idempotent and not self._idempotent.is_step(append):
@@ -111,14 +111,14 @@ class Core:
             return
         self._in_flight += 1
         writers = self._writers
-        writer = writers.by_place.get((append.origin.context, append.partition)) or writers.begin(append)
+        writer = writers.by_partition.get((append.origin.context, append.partition)) or writers.begin(append)
         writer.waiting.append(append)
         writers.dirty[writer] = None
 
     def request(self, request: Request, now_us: int) -> None:
         """Submit a request."""
         deadline_us = request.deadline_us = now_us + request.timeout_us
-        if not self._look_us or self._deadline_us is None or deadline_us < self._deadline_us:
+        if not self._check_us or self._deadline_us is None or deadline_us < self._deadline_us:
             self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         self._in_flight += 1
@@ -130,7 +130,7 @@ class Core:
         if call.result is None:
             call.deadline_us = self._deadline_us = self.wake_us = now_us
         elif isinstance(call, Append) and not call.idempotent:
-            self._writers.by_place[call.origin.context, call.partition].in_doubt_appends.remember(call, now_us)
+            self._writers.by_partition[call.origin.context, call.partition].in_doubt_appends.remember(call, now_us)
 
     @property
     def writing(self) -> bool:
@@ -154,7 +154,7 @@ class Core:
         for request in self._requests.take_all():
             request.abandon()
             self._request_done(request)
-        for consumers in (self.feeds, self.groups):
+        for consumers in (self.subscriptions, self.groups):
             consumers.end_all(lambda what: Closed(f"{what}: the store was closed meanwhile"))
 
     # ── network events ──────────────────────────────────────────────────────────────────────────────────────────────
@@ -163,7 +163,7 @@ class Core:
         """Handle the connection of the socket to `address`."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
-            connection.handshake_failure, connection.suspect = None, self.keychain.wants_consent(address)
+            connection.handshake_failure, connection.is_unverified = None, self.keychain.wants_consent(address)
             self._connections.greet(connection, now_us)
 
     def disconnected(self, address: str, now_us: int) -> None:
@@ -173,18 +173,18 @@ class Core:
             self._connections.dropped(connection)
             self._want_map(now_us)
 
-    def unreachable(self, address: str, why: str) -> None:
+    def unreachable(self, address: str, reason: str) -> None:
         """Record why the socket to `address` cannot connect. It keeps trying."""
         connection = self._connections.by_address.get(address)
         if connection is not None:
-            connection.obstacle = why
+            connection.connect_error = reason
 
     def handshake_failed(self, address: str, handshake_failure: HandshakeFailure | None) -> bool:
         """Record why handshakes at `address` fail (None if unknown), and return whether `take` is due."""
         connection = self._connections.by_address.get(address)
-        is_news = connection is not None and self._connections.handshake_failed(connection, handshake_failure)
-        self._dirty |= is_news
-        return is_news
+        has_changed = connection is not None and self._connections.handshake_failed(connection, handshake_failure)
+        self._dirty |= has_changed
+        return has_changed
 
     def watch(self, traffic: Callable[[str], Traffic | None]) -> None:
         """Detect dead connections by the kernel's statistics from `traffic`. Without them only pings are used."""
@@ -195,10 +195,10 @@ class Core:
         connection = self._connections.by_address.get(address)
         if connection is None or not frames:
             return
-        connection.heard(now_us)
+        connection.record_received(now_us)
         try:
             message = CLIENT_CODEC.decode(frames[0])
-            if connection.suspect and not self._connections.believes(connection, message, now_us):
+            if connection.is_unverified and not self._connections.is_trusted(connection, message, now_us):
                 self._dirty = True
                 return
             if type(message) is AppendsDone:
@@ -206,13 +206,13 @@ class Core:
                 return
             if connection.ready:  # otherwise it may come from another cluster
                 self.clock.observe(getattr(message, "clock", 0))  # before any write can depend on the message
-            if type(message) not in NEWS:
+            if type(message) not in STATE_CHANGING_MESSAGES:
                 self._requests.answered(connection, message, frames[1:], now_us)
                 self._dirty |= bool(self._requests.waiting)  # it may be waiting for a retry
                 return
             self._dirty = True
             if isinstance(message, EventsAre | SubscriptionEnded):
-                self.feeds.told(connection, message, frames[1:], now_us)
+                self.subscriptions.received(connection, message, frames[1:], now_us)
             elif isinstance(message, ClusterKeysAre):
                 self.keychain.learn(address, message.keys)
             else:
@@ -229,7 +229,7 @@ class Core:
         if idempotent.queues:
             self._continue_idempotent(now_us)
         writers.send(self._in_flight, self._work.completed, now_us)
-        has_consumers = self.feeds.tails or self.groups.members
+        has_consumers = self.subscriptions.active or self.groups.members
         if self._has_new_requests and not (self._dirty or writers.has_changes or has_consumers):
             self._dispatch_requests(now_us)
             self._dirty |= bool(self._requests.waiting)
@@ -258,17 +258,17 @@ class Core:
 
     def _process_others(self, work: Work, now_us: int) -> None:
         """Process everything except appends, and compute the next wakeup."""
-        self.groups.look(now_us)
-        self.feeds.dispatch(now_us)  # which may add requests
+        self.groups.tick(now_us)
+        self.subscriptions.dispatch(now_us)  # which may add requests
         self._dispatch_requests(now_us)
         unsent, self._work.completed = self._work.completed, []  # which the node was too old for
         self._in_flight -= len(unsent)
         work.completed.extend(unsent)
-        self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.feeds.replicaless
+        self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.subscriptions.lacks_replica
         if self._map_wanted and now_us >= self._map_due_us:
             self._ask_for_map(now_us)
-        self.feeds.take_work(work)
-        self._connections.complain(now_us, is_waited_for=self._in_flight > 0)
+        self.subscriptions.take_work(work)
+        self._connections.warn_if_unreachable(now_us, is_waited_for=self._in_flight > 0)
         self.wake_us = self._next_wake_us(now_us)
         self._dirty = self._writers.has_changes = self._writers.leaderless = False
 
@@ -312,23 +312,23 @@ class Core:
         connection.refused(f"refused: {text}", now_us)
         connection.refusal_code = code
         self._lose(connection)
-        if code == "access" and self.keychain.said:
+        if code == "access" and self.keychain.credentials_info:
             self._connections.handshake_failed(connection, HandshakeFailure.UNKNOWN_KEY)
         else:
             error = {"access": AccessDenied, "version": ProtocolError}.get(code)
             connection.handshake_failure = error and (error, f"{connection.address}: {connection.refusal}")
 
-    def _fail_all(self, error: type[RewindError], why: str) -> None:
+    def _fail_all(self, error: type[RewindError], reason: str) -> None:
         """Fail every call because no node admits this client. Unanswered writes stay in doubt."""
         self._dirty = True
-        self._end_queued(self._idempotent.deny(error, why))
+        self._end_queued(self._idempotent.deny(error, reason))
         for writer in self._writers:
-            writer.deny(self._work.completed, error, why)
+            writer.deny(self._work.completed, error, reason)
         for request in self._requests.take_all():
-            request.deny(error, why)
+            request.deny(error, reason)
             self._request_done(request)
-        for consumers in (self.feeds, self.groups):
-            consumers.end_all(lambda what: error(f"{what}: {why}"))
+        for consumers in (self.subscriptions, self.groups):
+            consumers.end_all(lambda what: error(f"{what}: {reason}"))
 
     def _end_queued(self, appends: list[Append]) -> None:
         """Complete idempotent appends that have ended before their first step."""
@@ -344,8 +344,8 @@ class Core:
         self._writers.wake_stalled()
         self._connections.dial_wanted()
 
-    def _learn_leader(self, partition: int, leader: Leader, told_by: str) -> None:
-        if self.routing.learn_leader(partition, leader, told_by=told_by):
+    def _learn_leader(self, partition: int, leader: Leader, reported_by: str) -> None:
+        if self.routing.learn_leader(partition, leader, reported_by=reported_by):
             name = self.routing.name(leader.node_id)
             logger.info("partition %d: %s leads in term %d", partition, name, leader.term)
             self._leader_changed(partition)
@@ -359,7 +359,7 @@ class Core:
     def _request_done(self, request: Request) -> None:
         if (
             self._writers.session_opened(request, self._work.completed)
-            or self.feeds.answered(request)
+            or self.subscriptions.answered(request)
             or self.groups.answered(request)
         ):
             self._dirty = True
@@ -371,31 +371,31 @@ class Core:
         """Requeue a connection's messages in flight: they may or may not have arrived, and no answer will come."""
         self._dirty = True
         self._requests.lost(connection)
-        self.feeds.lost(connection)
+        self.subscriptions.lost(connection)
         self._writers.lost(connection)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _run_timers(self, now_us: int) -> None:
         self._dirty = True
-        self._look_us = 0
+        self._check_us = 0
         self._connections.tick(now_us)
         self._check_unresponsive(now_us)
-        self.feeds.look(now_us)
-        self._writers.look(now_us)
+        self.subscriptions.tick(now_us)
+        self._writers.tick(now_us)
         if self._deadline_us is not None and self._deadline_us <= now_us:
             self._expire(now_us)
 
     def _check_unresponsive(self, now_us: int) -> None:
         """Ask other nodes who leads if a node is unresponsive: it may be stopped, or partitioned from them."""
-        for connection in self._owing():
+        for connection in self._awaiting_answers():
             silent_us = connection.silent_us(now_us)
             if silent_us > SILENCE_US:
                 self._map_wanted = True
             if silent_us > ELSEWHERE_US:
-                self._requests.leave_silent(connection, now_us)
+                self._requests.requeue_unresponsive(connection, now_us)
 
-    def _owing(self) -> list[Connection]:
+    def _awaiting_answers(self) -> list[Connection]:
         """Return the ready connections on which a call waits for its answer."""
         targets = {writer.target for writer in self._writers if writer.unsettled}
         return [each for each in self._connections.ready() if each.requests or each in targets]
@@ -407,41 +407,47 @@ class Core:
     def _ask_for_map(self, now_us: int) -> None:
         self._map_wanted = False
         self._map_due_us = now_us + self._map_backoff.next_us()
-        connection = self._connections.any_ready(unheard_us=now_us - SILENCE_US)
+        connection = self._connections.any_ready(overdue_before_us=now_us - SILENCE_US)
         if connection is not None:
             connection.send(now_us, CLIENT_CODEC.encode(GetMap(connection.number())))
 
     def _expire(self, now_us: int) -> None:
-        why = self._connections.troubles()
-        deadlines = self._writers.expire(now_us, self._work.completed, why)
-        self._end_queued(self._idempotent.expire(now_us, why))
-        deadlines += self._requests.expire(now_us, why), self._idempotent.next_deadline_us()
+        reason = self._connections.describe_states()
+        deadlines = self._writers.expire(now_us, self._work.completed, reason)
+        self._end_queued(self._idempotent.expire(now_us, reason))
+        deadlines += self._requests.expire(now_us, reason), self._idempotent.next_deadline_us()
         left = [deadline_us for deadline_us in deadlines if deadline_us is not None]
         self._deadline_us = max(min(left), now_us + DEADLINE_GRAIN_US) if left else None
 
     def _next_wake_us(self, now_us: int) -> int:
         """Return the time of the next wakeup. Other activity never postpones a timer that is already set."""
         if self._in_flight:
-            self._look_us = self._next_look_us(now_us)
-        due = [self._look_us or now_us + LOOK_US * 20]
-        due.extend(self._writers.next_looks_us(now_us))
+            self._check_us = self._next_check_us(now_us)
+        due = [self._check_us or now_us + CHECK_INTERVAL_US * 20]
+        due.extend(self._writers.next_ticks_us(now_us))
         times_us = (self._deadline_us, self._connections.next_tick_us())
-        tries_us = (self._requests.next_try_us(now_us), self.feeds.next_try_us(now_us), self.groups.next_look_us())
+        tries_us = (
+            self._requests.next_try_us(now_us),
+            self.subscriptions.next_try_us(now_us),
+            self.groups.next_tick_us(),
+        )
         due.extend(time_us for time_us in (*times_us, *tries_us) if time_us is not None)
         if self._map_wanted:
             due.append(self._map_due_us)
         return min(due)
 
-    def _next_look_us(self, now_us: int) -> int:
+    def _next_check_us(self, now_us: int) -> int:
         """Return when to check for unresponsive nodes and unknown leaders: later if nothing is stalled or late.
 
         Otherwise a program with many stores would spend much of its time on checks that find nothing.
         """
-        soon_us = now_us + LOOK_US
+        soon_us = now_us + CHECK_INTERVAL_US
         if self._requests.waiting or self._writers.stalled:
-            return min(soon_us, self._look_us or soon_us)
-        if self._look_us:
-            return self._look_us
-        asked = [each for each in self._connections if each.asked_us]  # a ping counts: the next call may go there
-        silent_us = max((each.silent_us(now_us) for each in (*asked, *self._owing())), default=0)
-        return now_us + max(LOOK_US, min(CALM_POLL_US, SILENCE_US - silent_us))
+            return min(soon_us, self._check_us or soon_us)
+        if self._check_us:
+            return self._check_us
+        asked = [
+            each for each in self._connections if each.waiting_since_us
+        ]  # a ping counts: the next call may go there
+        silent_us = max((each.silent_us(now_us) for each in (*asked, *self._awaiting_answers())), default=0)
+        return now_us + max(CHECK_INTERVAL_US, min(CALM_POLL_US, SILENCE_US - silent_us))

@@ -42,15 +42,15 @@ Key = str | tuple[str, str | None]  # of the index: a stream, or a prefix and a 
 
 
 class Host(Protocol):
-    """The part of `Feeds` that shared feeds use."""
+    """The part of `Subscriptions` that shared feeds use."""
 
-    def add(self, tail: SubscriptionState, now_us: int, /) -> None:
+    def add(self, subscription: SubscriptionState, now_us: int, /) -> None:
         """Start a feed."""
 
-    def remove(self, tail: SubscriptionState, now_us: int, /) -> None:
+    def remove(self, subscription: SubscriptionState, now_us: int, /) -> None:
         """Stop a feed."""
 
-    def fail(self, tail: SubscriptionState, error: RewindError) -> None:
+    def fail(self, subscription: SubscriptionState, error: RewindError) -> None:
         """End a subscription with an error."""
 
     def deliver(self, batch: Batch) -> None:
@@ -89,33 +89,52 @@ class Follower:
     """One partition of a subscription that a shared feed serves.
 
     `through`: everything up to here was delivered; while it is attached, up to the shared feed's `through` as well.
+    `version`: in a subscription to one stream, the version of the last delivered event.
     `head`: the partition's newest position when the subscription began, None until that is known.
     """
 
-    __slots__ = ("budget", "busy", "head", "held", "is_first", "partition", "shared", "tail", "through", "version")
+    __slots__ = (
+        "budget",
+        "busy",
+        "head",
+        "held",
+        "is_first",
+        "partition",
+        "shared",
+        "subscription",
+        "through",
+        "version",
+    )
 
-    def __init__(self, tail: SubscriptionState, partition: int, shared: "SharedFeed", budget: ReadBudget) -> None:
+    def __init__(
+        self, subscription: SubscriptionState, partition: int, shared: "SharedFeed", budget: ReadBudget
+    ) -> None:
         self.budget = budget
-        self.tail = tail
+        self.subscription = subscription
         self.partition = partition
         self.shared = shared
-        self.through = tail.positions[partition]
-        self.version = tail.version  # of the last event that was delivered, in a subscription to one stream
-        self.head = tail.newest.get(partition)
+        self.through = subscription.positions[partition]
+        self.version = subscription.version
+        self.head = subscription.newest.get(partition)
         self.held = 0  # bytes that were delivered and not consumed
         self.busy = False  # it is attached, or waits for something other than its consumer
         self.is_first = True  # nothing was delivered yet
 
     def keys(self) -> list[Key]:
         """Return its keys in the index. No event matches two of them."""
-        if self.tail.stream:
-            return [self.tail.stream]
-        wanted = self.tail.wanted
-        return [(wanted.prefix, kind) for kind in wanted.types or (None,)]
+        if self.subscription.stream:
+            return [self.subscription.stream]
+        event_filter = self.subscription.event_filter
+        return [(event_filter.prefix, kind) for kind in event_filter.types or (None,)]
 
     def select(self, events: Sequence[Event]) -> list[Event]:
         """Return the events that it wants and has not had."""
-        through, stream, prefix, types = self.through, self.tail.stream, self.tail.wanted.prefix, self.tail.wanted.types
+        through, stream, prefix, types = (
+            self.through,
+            self.subscription.stream,
+            self.subscription.event_filter.prefix,
+            self.subscription.event_filter.types,
+        )
         if stream:
             return [event for event in events if event.stream == stream and event.version > self.version]
         return [
@@ -147,8 +166,8 @@ class Index:
         """Add a follower."""
         for key in follower.keys():  # noqa: SIM118 - it is no mapping
             self._followers.setdefault(key, {})[follower] = None
-        if not follower.tail.stream:
-            self._prefix_lengths[len(follower.tail.wanted.prefix)] += 1
+        if not follower.subscription.stream:
+            self._prefix_lengths[len(follower.subscription.event_filter.prefix)] += 1
 
     def remove(self, follower: Follower) -> None:
         """Remove a follower."""
@@ -156,8 +175,8 @@ class Index:
             del self._followers[key][follower]
             if not self._followers[key]:
                 del self._followers[key]
-        if not follower.tail.stream:
-            self._prefix_lengths -= Counter([len(follower.tail.wanted.prefix)])
+        if not follower.subscription.stream:
+            self._prefix_lengths -= Counter([len(follower.subscription.event_filter.prefix)])
 
     def match(self, events: Sequence[Event]) -> dict[Follower, tuple[list[Event], int]]:
         """Return the followers that want some of the events, each with these in order and their size."""
@@ -197,7 +216,7 @@ class SharedFeed:
     def __init__(self, source: Source, fanout: "Fanout", host: Host) -> None:
         self.source = source
         self.followers: dict[Follower, None] = {}
-        self.tail: SubscriptionState | None = None  # the feed's own subscription; None until the head is known
+        self.subscription: SubscriptionState | None = None  # the feed's own subscription; None until the head is known
         self.published = 0  # any thread may read it
         self._fanout = fanout
         self._host = host
@@ -269,7 +288,7 @@ class SharedFeed:
     def _deliver_events(
         self, follower: Follower, events: list[Event], through: int, size: int, *, attached: bool = False
     ) -> None:
-        if events and follower.tail.stream:
+        if events and follower.subscription.stream:
             follower.version = events[-1].version
         self._deliver(follower, EventList(follower.partition, events, len(events)), through, size, attached=attached)
 
@@ -292,7 +311,7 @@ class SharedFeed:
             if follower in self.followers:
                 self._step(follower, now_us)
         if self._new and not self._is_asking:
-            self._ask_for_head(now_us)
+            self._request_head(now_us)
         while self._behind and self._reads < READS_MAX:
             follower = self._behind.popleft()
             if follower in self.followers:
@@ -302,7 +321,7 @@ class SharedFeed:
         if follower.head is None:
             self._new.append(follower)
             return
-        if self.tail is None:
+        if self.subscription is None:
             self._start(follower, follower.head, now_us)
         if follower.through < self._oldest:
             self._behind.append(follower)
@@ -312,17 +331,17 @@ class SharedFeed:
             self._replay(follower)
 
     def _start(self, first: Follower, head: int, now_us: int) -> None:
-        is_near = not first.tail.stream and head - NEAR_EVENTS <= first.through < head
+        is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.through < head
         self._through = self._oldest = self.published = first.through if is_near else head
-        self._history_bytes_max = min(HISTORY_BYTES, first.tail.window)
+        self._history_bytes_max = min(HISTORY_BYTES, first.subscription.window)
         source = self.source
         positions = {source.partition: self._through}
-        self.tail = SubscriptionState(
+        self.subscription = SubscriptionState(
             source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
         )
-        self.tail.window = first.tail.window
-        self.tail.consumer = self
-        self._host.add(self.tail, now_us)
+        self.subscription.window = first.subscription.window
+        self.subscription.consumer = self
+        self._host.add(self.subscription, now_us)
 
     def _replay(self, follower: Follower) -> None:
         """Deliver from the history what the window takes, and attach the follower if that is all of it."""
@@ -340,14 +359,14 @@ class SharedFeed:
         self._index.add(follower)
         self._deliver_events(follower, found, self._through, size, attached=True)
 
-    def _ask_for_head(self, now_us: int) -> None:
+    def _request_head(self, now_us: int) -> None:
         """Ask once for all new followers. Those that come meanwhile need a later answer."""
         asking, self._new = self._new, []
         self._is_asking = True
         request = get_position(
             self.source.origin, self.source.partition, ReadConsistency(fresh=True, at_least=0), READ_TIMEOUT_US
         )
-        self._fanout.ask(request, partial(self._head_answered, asking), now_us)
+        self._fanout.submit(request, partial(self._head_answered, asking), now_us)
 
     def _head_answered(self, asking: list[Follower], request: Request) -> None:
         self._is_asking = False
@@ -357,28 +376,34 @@ class SharedFeed:
             self._resume(follower, request.error)
 
     def _read(self, follower: Follower, now_us: int) -> None:
-        tail, partition = follower.tail, follower.partition
+        subscription, partition = follower.subscription, follower.partition
         view = ReadConsistency(fresh=False, at_least=self._oldest)
-        where = tail.origin, partition
-        budget_bytes = self._fanout.window(follower) * len(tail.positions)
+        where = subscription.origin, partition
+        budget_bytes = self._fanout.window(follower) * len(subscription.positions)
         if follower.budget.used >= budget_bytes:
             follower.budget.waiting.append(follower)
             return
         size = min(READ_BYTES_MAX, budget_bytes // 2)
         follower.budget.used += size
         accept: Callable[[Any], None]
-        if tail.stream:
+        if subscription.stream:
             after = follower.version
-            read = StreamRead(*where, tail.stream, view, READ_TIMEOUT_US, after=after, limit=None, reverse=False)
+            read = StreamRead(
+                *where, subscription.stream, view, READ_TIMEOUT_US, after=after, limit=None, reverse=False
+            )
             accept = partial(self._accept_chunk, follower, read)
-            ask = partial(read_chunk, *where, tail.stream, view, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX)
+            make_request = partial(
+                read_chunk, *where, subscription.stream, view, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX
+            )
         else:
             after = follower.through
             accept = partial(self._accept_range, follower)
-            ask = partial(read_range, *where, view, READ_TIMEOUT_US, tail.wanted, count_max=RANGE_EVENTS_MAX)
+            make_request = partial(
+                read_range, *where, view, READ_TIMEOUT_US, subscription.event_filter, count_max=RANGE_EVENTS_MAX
+            )
         self._reads += 1
-        request = ask(after=after, bytes_max=size, reverse=False)
-        self._fanout.ask(request, partial(self._read_answered, follower, accept, size), now_us)
+        request = make_request(after=after, bytes_max=size, reverse=False)
+        self._fanout.submit(request, partial(self._read_answered, follower, accept, size), now_us)
 
     def _read_answered(self, follower: Follower, accept: Callable[[Any], None], size: int, request: Request) -> None:
         self._reads -= 1
@@ -410,49 +435,51 @@ class SharedFeed:
         elif isinstance(error, DeadlineExceeded | ProtocolError):
             self._fanout.retry(follower, error)
         else:
-            self._host.fail(follower.tail, type(error)(f"subscription: {error}"))
+            self._host.fail(follower.subscription, type(error)(f"subscription: {error}"))
 
 
 class Fanout:
-    """The shared feeds of a core. `ask` begins a request."""
+    """The shared feeds of a core. `submit` begins a request."""
 
-    def __init__(self, host: Host, ask: Callable[[Request, int], None]) -> None:
-        self.feeds: dict[Source, SharedFeed] = {}
+    def __init__(self, host: Host, submit: Callable[[Request, int], None]) -> None:
+        self.shared_feeds: dict[Source, SharedFeed] = {}
         self.due: dict[SharedFeed, None] = {}  # have something to do in `dispatch`
         self._host = host
-        self._ask = ask
+        self._submit = submit
         self._followers: dict[SubscriptionState, list[Follower]] = {}
         self._count = 0  # of followers
         self._requests: dict[Request, Callable[[Request], None]] = {}
         self._failed: dict[Follower, RewindError] = {}
 
-    def add(self, tail: SubscriptionState, prefix: str) -> None:
+    def add(self, subscription: SubscriptionState, prefix: str) -> None:
         """Serve a subscription from the shared feeds that have this prefix as their filter."""
-        followers = self._followers[tail] = []
+        followers = self._followers[subscription] = []
         budget = ReadBudget()
-        for partition in tail.positions:
-            source = Source(tail.origin, partition, tail.from_leaders, prefix)
-            shared = self.feeds.get(source) or self.feeds.setdefault(source, SharedFeed(source, self, self._host))
-            follower = Follower(tail, partition, shared, budget)
+        for partition in subscription.positions:
+            source = Source(subscription.origin, partition, subscription.from_leaders, prefix)
+            shared = self.shared_feeds.get(source) or self.shared_feeds.setdefault(
+                source, SharedFeed(source, self, self._host)
+            )
+            follower = Follower(subscription, partition, shared, budget)
             followers.append(follower)
             self._count += 1
             shared.followers[follower] = None
             shared.schedule(follower)
 
-    def remove(self, tail: SubscriptionState) -> None:
+    def remove(self, subscription: SubscriptionState) -> None:
         """End a subscription if it is served here, and the shared feeds that only it has used."""
-        for follower in self._followers.pop(tail, ()):
+        for follower in self._followers.pop(subscription, ()):
             shared = follower.shared
             shared.remove(follower)
             self._count -= 1
             if not shared.followers:
-                del self.feeds[shared.source]
-                if shared.tail is not None:
-                    self._host.remove(shared.tail, 0)
+                del self.shared_feeds[shared.source]
+                if shared.subscription is not None:
+                    self._host.remove(shared.subscription, 0)
 
     def window(self, follower: Follower) -> int:
         """Return how many bytes a follower may hold."""
-        return min(follower.tail.window, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (self._count or 1)))
+        return min(follower.subscription.window, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (self._count or 1)))
 
     def dispatch(self, now_us: int) -> None:
         """Let the shared feeds do what is due."""
@@ -461,10 +488,10 @@ class Fanout:
             if shared.followers:
                 shared.dispatch(now_us)
 
-    def ask(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
+    def submit(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
         """Begin a request, and have `done` called when it has ended."""
         self._requests[request] = done
-        self._ask(request, now_us)
+        self._submit(request, now_us)
 
     def answered(self, request: Request) -> bool:
         """Handle the end of a request, and return whether it was one of the shared feeds'."""
@@ -474,10 +501,10 @@ class Fanout:
         return done is not None
 
     def retry(self, follower: Follower, error: RewindError) -> None:
-        """Have a follower repeat its request at the next `look`."""
+        """Have a follower repeat its request at the next `tick`."""
         self._failed[follower] = error
 
-    def look(self, now_us: int) -> None:
+    def tick(self, now_us: int) -> None:
         """Repeat the requests that have failed, and log that they have."""
         failed, self._failed = self._failed, {}
         if failed:

@@ -39,7 +39,7 @@ STEADY_US = 5_000_000  # a feed served this long is healthy: a failing node does
 class Producer(Protocol):
     """The origin of a batch: a feed, or a follower of a shared feed (see `rewind.core.fanout`)."""
 
-    tail: "SubscriptionState"
+    subscription: "SubscriptionState"
     partition: int
 
     def consumed(self, batch: "Batch") -> None:
@@ -70,8 +70,8 @@ class Batch:
     @property
     def consumer(self) -> "BatchConsumer":
         """The consumer of the batch's subscription."""
-        assert self.feed.tail.consumer is not None
-        return self.feed.tail.consumer
+        assert self.feed.subscription.consumer is not None
+        return self.feed.subscription.consumer
 
 
 class BatchConsumer(Protocol):
@@ -95,13 +95,13 @@ class SubscriptionState:
         self,
         origin: Origin,
         positions: Mapping[int, int],
-        wanted: Filter,
+        event_filter: Filter,
         sharing: int | None = None,
         *,
         from_leaders: bool = False,
     ) -> None:
         self.origin = origin
-        self.wanted = wanted
+        self.event_filter = event_filter
         self.from_leaders = from_leaders
         self.error: RewindError | None = None
         self.consumer: BatchConsumer | None = None
@@ -113,7 +113,7 @@ class SubscriptionState:
         self.version = 0  # … and after which version
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
-    def feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
+    def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
         """Return a feed for each partition."""
         return [
             PartitionFeed(self, partition, after, self.window, random) for partition, after in self.positions.items()
@@ -124,9 +124,9 @@ class PartitionFeed:
     """A subscription's events of one partition."""
 
     def __init__(
-        self, tail: SubscriptionState, partition: int, after: int, window: int, random: Callable[[], float]
+        self, subscription: SubscriptionState, partition: int, after: int, window: int, random: Callable[[], float]
     ) -> None:
-        self.tail = tail
+        self.subscription = subscription
         self.partition = partition
         self.through = after  # everything up to here was delivered
         self.connection: Connection | None = None  # to the replica that serves it
@@ -134,15 +134,15 @@ class PartitionFeed:
         self.avoid = ""  # the node that failed it last
         self.not_before_us = 0
         self.backoff = Backoff(random)
-        self.heard_us = 0
+        self.received_us = 0
         self.began_us = 0  # when the replica was asked
         self.moved_us = 0  # when something new came, or the replica was asked
         self.behind_us = 0  # since when the replica has been known to be behind `through`, if it is
         self.failing_us = 0  # since when no replica has served it steadily, if so
         self.failure = ""  # the last one, for people
         self.warn_us = 0  # when to log the next warning
-        self.asked_us = 0  # when the leader was last asked for the newest position
-        self.inquiry: Request | None = None  # the request in flight for the partition's newest position
+        self.probed_us = 0  # when the leader was last asked for the newest position
+        self.probe: Request | None = None  # the request in flight for the partition's newest position
         self.expected: tuple[int, int] | None = None  # a position that it must reach, and since when that is known
         self.was_served = False
         self.refused_us: dict[str, int] = {}  # since when nodes have refused it for their limits, by node ID
@@ -153,15 +153,15 @@ class PartitionFeed:
         self._first = True  # the replica has said nothing yet
 
     @property
-    def what(self) -> str:
+    def description(self) -> str:
         """A description of the feed for messages."""
         return f"subscription to partition {self.partition}"
 
     @property
     def known(self) -> int:
         """The highest position that is known to exist: a replica that has less is behind."""
-        if self.through == self.tail.positions[self.partition]:
-            return self.tail.ahead.get(self.partition, self.through)
+        if self.through == self.subscription.positions[self.partition]:
+            return self.subscription.ahead.get(self.partition, self.through)
         return self.through
 
     @property
@@ -180,19 +180,19 @@ class PartitionFeed:
         """Ask a replica for everything after `through`."""
         self.connection = connection
         self.number = connection.number()
-        self.heard_us = self.began_us = self.moved_us = now_us
+        self.received_us = self.began_us = self.moved_us = now_us
         self.behind_us = 0
         self.expected = None
         self._unreported = 0
         self._first = True
-        wanted = self.tail.wanted
+        event_filter = self.subscription.event_filter
         subscribe = Subscribe(
             self.number,
             self.partition,
-            self.tail.origin.context,
+            self.subscription.origin.context,
             self.through,
-            wanted.wire_types(),
-            wanted.prefix,
+            event_filter.wire_types(),
+            event_filter.prefix,
             self._window,
         )
         connection.send(now_us, CLIENT_CODEC.encode(subscribe))
@@ -203,12 +203,12 @@ class PartitionFeed:
         if connection is not None:
             self.avoid = connection.node_id
             if connection.ready:
-                connection.tell(CLIENT_CODEC.encode(Unsubscribe(self.number)))
+                connection.send_oneway(CLIENT_CODEC.encode(Unsubscribe(self.number)))
 
-    def doubt(self, inquiry: Request, now_us: int) -> None:
+    def start_probe(self, probe: Request, now_us: int) -> None:
         """Record a request to the leader that checks whether the replica lags."""
-        self.inquiry = inquiry
-        self.asked_us = now_us
+        self.probe = probe
+        self.probed_us = now_us
 
     def consumed(self, batch: Batch) -> None:
         """Free the window of a consumed range, so that the replica can send more."""
@@ -222,7 +222,7 @@ class PartitionFeed:
         """Report the consumed position to the replica, if anything was consumed since the last report."""
         if self._unreported and self.connection is not None:
             self._unreported = 0
-            self.connection.tell(CLIENT_CODEC.encode(Consumed(self.number, self._consumed)))
+            self.connection.send_oneway(CLIENT_CODEC.encode(Consumed(self.number, self._consumed)))
 
     # ── from the replica ────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -234,8 +234,8 @@ class PartitionFeed:
         if message.after != self.through or message.through < message.after:
             kind = "leaves a hole" if message.after > self.through else "overlaps"
             raise ProtocolError(f"it sent {message.after} to {message.through} after {self.through}, which {kind}")
-        rows = accept_rows(self.partition, frames, message.after, message.through, self.tail.wanted)
-        self.heard_us = now_us
+        rows = accept_rows(self.partition, frames, message.after, message.through, self.subscription.event_filter)
+        self.received_us = now_us
         self.was_served = True
         self.refused_us.clear()
         if message.through > self.through:
@@ -261,7 +261,7 @@ NOW: Final = Now.NOW
 
 
 class StartPosition:
-    """The start position of a subscription. Pass the results of the `wanted` requests to `accept`, then use `tail`.
+    """The start position of a subscription. Pass the results of `requests` to `accept`, then use `subscription`.
 
     `positions`: the position after which to start in each partition, None for now. `seek` finds them instead.
     """
@@ -270,7 +270,7 @@ class StartPosition:
         self,
         origin: Origin,
         positions: Mapping[int, int | None],
-        filtered: Filter,
+        event_filter: Filter,
         timeout_us: int,
         *,
         from_leaders: bool = False,
@@ -281,15 +281,16 @@ class StartPosition:
         self._ahead: dict[int, int] = {}
         self._newest: dict[int, int] = {}
         self._positions = dict(positions)
-        self._filter = filtered
+        self._filter = event_filter
         self.timeout_us = timeout_us
         self._from_leaders = from_leaders
 
-    def wanted(self) -> list[tuple[int, Request]]:
+    def requests(self) -> list[tuple[int, Request]]:
         """Return the requests that determine the start position, by partition."""
-        ask = self._seek or get_position
+        make_request = self._seek or get_position
+        consistency = ReadConsistency(fresh=True, at_least=0)
         return [
-            (partition, ask(self._origin, partition, ReadConsistency(fresh=True, at_least=0), self.timeout_us))
+            (partition, make_request(self._origin, partition, consistency, self.timeout_us))
             for partition, position in self._positions.items()
             if position != 0 or self._seek
         ]
@@ -310,11 +311,11 @@ class StartPosition:
                 f"{newest}; give one that this cluster returned"
             )
 
-    def tail(self) -> SubscriptionState:
+    def subscription(self) -> SubscriptionState:
         """Return the subscription."""
-        tail = SubscriptionState(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
-        tail.ahead, tail.newest, tail.may_share = self._ahead, self._newest, True
-        return tail
+        subscription = SubscriptionState(self._origin, self.positions(), self._filter, from_leaders=self._from_leaders)
+        subscription.ahead, subscription.newest, subscription.may_share = self._ahead, self._newest, True
+        return subscription
 
     def positions(self) -> dict[int, int]:
         """Return after which position to begin, by partition."""
@@ -332,7 +333,7 @@ class StreamStartPosition(StartPosition):
         self._stream = stream
         self._version = version
 
-    def wanted(self) -> list[tuple[int, Request]]:
+    def requests(self) -> list[tuple[int, Request]]:
         """Return the request for the stream's version, if that is needed."""
         if self._version is not None:
             return []
@@ -345,9 +346,9 @@ class StreamStartPosition(StartPosition):
         assert isinstance(newest, int)
         self._version = newest
 
-    def tail(self) -> SubscriptionState:
+    def subscription(self) -> SubscriptionState:
         """Return the subscription."""
         assert self._version is not None
-        tail = super().tail()
-        tail.stream, tail.version = self._stream, self._version
-        return tail
+        subscription = super().subscription()
+        subscription.stream, subscription.version = self._stream, self._version
+        return subscription

@@ -147,17 +147,17 @@ class _Operation:
             return not_taken(append, (None, ""), f"other writers appended first {self.conflicts} times")
         if isinstance(step, Request) and error is step.error:
             kind = Unavailable if isinstance(error, DeadlineExceeded | Closed) else type(error)
-            return kind(f"{append.what()}: nothing was written; {error}")
+            return kind(f"{append.describe()}: nothing was written; {error}")
         return error
 
 
 class IdempotentAppends:
-    """The idempotent appends of a core. `write` starts an append, `ask` a request; `advance` handles results."""
+    """The idempotent appends of a core. `write` starts an append, `submit` a request; `advance` handles results."""
 
-    def __init__(self, write: Callable[[Append, int], None], ask: Callable[[Request, int], None]) -> None:
+    def __init__(self, write: Callable[[Append, int], None], submit: Callable[[Request, int], None]) -> None:
         self.queues: dict[Key, deque[_Operation]] = {}  # by stream: the appends waiting behind the running one
         self._write = write
-        self._ask = ask
+        self._submit = submit
         self._cache = IdCache()
         self._steps: dict[Call, _Operation] = {}  # in flight, one for each queue
         self._abandoned = False
@@ -200,8 +200,8 @@ class IdempotentAppends:
             if not self._abandoned and now_us < append.deadline_us:
                 self._begin(operation, step, now_us)
                 return True
-            why = "the store was closed" if self._abandoned else "the stream was still being searched for its IDs"
-            append.error = operation.explain(not_taken(append, (None, ""), why), None)
+            reason = "the store was closed" if self._abandoned else "the stream was still being searched for its IDs"
+            append.error = operation.explain(not_taken(append, (None, ""), reason), None)
         return False
 
     def _begin_next(self, key: Key, now_us: int) -> None:
@@ -219,18 +219,20 @@ class IdempotentAppends:
         else:
             assert isinstance(step, Request)
             step.timeout_us = max(1, operation.append.deadline_us - now_us)
-            self._ask(step, now_us)
+            self._submit(step, now_us)
 
     # The running appends end with their steps. The calls below end those that wait behind them, and return them.
 
-    def expire(self, now_us: int, why: str) -> list[Append]:
-        """End the waiting appends whose deadline has passed. `why`: what is known of the nodes."""
-        why = f"it waited behind other idempotent appends to the stream; {why}"
-        return self._end_waiting(lambda each: not_taken(each, (None, ""), why) if each.deadline_us <= now_us else None)
+    def expire(self, now_us: int, reason: str) -> list[Append]:
+        """End the waiting appends whose deadline has passed. `reason`: what is known of the nodes."""
+        reason = f"it waited behind other idempotent appends to the stream; {reason}"
+        return self._end_waiting(
+            lambda each: not_taken(each, (None, ""), reason) if each.deadline_us <= now_us else None
+        )
 
-    def deny(self, error: type[RewindError], why: str) -> list[Append]:
+    def deny(self, error: type[RewindError], reason: str) -> list[Append]:
         """End the waiting appends because no node admits this client."""
-        return self._end_waiting(lambda each: error(f"{each.what()}: {why}; nothing was written"))
+        return self._end_waiting(lambda each: error(f"{each.describe()}: {reason}; nothing was written"))
 
     def abandon(self) -> list[Append]:
         """End the waiting appends and begin no more steps, because the store closes."""

@@ -28,11 +28,11 @@ NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # approximate size of one part of a probe
 
 
-def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> OutcomeUnknown:
-    """Return the error of an append that may have been written. `is_asked`: the store probes its outcome."""
-    if append.asker is not None:
-        repeats, caller = append.asker
-        repeats.told(append, caller)
+def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> OutcomeUnknown:
+    """Return the error of an append that may have been written. `is_probed`: the store probes its outcome."""
+    if append.submitter is not None:
+        deduplicator, caller = append.submitter
+        deduplicator.record_unknown(append, caller)
     again = "append the same event objects again within a minute, or this error's parts"
     if append.idempotent:
         advice = "append it again with idempotent=True, at any time and from anywhere, and it takes effect once"
@@ -40,14 +40,16 @@ def outcome_unknown(append: Append, why: str, *, is_asked: bool = False) -> Outc
         advice = "append it again with the same marks, and it takes effect once: StaleMark says that they are set"
     elif append.is_conditional:
         advice = f"{again} at any time and from anywhere, and it takes effect once"
-    elif is_asked:
+    elif is_probed:
         advice = (
             f"{again}, and it takes effect once; later read the stream first, as with ANY they could be written twice"
         )
     else:
         advice = "read the stream first, because appended again with ANY they could be written twice"
-    tried = f"{append.what()} (partition {append.partition}): sent, and no answer within {append.timeout_us / 1e6:g} s"
-    return OutcomeUnknown(f"{tried} ({why}); it may have been written: {advice}", append.parts)
+    tried = (
+        f"{append.describe()} (partition {append.partition}): sent, and no answer within {append.timeout_us / 1e6:g} s"
+    )
+    return OutcomeUnknown(f"{tried} ({reason}); it may have been written: {advice}", append.parts)
 
 
 class OutcomeProbe(Append):
@@ -77,26 +79,26 @@ class InDoubtAppends:
     """One writer's appends whose outcome is being probed, and those found to be written, by deduplication key."""
 
     def __init__(self) -> None:
-        self.asked: dict[Key, OutcomeProbe] = {}
+        self.probes: dict[Key, OutcomeProbe] = {}
         self.written: dict[Key, tuple[list[int], int]] = {}  # the version that each part found, and until when
 
-    def ask(self, append: Append, now_us: int) -> OutcomeProbe | None:
+    def start_probe(self, append: Append, now_us: int) -> OutcomeProbe | None:
         """Return a probe for an expired append, or None if none is needed or one is already pending."""
-        if not append.open or append.is_conditional or type(append) is OutcomeProbe or append.key in self.asked:
+        if not append.open or append.is_conditional or type(append) is OutcomeProbe or append.key in self.probes:
             return None
-        probe = self.asked[append.key] = OutcomeProbe(append, now_us)
+        probe = self.probes[append.key] = OutcomeProbe(append, now_us)
         return probe
 
     def renew(self, waiting: Iterable[Append]) -> None:
         """Extend the deadline of probes while a retry waits for them, and for as long as another retry can follow."""
         for append in waiting:
-            probe = self.asked.get(append.key)
+            probe = self.probes.get(append.key)
             if probe is not None:
                 probe.deadline_us = max(probe.deadline_us, append.deadline_us + KNOWN_US)
 
     def concern(self, append: Append) -> bool:
         """Return whether an earlier attempt at an append has taken effect, or may have."""
-        return append.key in self.asked or append.key in self.written
+        return append.key in self.probes or append.key in self.written
 
     def learn(self, ended: Iterable[Call]) -> list[Call]:
         """Record the results of probes, and return the other calls."""
@@ -105,8 +107,8 @@ class InDoubtAppends:
             if type(call) is not OutcomeProbe:
                 others.append(call)
                 continue
-            if self.asked.get(call.subject) is call:
-                del self.asked[call.subject]
+            if self.probes.get(call.subject) is call:
+                del self.probes[call.subject]
             if call.error is None:
                 self.written[call.subject] = _versions_before(call, call.counts), call.deadline_us + KNOWN_US
         return others
@@ -124,7 +126,7 @@ class InDoubtAppends:
         """
         ready = 0
         for append in islice(waiting, SESSION_WINDOW):
-            if append.key in self.asked:
+            if append.key in self.probes:
                 break
             if append.key in self.written:
                 self._expect_found(append)

@@ -29,14 +29,14 @@ _REASONS = {
 
 
 class Keychain:
-    """The keys of one core. `ways_in`: how each address was last reached, as reported by the sockets."""
+    """The keys of one core. `security_by_address`: how each address was last reached, as reported by the sockets."""
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         self._credentials = credentials
         self._unseen = list(credentials.file.cluster_keys if credentials else ())  # no node has listed them yet
         self._listed: dict[str, Sequence[str]] = {}  # by address
-        self.ways_in: dict[str, Way] = {}
-        self.said = msgspec.msgpack.encode(credentials.reported) if credentials else None  # in each `Hello`
+        self.security_by_address: dict[str, Way] = {}
+        self.credentials_info = msgspec.msgpack.encode(credentials.reported) if credentials else None  # in each `Hello`
 
     @property
     def _cluster_keys(self) -> tuple[str, ...]:
@@ -48,36 +48,40 @@ class Keychain:
         other._unseen = list(self._cluster_keys)
         return other
 
-    def ways(self) -> list[Way]:
+    def security_options(self) -> list[Way]:
         """Return how nodes may be dialled."""
         credentials = self._credentials
         if credentials is None:
             return [None]
         pairs = {key.clients_port.public: key.administrator for key in credentials.cluster}
-        ways: list[Way] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
-        return [*ways, None] if credentials.file.insecure or credentials.cluster else ways
+        security_options: list[Way] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
+        return [*security_options, None] if credentials.file.insecure or credentials.cluster else security_options
 
     def learn(self, address: str, keys: Sequence[str]) -> None:
         """Record the keys that a node lists, unless the connection is unencrypted. Raises `ProtocolError`."""
         if not 0 < len(keys) <= SECRETS_MAX + 1 or not all(map(is_key, keys)):
             raise ProtocolError("it sent an invalid list of cluster keys")
-        if self.ways_in.get(address) is not None:
+        if self.security_by_address.get(address) is not None:
             self._listed[address] = keys
             self._unseen = [key for key in self._unseen if key not in keys]
 
-    def hung_up(self, address: str) -> None:
+    def disconnected(self, address: str) -> None:
         """Forget the keys that a disconnected node has listed, unless no other node has listed any."""
         if len(self._listed) > 1:
             self._listed.pop(address, None)
 
     def wants_consent(self, address: str) -> bool:
         """Return whether a node must prove that it has the cluster key: this client uses that key, unencrypted."""
-        return self._credentials is not None and bool(self._credentials.cluster) and self.ways_in.get(address) is None
+        return (
+            self._credentials is not None
+            and bool(self._credentials.cluster)
+            and self.security_by_address.get(address) is None
+        )
 
-    def is_consent(self, said: bytes, client_id: str) -> bool:
+    def is_consent(self, consent: bytes, client_id: str) -> bool:
         """Return whether a node's `Welcome` proves that it has the cluster key."""
         assert self._credentials is not None
-        return any(key.consent(client_id) in said for key in self._credentials.cluster)
+        return any(key.consent(client_id) in consent for key in self._credentials.cluster)
 
     def explain(self, address: str, failure: HandshakeFailure) -> str:
         """Return why the handshake at an address fails, and how to fix it."""

@@ -148,7 +148,7 @@ class ContextRead:
         views: dict[int, ReadConsistency],
         timeout_us: int,
         *,
-        wanted: Filter,
+        event_filter: Filter,
         limit: int | None,
         reverse: bool,
         seek: Seek | None = None,
@@ -162,7 +162,7 @@ class ContextRead:
         self._newest: dict[int, int] = {}  # the partitions' positions when they were first asked
         self._views = views
         self._timeout_us = timeout_us
-        self._wanted = wanted
+        self._filter = event_filter
         self._left = limit  # events still to be received
         self._reverse = reverse
         self._turns = deque(sorted(positions))  # partitions to be asked
@@ -193,7 +193,7 @@ class ContextRead:
             partition,
             self._views[partition],
             self._timeout_us,
-            self._wanted,
+            self._filter,
             after=self._through[partition],
             count_max=RANGE_EVENTS_MAX if self._left is None else min(self._left, RANGE_EVENTS_MAX),
             bytes_max=RANGE_BYTES_TARGET,
@@ -271,7 +271,7 @@ CHUNK_NAMES_MAX = 1000  # of each partition
 
 
 class StreamList:
-    """One listing of streams. Pass the results of `wanted` to `accept`, then `pop` names, until both are empty."""
+    """One listing of streams. Pass the results of `requests` to `accept`, then `pop` names, until both are empty."""
 
     def __init__(
         self,
@@ -290,7 +290,7 @@ class StreamList:
         self._unfinished = set(partitions)
         self._heads: list[tuple[str, int]] = []  # the next name of each partition that has one
 
-    def wanted(self) -> list[tuple[int, Request]]:
+    def requests(self) -> list[tuple[int, Request]]:
         """Return the requests that must be answered before the next name is known, by partition."""
         return [
             (

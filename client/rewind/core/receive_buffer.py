@@ -36,13 +36,16 @@ def check_poll(max_events: object, timeout: object, default_us: int) -> int:
 
 
 class ReceiveBuffer:
-    """The consumer's side of a subscription. `spent` is called with each batch whose last event is popped or held."""
+    """The consumer's side of a subscription.
 
-    def __init__(self, origin: Origin, positions: Mapping[int, int], spent: Callable[[Batch], None]) -> None:
+    `on_consumed` is called with each batch whose last event was popped or is held back.
+    """
+
+    def __init__(self, origin: Origin, positions: Mapping[int, int], on_consumed: Callable[[Batch], None]) -> None:
         self.ended = False
         self.error: RewindError | None = None
         self._cursor = Cursor(origin, dict(positions))
-        self._spent = spent
+        self._on_consumed = on_consumed
         self._heads: dict[int, int | None] = dict.fromkeys(positions)
         self._queue: deque[Batch] = deque()
         self._current: Batch | None = None
@@ -155,14 +158,14 @@ class ReceiveBuffer:
     def _hold(self, batch: Batch) -> None:
         if self._held is None:
             self._held = batch
-            self._spent(batch)
+            self._on_consumed(batch)
 
     def _finish(self, batch: Batch) -> None:
         self._current = None
         if self._newest[batch.feed.partition] is batch:
             del self._newest[batch.feed.partition]
         if self._held is None:
-            self._spent(batch)
+            self._on_consumed(batch)
         self._held = None
 
     def end(self, error: RewindError | None) -> None:

@@ -58,10 +58,12 @@ def conflict(answer: list[Any]) -> RewindError:
     return WrongExpectedVersion(name, expected, actual, UUID(more[0]) if more and type(more[0]) is str else None)
 
 
-def not_taken(append: Append, refusal: tuple[int | None, str], why: str) -> RewindError:
+def not_taken(append: Append, refusal: tuple[int | None, str], reason: str) -> RewindError:
     """Return the error of an append that no node took in time. `refusal`: the last one's code and text."""
     code, text = refusal
-    tried = f"{append.what()} (partition {append.partition}): not taken within {append.timeout_us / 1e6:g} s ({why})"
+    tried = (
+        f"{append.describe()} (partition {append.partition}): not taken within {append.timeout_us / 1e6:g} s ({reason})"
+    )
     if code == Code.STORAGE_FULL:
         return StorageFull(f"{tried}: {text or 'storage is full'}; nothing was written: free disk space on the nodes")
     if code == Code.OVERLOADED:

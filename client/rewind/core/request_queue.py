@@ -52,19 +52,19 @@ class RequestQueue:
                 request.refused(Failed(0, Code.INVALID, text, "", 0))
                 self._done(request)
             else:
-                until_us = now_us + ELSEWHERE_US if request.place is RequestTarget.REPLICA else request.deadline_us
-                connection.ask(request, now_us, min(until_us, request.deadline_us))
+                until_us = now_us + ELSEWHERE_US if request.target is RequestTarget.REPLICA else request.deadline_us
+                connection.send_request(request, now_us, min(until_us, request.deadline_us))
 
     def _choose(self, request: Request) -> Connection | None:
         if request.node_id:
             return self._connections.to_node(request.node_id)
-        if request.place is RequestTarget.REPLICA:
+        if request.target is RequestTarget.REPLICA:
             replicas = self._routing.replicas.get(request.partition, ())
             chosen = self._connections.any_ready(replicas, avoid=request.avoid)
             if chosen is not None:
                 return chosen
         leader = self._connections.to_node(self._routing.leader(request.partition).node_id)
-        if request.place is not RequestTarget.ANYONE:
+        if request.target is not RequestTarget.ANYONE:
             return leader
         if leader is not None and leader.node_id != request.avoid:
             return leader
@@ -93,7 +93,7 @@ class RequestQueue:
             return []
         known = self._routing.leader(request.partition)
         changed = failed.term > 0 and self._routing.learn_leader(
-            request.partition, Leader(failed.term, failed.node_id), told_by=connection.node_id
+            request.partition, Leader(failed.term, failed.node_id), reported_by=connection.node_id
         )
         better = self._routing.leader(request.partition)
         if request.refused(failed):
@@ -121,7 +121,7 @@ class RequestQueue:
         """Redirect a partition's requests to its new leader, both the queued ones and those at a former leader."""
         leader = self._routing.leader(partition).node_id
         for request in self.waiting:
-            if request.partition == partition and request.place is RequestTarget.LEADER:
+            if request.partition == partition and request.target is RequestTarget.LEADER:
                 request.not_before_us = 0
         for connection in self._connections:
             if connection.requests and connection.node_id != leader:
@@ -130,18 +130,18 @@ class RequestQueue:
                     [
                         number
                         for number, request in connection.requests.items()
-                        if request.partition == partition and request.place is RequestTarget.LEADER
+                        if request.partition == partition and request.target is RequestTarget.LEADER
                     ],
                 )
 
-    def leave_silent(self, connection: Connection, now_us: int) -> None:
+    def requeue_unresponsive(self, connection: Connection, now_us: int) -> None:
         """Requeue an unresponsive node's requests that another node can answer."""
         self._take_back(
             connection,
             [
                 number
                 for number, request in connection.requests.items()
-                if request.place is not RequestTarget.LEADER and now_us - request.sent_us >= ELSEWHERE_US
+                if request.target is not RequestTarget.LEADER and now_us - request.sent_us >= ELSEWHERE_US
             ],
         )
 
@@ -151,7 +151,7 @@ class RequestQueue:
             request.not_before_us = 0
             self.waiting.append(request)
 
-    def expire(self, now_us: int, why: str) -> int | None:
+    def expire(self, now_us: int, reason: str) -> int | None:
         """End the requests whose deadline has passed and return the earliest deadline left."""
         past = [request for request in self.waiting if request.deadline_us <= now_us]
         self.waiting = [request for request in self.waiting if request.deadline_us > now_us]
@@ -164,12 +164,12 @@ class RequestQueue:
                     deadlines.append(request.deadline_us)
         for request in past:
             if self._connections.starting and not request.unanswered:
-                request.expire_unserved(why)
+                request.expire_unserved(reason)
             else:
                 request.expire(
-                    self._connections.add_leader(why, request.partition)
-                    if request.place is RequestTarget.LEADER
-                    else why
+                    self._connections.explain_missing_leader(reason, request.partition)
+                    if request.target is RequestTarget.LEADER
+                    else reason
                 )
             self._done(request)
         return min(deadlines, default=None)
@@ -177,8 +177,8 @@ class RequestQueue:
     @property
     def writing(self) -> bool:
         """Whether a write request is pending."""
-        under_way = chain(self.waiting, *(connection.requests.values() for connection in self._connections))
-        return any(request.kind is RequestKind.WRITE for request in under_way)
+        in_flight = chain(self.waiting, *(connection.requests.values() for connection in self._connections))
+        return any(request.kind is RequestKind.WRITE for request in in_flight)
 
     def take_all(self) -> list[Request]:
         """Remove and return all pending requests."""

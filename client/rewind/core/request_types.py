@@ -50,7 +50,7 @@ class ReadConsistency(Struct, frozen=True):
     begun: bool = False
 
     @property
-    def place(self) -> RequestTarget:
+    def target(self) -> RequestTarget:
         """The nodes that can answer."""
         return RequestTarget.LEADER if self.fresh else RequestTarget.REPLICA
 
@@ -185,7 +185,7 @@ def open_session(partition: int, context: int, timeout_us: int) -> Request:
         lambda number, deadline_us: OpenSession(number, partition, deadline_us, context),
         SessionIs,
         accept,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         partition=partition,
     )
 
@@ -204,7 +204,7 @@ def get_version(origin: Origin, partition: int, stream: str, view: ReadConsisten
         ),
         VersionIs,
         accept,
-        place=view.place,
+        target=view.target,
         partition=partition,
     )
 
@@ -247,7 +247,7 @@ def read_chunk(
         make,
         StreamIs,
         accept,
-        place=view.place,
+        target=view.target,
         partition=partition,
     )
 
@@ -280,7 +280,7 @@ def list_streams(
         make,
         StreamsAre,
         accept,
-        place=view.place,
+        target=view.target,
         partition=partition,
     )
 
@@ -290,7 +290,7 @@ def read_range(
     partition: int,
     view: ReadConsistency,
     timeout_us: int,
-    wanted: Filter,
+    event_filter: Filter,
     *,
     after: int | None,
     count_max: int,
@@ -307,8 +307,8 @@ def read_range(
             after,
             count_max,
             bytes_max,
-            wanted.wire_types(),
-            wanted.prefix,
+            event_filter.wire_types(),
+            event_filter.prefix,
             reverse,
             view.confirmed,
             view.at_least,
@@ -318,7 +318,7 @@ def read_range(
     def accept(message: AllIs, frames: Frames) -> ContextRange:
         if message.after != message.through and (message.through < message.after) != reverse:
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
-        rows = accept_rows(partition, frames, message.after, message.through, wanted, reverse=reverse)
+        rows = accept_rows(partition, frames, message.after, message.through, event_filter, reverse=reverse)
         return ContextRange(message.after, message.through, message.position, rows)
 
     return Request(
@@ -327,9 +327,9 @@ def read_range(
         make,
         AllIs,
         accept,
-        place=view.place,
+        target=view.target,
         partition=partition,
-        level=wanted.level,
+        level=event_filter.level,
     )
 
 
@@ -347,7 +347,7 @@ def get_position(origin: Origin, partition: int, view: ReadConsistency, timeout_
         ),
         PositionIs,
         accept,
-        place=view.place,
+        target=view.target,
         partition=partition,
     )
 
@@ -367,6 +367,6 @@ def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int)
         MarksAre,
         accept,
         level=feature_levels.MARKS,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         partition=partition,
     )

@@ -68,22 +68,22 @@ class RequestKind(Enum):
 class Call:
     """A call to the cluster. It completes once, with a `result` or an `error` that the shell passes to the caller.
 
-    The shell resolves `future`, or releases the lock `told` if a single thread waits for this call, which is much
+    The shell resolves `future`, or releases the lock `done_lock` if a single thread waits for this call, which is much
     cheaper than a future.
     """
 
-    __slots__ = ("deadline_us", "error", "future", "result", "timeout_us", "told", "trace")
+    __slots__ = ("deadline_us", "done_lock", "error", "future", "result", "timeout_us", "trace")
 
     def __init__(self, timeout_us: int) -> None:
         self.future: Any = None
-        self.told: Lock | None = None
+        self.done_lock: Lock | None = None
         self.result: Any = None
         self.error: RewindError | None = None
         self.timeout_us = timeout_us
         self.deadline_us = 0  # on our monotonic clock, set when the core takes it
         self.trace: Trace | None = None
 
-    def what(self) -> str:
+    def describe(self) -> str:
         """Return a description for error messages."""
         raise NotImplementedError
 
@@ -114,9 +114,9 @@ class Request(Call):
         "node_id",
         "not_before_us",
         "partition",
-        "place",
         "retry_codes",
         "sent_us",
+        "target",
         "unanswered",
     )
 
@@ -128,7 +128,7 @@ class Request(Call):
         answer: type[Any],
         accept: Callable[[Any, Sequence[Frame]], Any],
         *,
-        place: RequestTarget = RequestTarget.ANYONE,
+        target: RequestTarget = RequestTarget.ANYONE,
         partition: int = CONTROL,
         kind: RequestKind = RequestKind.READ,
         retry_codes: frozenset[int] = frozenset(),
@@ -139,12 +139,12 @@ class Request(Call):
         self.make = make
         self.answer = answer
         self.accept = accept
-        self.place = place
+        self.target = target
         self.partition = partition
         self.kind = kind
         self.level = level
         self.retry_codes = retry_codes
-        self.node_id = ""  # the only node that may answer, whatever `place` says
+        self.node_id = ""  # the only node that may answer, whatever `target` says
         self.not_before_us = 0
         self.backoff: Backoff | None = None  # set at the first retry
         self.sent_us = 0
@@ -153,7 +153,7 @@ class Request(Call):
         self.damaged_attempts = 0
         self.last_refusal: Failed | None = None
 
-    def what(self) -> str:
+    def describe(self) -> str:
         """Return a description for error messages."""
         return self._text
 
@@ -199,12 +199,12 @@ class Request(Call):
             self.error = final(refusal)
         return True
 
-    def deny(self, error: type[RewindError], why: str) -> None:
+    def deny(self, error: type[RewindError], reason: str) -> None:
         """Fail the request because no node admits this client."""
         if self.kind is RequestKind.WRITE and self.unanswered:
-            self.error = OutcomeUnknown(f"{self._text}: {why}; it was sent before, and may have taken effect")
+            self.error = OutcomeUnknown(f"{self._text}: {reason}; it was sent before, and may have taken effect")
         else:
-            self.error = error(f"{self._text}: {why}")
+            self.error = error(f"{self._text}: {reason}")
 
     def abandon(self) -> None:
         """Fail the request because its store is closing."""
@@ -213,16 +213,16 @@ class Request(Call):
         else:
             self.error = Closed(f"{self._text}: the store was closed meanwhile")
 
-    def expire_unserved(self, why: str) -> None:
+    def expire_unserved(self, reason: str) -> None:
         """End the request: its deadline has passed, and the nodes say that they are not ready for clients."""
         error = DeadlineExceeded if self.kind is RequestKind.READ else Unavailable
-        self.error = error(f"{self._text}: no node is ready after {self.timeout_us / 1e6:g} s: {why}")
+        self.error = error(f"{self._text}: no node is ready after {self.timeout_us / 1e6:g} s: {reason}")
 
-    def expire(self, why: str) -> None:
-        """End the request: its deadline has passed. `why`: what is known of the nodes."""
+    def expire(self, reason: str) -> None:
+        """End the request: its deadline has passed. `reason`: what is known of the nodes."""
         if self.last_refusal is not None:
-            why = f"{why}; last refusal: {self.last_refusal.text or self.last_refusal.code}"
-        tried = f"{self._text}: no answer within {self.timeout_us / 1e6:g} s ({why})"
+            reason = f"{reason}; last refusal: {self.last_refusal.text or self.last_refusal.code}"
+        tried = f"{self._text}: no answer within {self.timeout_us / 1e6:g} s ({reason})"
         if self.kind is RequestKind.READ:
             self.error = DeadlineExceeded(f"{tried}; try again, or allow more time")
         elif self.kind is RequestKind.CONNECT:

@@ -42,39 +42,39 @@ logger = logging.getLogger("rewind.client")
 class _Failure:
     since_us: int
     warn_us: int
-    why: str
+    reason: str
 
 
 class FailureLog:
     """The persistent failures of one consumer, by operation and partition. `log` is called like `Logger.log`."""
 
-    def __init__(self, who: str, log: Callable[..., None] = logger.log) -> None:
+    def __init__(self, owner: str, log: Callable[..., None] = logger.log) -> None:
         self._log = log
-        self._who = who
-        self._troubles: dict[tuple[str, int], _Failure] = {}
+        self._owner = owner
+        self._failures: dict[tuple[str, int], _Failure] = {}
 
-    def fails(self, what: str, partition: int, why: str, now_us: int) -> None:
+    def record_failure(self, operation: str, partition: int, reason: str, now_us: int) -> None:
         """Record a failure."""
-        trouble = self._troubles.setdefault((what, partition), _Failure(now_us, now_us + WARN_AFTER_US, why))
-        trouble.why = why
+        failure = self._failures.setdefault((operation, partition), _Failure(now_us, now_us + WARN_AFTER_US, reason))
+        failure.reason = reason
 
-    def works(self, what: str, partition: int, now_us: int) -> None:
+    def record_success(self, operation: str, partition: int, now_us: int) -> None:
         """Record a success."""
-        trouble = self._troubles.pop((what, partition), None)
-        if trouble is not None and now_us - trouble.since_us >= WARN_AFTER_US:
-            self._log(logging.INFO, "%s: %s partition %d works again", self._who, what, partition)
+        failure = self._failures.pop((operation, partition), None)
+        if failure is not None and now_us - failure.since_us >= WARN_AFTER_US:
+            self._log(logging.INFO, "%s: %s partition %d works again", self._owner, operation, partition)
 
     def forget(self, partition: int) -> None:
         """Forget the failures of a partition that is no longer needed."""
-        self._troubles = {key: trouble for key, trouble in self._troubles.items() if key[1] != partition}
+        self._failures = {key: failure for key, failure in self._failures.items() if key[1] != partition}
 
-    def complain(self, now_us: int) -> None:
+    def warn_overdue(self, now_us: int) -> None:
         """Log what has failed for too long."""
-        for (what, partition), trouble in self._troubles.items():
-            if now_us >= trouble.warn_us:
-                trouble.warn_us = now_us + WARN_AGAIN_US
-                failed_s = (now_us - trouble.since_us) / 1e6
+        for (operation, partition), failure in self._failures.items():
+            if now_us >= failure.warn_us:
+                failure.warn_us = now_us + WARN_AGAIN_US
+                failed_s = (now_us - failure.since_us) / 1e6
                 self._log(
                     logging.WARNING, "%s: %s partition %d has failed for %.0f s, still trying; last: %s",
-                    self._who, what, partition, failed_s, trouble.why,
+                    self._owner, operation, partition, failed_s, failure.reason,
                 )  # fmt: skip

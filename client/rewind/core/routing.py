@@ -55,7 +55,7 @@ class Routing:
         """Return a node's name for messages."""
         return self.names.get(node_id, node_id) or "no node"
 
-    def learn_leader(self, partition: int, leader: Leader, *, told_by: str) -> bool:
+    def learn_leader(self, partition: int, leader: Leader, *, reported_by: str) -> bool:
         """Record a partition's leader, and return whether that changed anything.
 
         Within one term, the first leader reported is kept.
@@ -66,14 +66,14 @@ class Routing:
         if leader.node_id:
             if known.node_id and leader.term == known.term:
                 return False
-        elif known.node_id and told_by == known.node_id:
+        elif known.node_id and reported_by == known.node_id:
             leader = Leader(min(leader.term, known.term + 1), "")  # it never leads again in a term that it has left
         else:
             return False
         self._leaders[partition] = leader
         return True
 
-    def learn_map(self, message: MapIs, told_by: str) -> list[int]:
+    def learn_map(self, message: MapIs, reported_by: str) -> list[int]:
         """Apply a map and return the partitions whose leader changed, or raise `ProtocolError`."""
         leaders = [check_shape("a leader in the map", row, int, int, str)[:3] for row in message.leaders]
         if message.index > self.index:
@@ -81,7 +81,7 @@ class Routing:
         return [
             partition
             for partition, term, node_id in leaders
-            if self.learn_leader(partition, Leader(term, node_id), told_by=told_by)
+            if self.learn_leader(partition, Leader(term, node_id), reported_by=reported_by)
         ]
 
     def _learn_layout(self, message: MapIs) -> None:

@@ -116,7 +116,7 @@ def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, revers
 
 
 def accept_rows(
-    partition: int, frames: Sequence[Frame], after: int, through: int, wanted: Filter, *, reverse: bool = False
+    partition: int, frames: Sequence[Frame], after: int, through: int, event_filter: Filter, *, reverse: bool = False
 ) -> Rows:
     """Return the rows of a range, or raise `ProtocolError`, or `DamagedError` for events that cannot be read."""
     low, high = sorted((after, through))
@@ -128,16 +128,16 @@ def accept_rows(
             raise ProtocolError(f"a row begins with position {lowest}, which is not beyond {last}")
         last = row.position + (row.offsets[-1] if row.offsets else row.event_count - 1)
     count = sum(row.event_count for row in rows)
-    if wanted.takes_all and count != high - low:
+    if event_filter.takes_all and count != high - low:
         raise ProtocolError(f"{count} events came for the {high - low} positions after {low}")
-    return Rows(partition, [(row, _unpack(row, wanted)) for row in rows], count, reverse)
+    return Rows(partition, [(row, _unpack(row, event_filter)) for row in rows], count, reverse)
 
 
-def _unpack(row: EventRow, wanted: Filter) -> Events:
+def _unpack(row: EventRow, event_filter: Filter) -> Events:
     events = unpack_events(row.events)
     if events.event_count != row.event_count:
         raise ProtocolError(f"a row of {row.event_count} events holds {events.event_count}")
-    wanted.check(row, events)
+    event_filter.check(row, events)
     return events
 
 

@@ -39,7 +39,7 @@ def seek_time(timestamp: int, origin: Origin, partition: int, view: ReadConsiste
         ),
         TimeIs,
         lambda message, _: SeekResult(message.after, message.position),
-        place=view.place,
+        target=view.target,
         partition=partition,
         level=feature_levels.MARKS,
     )

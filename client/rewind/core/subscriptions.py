@@ -31,11 +31,11 @@ from rewind_cluster.errors import ClusterError
 from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
-LOOK_US = 500_000  # how often all feeds are checked
+CHECK_INTERVAL_US = 500_000  # how often all feeds are checked
 SILENT_US = 3_000_000  # three missed heartbeats
 BEHIND_US = 1_000_000  # a replica can briefly lag behind what another has delivered
 IDLE_CHECK_US = 10_000_000  # a feed that is idle this long checks the leader's position
-INQUIRY_TIMEOUT_US = 5_000_000
+PROBE_TIMEOUT_US = 5_000_000
 ARRIVAL_US = 2_000_000  # the leader's position must be reached within this time
 DEDICATED_FEEDS_MAX = (
     128  # half of what a node of 0.2.0 serves on a connection: the rest is for shared feeds and groups
@@ -46,33 +46,33 @@ REFUSED_US = 1_000_000  # a new feed that nodes refuse for their limits waits so
 logger = logging.getLogger("rewind.client")
 
 
-class Feeds:
-    """The feeds of a core. `ask` begins a request."""
+class Subscriptions:
+    """The feeds of a core. `submit` begins a request."""
 
     def __init__(
         self,
         connections: Connections,
         routing: Routing,
         random: Callable[[], float],
-        ask: Callable[[Request, int], None],
+        submit: Callable[[Request, int], None],
     ) -> None:
-        self.replicaless = False  # one of them waits for a replica that is not known or not connected
+        self.lacks_replica = False  # one of them waits for a replica that is not known or not connected
         self._connections = connections
         self._routing = routing
         self._random = random
-        self._ask = ask
-        self.tails: dict[SubscriptionState, list[PartitionFeed]] = {}
+        self._submit = submit
+        self.active: dict[SubscriptionState, list[PartitionFeed]] = {}
         self._idle: list[PartitionFeed] = []  # those that no replica serves
         self._served: dict[tuple[str, int], PartitionFeed] = {}  # by address and number
-        self._inquiries: dict[Request, PartitionFeed] = {}
-        self._look_us = 0
+        self._probes: dict[Request, PartitionFeed] = {}
+        self._check_us = 0
         self._batches: list[Batch] = []
         self._ended: list[SubscriptionState] = []
         self.dedicated_max = DEDICATED_FEEDS_MAX
-        self._fanout = Fanout(self, ask)
+        self._fanout = Fanout(self, submit)
         self._dedicated = 0  # feeds that are not shared
         self._partitions = 0  # of all subscriptions together
-        self._subscriptions: Counter[int] = Counter()  # by context
+        self._count_by_context: Counter[int] = Counter()  # by context
         self._quiet_until_us: dict[str, int] = {}  # by kind of log line: many feeds fail together, and one line will do
 
     # ── calls ───────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -81,54 +81,54 @@ class Feeds:
         """Return whether so many subscriptions could cover more partitions than `add` allows. Any thread may ask."""
         return subscriptions * len(self._routing.partitions) > PARTITIONS_MAX
 
-    def add(self, tail: SubscriptionState, now_us: int) -> None:
+    def add(self, subscription: SubscriptionState, now_us: int) -> None:
         """Begin a subscription."""
-        if not tail.may_share:
-            self._add_feeds(tail, now_us)
+        if not subscription.may_share:
+            self._add_feeds(subscription, now_us)
             return
-        count = len(tail.positions)
+        count = len(subscription.positions)
         if self._partitions + count > PARTITIONS_MAX:
             text = (
                 f"a store's subscriptions may cover {PARTITIONS_MAX} partitions together; close some, or connect again"
             )
-            self.fail(tail, Overloaded(f"too many subscriptions: {text}"))
+            self.fail(subscription, Overloaded(f"too many subscriptions: {text}"))
             return
-        has_room = self._dedicated + len(self._fanout.feeds) + count <= self.dedicated_max
+        has_room = self._dedicated + len(self._fanout.shared_feeds) + count <= self.dedicated_max
         is_dedicated = (
-            has_room or not self._subscriptions[tail.origin.context]
+            has_room or not self._count_by_context[subscription.origin.context]
         )  # the only one of a context saves nothing
         self._partitions += count
-        self._subscriptions[tail.origin.context] += 1
-        if is_dedicated and not tail.stream:
-            self._add_feeds(tail, now_us)
+        self._count_by_context[subscription.origin.context] += 1
+        if is_dedicated and not subscription.stream:
+            self._add_feeds(subscription, now_us)
         else:
-            self.tails[tail] = []
-            self._fanout.add(tail, tail.stream if is_dedicated else "")
+            self.active[subscription] = []
+            self._fanout.add(subscription, subscription.stream if is_dedicated else "")
 
-    def _add_feeds(self, tail: SubscriptionState, now_us: int) -> None:
-        feeds = self.tails[tail] = tail.feeds(self._random)
-        if not isinstance(tail.consumer, SharedFeed):
+    def _add_feeds(self, subscription: SubscriptionState, now_us: int) -> None:
+        feeds = self.active[subscription] = subscription.make_feeds(self._random)
+        if not isinstance(subscription.consumer, SharedFeed):
             self._dedicated += len(feeds)
         for feed in feeds:
-            self._fails(feed, "no replica of the partition is connected", now_us)
+            self._record_failure(feed, "no replica of the partition is connected", now_us)
         self._idle.extend(feeds)
 
-    def remove(self, tail: SubscriptionState, _: int) -> None:
+    def remove(self, subscription: SubscriptionState, _: int) -> None:
         """End a subscription; its consumer wants no more."""
-        feeds = self.tails.pop(tail, None)
+        feeds = self.active.pop(subscription, None)
         if feeds is None:
             return
-        if tail.may_share:
-            self._partitions -= len(tail.positions)
-            self._subscriptions[tail.origin.context] -= 1
-            if not self._subscriptions[tail.origin.context]:
-                del self._subscriptions[tail.origin.context]
-        if not isinstance(tail.consumer, SharedFeed):
+        if subscription.may_share:
+            self._partitions -= len(subscription.positions)
+            self._count_by_context[subscription.origin.context] -= 1
+            if not self._count_by_context[subscription.origin.context]:
+                del self._count_by_context[subscription.origin.context]
+        if not isinstance(subscription.consumer, SharedFeed):
             self._dedicated -= len(feeds)
-        self._fanout.remove(tail)
+        self._fanout.remove(subscription)
         for feed in feeds:
             self._leave(feed)
-        self._idle = [feed for feed in self._idle if feed.tail is not tail]
+        self._idle = [feed for feed in self._idle if feed.subscription is not subscription]
 
     def consumed(self, batch: Batch, _: int) -> None:
         """Free the window of a consumed range."""
@@ -136,19 +136,19 @@ class Feeds:
 
     def end_all(self, error: Callable[[str], RewindError]) -> None:
         """Fail all subscriptions. `error` makes the exception from a description."""
-        for tail in list(self.tails):
-            if not isinstance(tail.consumer, SharedFeed):
-                self.fail(tail, error("subscription"))
+        for subscription in list(self.active):
+            if not isinstance(subscription.consumer, SharedFeed):
+                self.fail(subscription, error("subscription"))
 
-    def fail(self, tail: SubscriptionState, error: RewindError) -> None:
+    def fail(self, subscription: SubscriptionState, error: RewindError) -> None:
         """End a subscription with an error, or all that a shared feed serves."""
-        if isinstance(tail.consumer, SharedFeed):
-            for follower in list(tail.consumer.followers):
-                self.fail(follower.tail, type(error)(str(error)))
+        if isinstance(subscription.consumer, SharedFeed):
+            for follower in list(subscription.consumer.followers):
+                self.fail(follower.subscription, type(error)(str(error)))
             return
-        self.remove(tail, 0)
-        tail.error = error
-        self._ended.append(tail)
+        self.remove(subscription, 0)
+        subscription.error = error
+        self._ended.append(subscription)
 
     def deliver(self, batch: Batch) -> None:
         """Queue a batch for its consumer."""
@@ -164,7 +164,7 @@ class Feeds:
 
     def dispatch(self, now_us: int) -> None:
         """Assign a replica to each feed that has none."""
-        self.replicaless = False
+        self.lacks_replica = False
         if self._fanout.due:
             self._fanout.dispatch(now_us)
         if not self._idle:
@@ -177,26 +177,26 @@ class Feeds:
                 continue
             connection = self._choose(feed, now_us)
             if connection is None:
-                self.replicaless = True
+                self.lacks_replica = True
                 self._idle.append(feed)
-            elif connection.level < feed.tail.wanted.level:
+            elif connection.level < feed.subscription.event_filter.level:
                 self._idle.append(feed)
-                too_large[feed.tail] = connection.name
+                too_large[feed.subscription] = connection.name
             else:
                 feed.begin(connection, now_us)
                 self._served[connection.address, feed.number] = feed
-        for tail, name in too_large.items():
+        for subscription, name in too_large.items():
             text = (
                 f"node {name} runs a release that takes no filter over 64 KiB: upgrade all nodes, or give fewer types"
             )
-            self.fail(tail, TooLarge(f"subscription: {text}"))
+            self.fail(subscription, TooLarge(f"subscription: {text}"))
 
     def _choose(self, feed: PartitionFeed, now_us: int) -> Connection | None:
         replicas = self._routing.replicas.get(feed.partition, ())
         if feed.refused_us and (untried := self._untried(feed)):
             return untried
         return self._wanted_leader(feed) or self._connections.any_ready(
-            replicas, avoid=feed.avoid, unheard_us=now_us - SILENCE_US
+            replicas, avoid=feed.avoid, overdue_before_us=now_us - SILENCE_US
         )
 
     def _untried(self, feed: PartitionFeed) -> Connection | None:
@@ -206,7 +206,7 @@ class Feeds:
 
     def _wanted_leader(self, feed: PartitionFeed) -> Connection | None:
         """Return the leader's connection if it is to serve a feed, and was not the one that failed it."""
-        if not feed.tail.from_leaders:
+        if not feed.subscription.from_leaders:
             return None
         leader = self._connections.to_node(self._routing.leader(feed.partition).node_id)
         return None if leader is None or leader.node_id == feed.avoid else leader
@@ -218,7 +218,7 @@ class Feeds:
     def lost(self, connection: Connection) -> None:
         """Requeue the feeds of a lost connection."""
         for feed in [feed for feed in self._served.values() if feed.connection is connection]:
-            self._fails(feed, f"lost the connection to node {connection.name}", feed.heard_us)
+            self._record_failure(feed, f"lost the connection to node {connection.name}", feed.received_us)
             self._leave(feed)
             self._idle.append(feed)
 
@@ -227,15 +227,15 @@ class Feeds:
             del self._served[feed.connection.address, feed.number]
             feed.leave()
 
-    def _resubscribe(self, feed: PartitionFeed, why: str, now_us: int, level: int = logging.INFO) -> None:
+    def _resubscribe(self, feed: PartitionFeed, reason: str, now_us: int, level: int = logging.INFO) -> None:
         assert feed.connection is not None
-        failure = f"node {feed.connection.name}: {why}"
+        failure = f"node {feed.connection.name}: {reason}"
         if feed.failing_us and level == logging.INFO:
             level = logging.DEBUG  # only the first failure matters; retries can come four times a second
-        if level > logging.DEBUG and not self._may_log(f"moved {level}", now_us, LOOK_US):
+        if level > logging.DEBUG and not self._may_log(f"moved {level}", now_us, CHECK_INTERVAL_US):
             level = logging.DEBUG
-        logger.log(level, "%s: %s; going on after position %d elsewhere", feed.what, failure, feed.through)
-        self._fails(feed, failure, now_us)
+        logger.log(level, "%s: %s; going on after position %d elsewhere", feed.description, failure, feed.through)
+        self._record_failure(feed, failure, now_us)
         self._leave(feed)
         feed.not_before_us = now_us + feed.backoff.next_us()
         self._idle.append(feed)
@@ -252,7 +252,7 @@ class Feeds:
             logger.warning("%s", text)
 
     @staticmethod
-    def _fails(feed: PartitionFeed, failure: str, now_us: int) -> None:
+    def _record_failure(feed: PartitionFeed, failure: str, now_us: int) -> None:
         feed.failure = failure
         if not feed.failing_us:
             feed.failing_us = now_us
@@ -260,7 +260,7 @@ class Feeds:
 
     # ── messages from nodes ─────────────────────────────────────────────────────────────────────────────────────────
 
-    def told(
+    def received(
         self, connection: Connection, message: EventsAre | SubscriptionEnded, frames: Sequence[Frame], now_us: int
     ) -> None:
         """Handle a message for a feed. One for a feed that has left the node is ignored."""
@@ -271,16 +271,17 @@ class Feeds:
             self._accept(feed, message, frames, now_us)
             return
         final = FINAL_ERRORS.get(message.code)
-        why = message.text or (Code(message.code).name.lower() if message.code in set(Code) else str(message.code))
+        reason = message.text or (Code(message.code).name.lower() if message.code in set(Code) else str(message.code))
         if final is not None:
-            self.fail(feed.tail, final(f"{feed.what}: {why}"))
+            self.fail(feed.subscription, final(f"{feed.description}: {reason}"))
         elif message.code == Code.OVERLOADED and self._is_refused_by_all(feed, connection, now_us):
             advice = "close other subscriptions or groups, or add nodes"
             self.fail(
-                feed.tail, Overloaded(f"{feed.what}: no replica has room; node {connection.name}: {why}; {advice}")
+                feed.subscription,
+                Overloaded(f"{feed.description}: no replica has room; node {connection.name}: {reason}; {advice}"),
             )
         else:
-            self._resubscribe(feed, why, now_us)
+            self._resubscribe(feed, reason, now_us)
 
     def _is_refused_by_all(self, feed: PartitionFeed, connection: Connection, now_us: int) -> bool:
         """Record a refusal for a node's limits, and return whether to give up.
@@ -298,8 +299,8 @@ class Feeds:
             self._resubscribe(feed, str(error), now_us, logging.WARNING)
             return
         if batch is not None:
-            if isinstance(feed.tail.consumer, SharedFeed):
-                feed.tail.consumer.accept(batch)
+            if isinstance(feed.subscription.consumer, SharedFeed):
+                feed.subscription.consumer.accept(batch)
             self._batches.append(batch)
         if message.position >= feed.known:
             feed.behind_us = 0
@@ -310,29 +311,29 @@ class Feeds:
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def look(self, now_us: int) -> None:
+    def tick(self, now_us: int) -> None:
         """Check for unresponsive or lagging replicas, and log persistent failures."""
-        if now_us < self._look_us:
+        if now_us < self._check_us:
             return
-        self._look_us = now_us + LOOK_US
+        self._check_us = now_us + CHECK_INTERVAL_US
         for feed in list(self._served.values()):
-            self._look_at(feed, now_us)
+            self._check_feed(feed, now_us)
         self._log_failures([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
-        self._fanout.look(now_us)
+        self._fanout.tick(now_us)
 
-    def _look_at(self, feed: PartitionFeed, now_us: int) -> None:
+    def _check_feed(self, feed: PartitionFeed, now_us: int) -> None:
         feed.report()
         assert feed.connection is not None
         flowed_us = feed.connection.flowed_us  # a large range may have been on its way then
-        if now_us - max(feed.heard_us, flowed_us) >= SILENT_US:
-            self._resubscribe(feed, f"it said nothing for {(now_us - feed.heard_us) / 1e6:.1f} s", now_us)
+        if now_us - max(feed.received_us, flowed_us) >= SILENT_US:
+            self._resubscribe(feed, f"it said nothing for {(now_us - feed.received_us) / 1e6:.1f} s", now_us)
         elif feed.expected is not None and feed.through >= feed.expected[0]:
             feed.expected = None
         elif feed.expected is not None and now_us - max(feed.expected[1], flowed_us) >= ARRIVAL_US and feed.is_starved:
-            why = f"position {feed.expected[0]} is known to the leader and does not come"
-            self._resubscribe(feed, why, now_us, logging.WARNING)
-        elif now_us - max(feed.moved_us, feed.asked_us) >= IDLE_CHECK_US and feed.is_starved and feed.inquiry is None:
-            self._inquire(feed, now_us)
+            reason = f"position {feed.expected[0]} is known to the leader and does not come"
+            self._resubscribe(feed, reason, now_us, logging.WARNING)
+        elif now_us - max(feed.moved_us, feed.probed_us) >= IDLE_CHECK_US and feed.is_starved and feed.probe is None:
+            self._probe(feed, now_us)
         elif feed.has_room and self._wanted_leader(feed) not in (None, feed.connection):
             self._leave(feed)
             self._idle.append(feed)
@@ -343,7 +344,7 @@ class Feeds:
         for feed in failing:
             if feed.connection is not None and now_us - feed.began_us >= STEADY_US:
                 if now_us - feed.failing_us >= WARN_AFTER_US and self._may_log("served", now_us, STEADY_US):
-                    logger.info("%s: node %s serves it again", feed.what, feed.connection.name)
+                    logger.info("%s: node %s serves it again", feed.description, feed.connection.name)
                 feed.failing_us = 0
                 feed.backoff.reset()
             elif now_us >= feed.warn_us and feed.has_room:
@@ -355,23 +356,23 @@ class Feeds:
             others = f" and {len(overdue) - 1} more" if len(overdue) > 1 else ""
             logger.warning(
                 "%s%s: no node has served it steadily for %.0f s, still trying after position %d; last: %s (%s)",
-                feed.what, others, (now_us - feed.failing_us) / 1e6, feed.through, feed.failure,
-                self._connections.troubles(),
+                feed.description, others, (now_us - feed.failing_us) / 1e6, feed.through, feed.failure,
+                self._connections.describe_states(),
             )  # fmt: skip
 
-    def _inquire(self, feed: PartitionFeed, now_us: int) -> None:
+    def _probe(self, feed: PartitionFeed, now_us: int) -> None:
         newest = ReadConsistency(fresh=True, at_least=0)
-        inquiry = get_position(feed.tail.origin, feed.partition, newest, INQUIRY_TIMEOUT_US)
-        feed.doubt(inquiry, now_us)
-        self._inquiries[inquiry] = feed
-        self._ask(inquiry, now_us)
+        probe = get_position(feed.subscription.origin, feed.partition, newest, PROBE_TIMEOUT_US)
+        feed.start_probe(probe, now_us)
+        self._probes[probe] = feed
+        self._submit(probe, now_us)
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to a feed."""
-        feed = self._inquiries.pop(request, None)
+        feed = self._probes.pop(request, None)
         if feed is None:
             return self._fanout.answered(request)
-        feed.inquiry = None
+        feed.probe = None
         if request.error is None and request.result > feed.through:
             feed.expected = (request.result, request.sent_us)
         return True

@@ -88,7 +88,7 @@ class Writer:
             self.session = request.result
         elif isinstance(request.error, AccessDenied):
             for append in self.waiting:
-                denied = AccessDenied(f"{append.what()}: {request.error}")
+                denied = AccessDenied(f"{append.describe()}: {request.error}")
                 append.error = outcome_unknown(append, str(request.error)) if self._is_in_doubt(append) else denied
             completed.extend(self.waiting)
             self.waiting.clear()
@@ -161,7 +161,7 @@ class Writer:
         while (self._unsent or self.waiting) and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
             low = next(iter(self.unsettled), self._next_sequence)  # they are in order
             end = low + SESSION_WINDOW
-            if in_doubt_appends.asked or in_doubt_appends.written:
+            if in_doubt_appends.probes or in_doubt_appends.written:
                 end = min(end, self._next_sequence + in_doubt_appends.ready(self.waiting, now_us))
             taken = self._take_due(now_us, end)
             if not taken:
@@ -219,7 +219,7 @@ class Writer:
         """Handle the answers to appends. Returns a rejection if the send epoch is over. Raises `ProtocolError`."""
         unsettled = self.unsettled
         rejection = None
-        ended = [] if self.in_doubt_appends.asked else completed
+        ended = [] if self.in_doubt_appends.probes else completed
         try:
             for answer in answers:
                 sequence, code = answer[0], answer[1]
@@ -301,12 +301,14 @@ class Writer:
         if append.open:
             append.error = outcome_unknown(append, f"a copy was refused: {text}")
         else:
-            append.error = FINAL[code](f"{append.what()}: {text}; nothing was written")
+            append.error = FINAL[code](f"{append.describe()}: {text}; nothing was written")
         return None
 
     def _is_in_doubt(self, append: Append) -> bool:
         """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
-        return bool(append.open or append.repeats or _is_probe(append) or self.in_doubt_appends.concern(append))
+        return bool(
+            append.open or append.previous_attempt or _is_probe(append) or self.in_doubt_appends.concern(append)
+        )
 
     @staticmethod
     def _close_copy(append: Append, epoch: int) -> None:
@@ -330,7 +332,7 @@ class Writer:
 
         Waiting keeps the order: none of its appends may be overtaken by one under a new number.
         """
-        in_vain = [append for append in self.waiting if append.key in self.in_doubt_appends.asked]
+        in_vain = [append for append in self.waiting if append.key in self.in_doubt_appends.probes]
         for append in in_vain:
             append.error = outcome_unknown(append, "the node has forgotten the session of the attempt before")
             self.waiting.remove(append)
@@ -351,20 +353,20 @@ class Writer:
 
     def _drop_probes(self) -> None:
         self.unsettled = {number: each for number, each in self.unsettled.items() if not _is_probe(each)}
-        self.in_doubt_appends.asked.clear()
+        self.in_doubt_appends.probes.clear()
 
     # ── deadlines ───────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def expire(self, now_us: int, completed: list[Call], why: str) -> int | None:
+    def expire(self, now_us: int, completed: list[Call], reason: str) -> int | None:
         """End the appends whose deadline has passed and return the earliest deadline left."""
         earliest = None
         past = []
-        if self.in_doubt_appends.asked:
+        if self.in_doubt_appends.probes:
             self.in_doubt_appends.renew(self.waiting)
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             if append.deadline_us <= now_us:
                 # If its connection broke in this same iteration, it already has its error.
-                append.error = append.error or self.failure(append, why, is_asked=not self.session_lost)
+                append.error = append.error or self.failure(append, reason, is_probed=not self.session_lost)
                 past.append(append)
             elif earliest is None or append.deadline_us < earliest:
                 earliest = append.deadline_us
@@ -375,22 +377,22 @@ class Writer:
                 self.refusal = None  # later appends may fail for another reason
         return earliest
 
-    def abandon(self, completed: list[Call], why: str) -> None:
+    def abandon(self, completed: list[Call], reason: str) -> None:
         """Fail all appends now with what is known of their outcome."""
         self._drop_probes()
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
-            append.error = append.error or self.failure(append, why)
+            append.error = append.error or self.failure(append, reason)
             completed.append(append)
         self.unsettled.clear()
         self.waiting.clear()
         self._orphans.clear()
 
-    def deny(self, completed: list[Call], error: type[RewindError], why: str) -> None:
+    def deny(self, completed: list[Call], error: type[RewindError], reason: str) -> None:
         """Fail the appends that are not in doubt. The others wait until their deadlines or until access returns."""
         held = (*self.unsettled.values(), *self.waiting, *self._orphans)
         unsent = [each for each in held if not self._is_in_doubt(each)]
         for append in unsent:
-            append.error = append.error or error(f"{append.what()}: {why}; nothing was written")
+            append.error = append.error or error(f"{append.describe()}: {reason}; nothing was written")
         self._forget(unsent, 0)
         completed.extend(unsent)
 
@@ -401,7 +403,7 @@ class Writer:
         self._orphans = [append for append in self._orphans if id(append) not in gone]
         probes = []
         for append in past:
-            probe = None if self.session_lost else self.in_doubt_appends.ask(append, now_us)
+            probe = None if self.session_lost else self.in_doubt_appends.start_probe(append, now_us)
             if probe is not None:
                 self.unsettled[append.sequence] = probe  # in its place: they are in order
                 probes.append(probe)
@@ -413,13 +415,13 @@ class Writer:
             left = [append for append in self._unsent if self.unsettled.get(append.sequence) is append]
             self._unsent = deque(sorted((*left, *probes), key=_SEQUENCE))
 
-    def failure(self, append: Append, why: str, *, is_asked: bool = False) -> RewindError:
-        """Return the error of an expired append. `is_asked`: an unknown outcome will be probed."""
+    def failure(self, append: Append, reason: str, *, is_probed: bool = False) -> RewindError:
+        """Return the error of an expired append. `is_probed`: an unknown outcome will be probed."""
         if self._is_in_doubt(append):
             if self.refusal and self.refusal[0] == Code.ACCESS_DENIED:
-                why = self.refusal[1]
-            return outcome_unknown(append, why, is_asked=is_asked)
-        return not_taken(append, append.refusal or self.refusal or self._session_refusal(), why)
+                reason = self.refusal[1]
+            return outcome_unknown(append, reason, is_probed=is_probed)
+        return not_taken(append, append.refusal or self.refusal or self._session_refusal(), reason)
 
     def _session_refusal(self) -> tuple[int | None, str]:
         failed = self.opening.last_refusal if self.opening is not None else None

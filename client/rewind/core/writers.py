@@ -34,7 +34,7 @@ _TIMEOUT_US = attrgetter("timeout_us")
 class Writers:
     """The writers of a core. Methods that take `completed` add the completed appends to it.
 
-    `ask` submits a request. `learn_leader` is called with a partition's leader and the node that reported it.
+    `submit` submits a request. `learn_leader` is called with a partition's leader and the node that reported it.
     `want_map` is called when a former leader does not know the new one.
     """
 
@@ -44,11 +44,11 @@ class Writers:
         routing: Routing,
         clock: HybridClock,
         random: Callable[[], float],
-        ask: Callable[[Request, int], None],
+        submit: Callable[[Request, int], None],
         learn_leader: Callable[[int, Leader, str], None],
         want_map: Callable[[int], None],
     ) -> None:
-        self.by_place: dict[tuple[int, int], Writer] = {}  # by context and partition
+        self.by_partition: dict[tuple[int, int], Writer] = {}  # by context and partition
         self.dirty: dict[Writer, None] = {}  # to be fed before the core's next `take` returns
         self.has_changes = False  # dirty flag: something other than plain sends and answers has happened
         self.leaderless = False  # one of them waits for a leader that is not known or not connected
@@ -56,7 +56,7 @@ class Writers:
         self._routing = routing
         self._clock = clock
         self._random = random
-        self._ask = ask
+        self._submit = submit
         self._learn_leader = learn_leader
         self._want_map = want_map
         self._by_session: dict[tuple[int, int], Writer] = {}  # by partition and session
@@ -67,11 +67,11 @@ class Writers:
         self._epochs = count(1)  # of all writers together: a node compares those of one partition
 
     def __iter__(self) -> Iterator[Writer]:
-        return iter(self.by_place.values())
+        return iter(self.by_partition.values())
 
     def begin(self, append: Append) -> Writer:
         """Return a new writer for the context and partition of an append."""
-        writer = self.by_place[append.origin.context, append.partition] = Writer(
+        writer = self.by_partition[append.origin.context, append.partition] = Writer(
             append.partition, append.origin, self._epochs
         )
         return writer
@@ -87,16 +87,16 @@ class Writers:
             return {}
         return {(writer.origin.context, writer.partition): writer.missing for writer in self._lingering}
 
-    def abandon(self, completed: list[Call], why: str) -> None:
+    def abandon(self, completed: list[Call], reason: str) -> None:
         """Fail all appends now with what is known of their outcome."""
         for writer in self:
-            writer.abandon(completed, why)
+            writer.abandon(completed, reason)
 
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def send(self, under_way: int, completed: list[Call], now_us: int) -> None:
-        """Send what is due. `under_way`: how many calls the core has, those `completed` included."""
-        if self._rounds.look(now_us, under_way, len(self.by_place), some_ended=bool(completed)):
+    def send(self, in_flight: int, completed: list[Call], now_us: int) -> None:
+        """Send what is due. `in_flight`: how many calls the core has, those `completed` included."""
+        if self._rounds.update(now_us, in_flight, len(self.by_partition), some_ended=bool(completed)):
             self.dirty.update(dict.fromkeys(self._lingering))
         while self.dirty:
             self._feed(self.dirty.popitem()[0], completed, now_us)
@@ -145,7 +145,7 @@ class Writers:
             request = open_session(writer.partition, writer.origin.context, SESSION_TIMEOUT_US)
             writer.opening = request
             self._opening[request] = writer
-            self._ask(request, now_us)
+            self._submit(request, now_us)
         return writer.session is not None
 
     def session_opened(self, request: Request, completed: list[Call]) -> bool:
@@ -216,20 +216,21 @@ class Writers:
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def look(self, now_us: int) -> None:
+    def tick(self, now_us: int) -> None:
         """Schedule the writers that are stalled or have lingered long enough."""
         self.wake_stalled()
         self.dirty.update(dict.fromkeys(writer for writer, due_us in self._lingering.items() if due_us <= now_us))
 
-    def next_looks_us(self, now_us: int) -> Iterator[int]:
-        """Yield when `look` is due."""
+    def next_ticks_us(self, now_us: int) -> Iterator[int]:
+        """Yield when `tick` is due."""
         yield from self._lingering.values()
         yield from (writer.resume_us for writer in self.stalled if writer.resume_us > now_us)
 
-    def expire(self, now_us: int, completed: list[Call], why: str) -> list[int | None]:
+    def expire(self, now_us: int, completed: list[Call], reason: str) -> list[int | None]:
         """End the appends whose deadline has passed and return the earliest deadline left of each writer."""
         deadlines = [
-            writer.expire(now_us, completed, self._connections.add_leader(why, writer.partition)) for writer in self
+            writer.expire(now_us, completed, self._connections.explain_missing_leader(reason, writer.partition))
+            for writer in self
         ]
         self.dirty.update(dict.fromkeys(writer for writer in self if writer.session_lost or writer.has_work))
         return deadlines
@@ -252,7 +253,7 @@ class BatchCoalescer:
         self._appends = 0  # that they have sent
         self._latest_us = 0  # of the next round, once something waits for it
 
-    def look(self, now_us: int, appends: int, writers: int, *, some_ended: bool) -> bool:
+    def update(self, now_us: int, appends: int, writers: int, *, some_ended: bool) -> bool:
         """Set `due_us`, and return whether it has arrived or moved earlier for the waiting writers.
 
         `some_ended`: calls have completed, and their callers may submit new ones once they are notified.

@@ -67,7 +67,7 @@ class Calls:
         self._context: Context | None = None
         self._own_partition: int | None = None  # an ordered context's
         self._ids = RandomIds()
-        self.repeats = RetryDeduplicator()
+        self.deduplicator = RetryDeduplicator()
         self.is_closed = False  # this store alone: its engine may serve others
 
     def open_context(self, context: Context, cluster_id: str) -> None:
@@ -117,8 +117,8 @@ class Calls:
             check_own_ids(given if only is None else event)
         if self._tracing is not None:
             self._trace(append, self._tracing)
-        if self.repeats.any:
-            self.repeats.recognise(append)
+        if self.deduplicator.has_attempts:
+            self.deduplicator.recognise(append)
         return append
 
     def append_many(
@@ -156,14 +156,14 @@ class Calls:
         append.marks = checked or None
         if self._tracing is not None:
             self._trace(append, self._tracing)
-        if self.repeats.any:
-            self.repeats.recognise(append)
+        if self.deduplicator.has_attempts:
+            self.deduplicator.recognise(append)
         return append
 
     def failed(self, append: Append, error: RewindError) -> None:
         """Record that an append failed in the current thread or task, so that a retry can be deduplicated."""
-        if isinstance(error, OutcomeUnknown) or (append.repeats and error.retriable):
-            self.repeats.told(append, this_caller())
+        if isinstance(error, OutcomeUnknown) or (append.previous_attempt and error.retriable):
+            self.deduplicator.record_unknown(append, this_caller())
 
     def _trace(self, append: Append, tracing: Tracing) -> None:
         """Begin an append's trace, and add the trace's metadata to its events if the size limit allows."""
@@ -254,7 +254,7 @@ class Calls:
                 for partition, view in views.items()
             },
             self.timeout(timeout),
-            wanted=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
+            event_filter=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
             limit=arguments.check_limit(limit),
             reverse=reverse,
             seek=seek,
@@ -270,14 +270,14 @@ class Calls:
         from_leaders: bool = False,
     ) -> StartPosition:
         """Return the start position of a subscription."""
-        wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
+        event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
         leaders = arguments.check_flag("from_leaders", from_leaders)
         seek = self._seek(after)
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
-        return StartPosition(self.origin, positions, wanted, timeout_us, from_leaders=leaders, seek=seek)
+        return StartPosition(self.origin, positions, event_filter, timeout_us, from_leaders=leaders, seek=seek)
 
     def subscribe_stream(
         self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
@@ -303,14 +303,14 @@ class Calls:
         """Return a group member that has yet to join."""
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
-        wanted = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
+        event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         if type(after) is int:  # nodes keep no group beyond the newest event
             after = make_token(self.origin, self._positions(after))
-        beginning = self.subscribe(after, types, prefix, timeout)
+        start_position = self.subscribe(after, types, prefix, timeout)
         coordinator = self.partition_of(group)
         member, label = urandom(MEMBER_BYTES), f"{gethostname()}:{getpid()}"[:LABEL_CHARACTERS_MAX]
-        who = MemberSpec(self.origin, group, member, label, coordinator, {}, wanted, attempts)
-        return PendingMember(who, beginning)
+        spec = MemberSpec(self.origin, group, member, label, coordinator, {}, event_filter, attempts)
+        return PendingMember(spec, start_position)
 
     def _seek(self, after: object) -> Seek | None:
         """Return the search for the start position, or None if `after` needs no search."""

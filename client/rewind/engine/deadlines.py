@@ -51,7 +51,7 @@ class Watchdog:
 
 
 def _overdue(call: Call) -> RewindError:
-    text = f"{call.what()}: no answer within {call.timeout_us / 1e6:g} s ({STUCK})"
+    text = f"{call.describe()}: no answer within {call.timeout_us / 1e6:g} s ({STUCK})"
     if isinstance(call, Append):
         return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
     assert isinstance(call, Request)
@@ -127,14 +127,17 @@ class CallFuture(Future[Any]):
         return True
 
     def _give_up(self, call: Call) -> None:
-        asker = None
+        submitter = None
         if isinstance(call, Append) and call.error is None:
-            asker, call.asker = call.asker, None  # else the I/O thread would record this attempt a second time
+            submitter, call.submitter = (
+                call.submitter,
+                None,
+            )  # else the I/O thread would record this attempt a second time
         with suppress(InvalidStateError):  # the I/O thread has completed it after all
             try:
                 self.set_result(self.watchdog.give_up(call))
             except RewindError as error:
                 self.set_exception(error)
-        if asker is not None and isinstance(call, Append) and isinstance(Future.exception(self), OutcomeUnknown):
-            repeats, caller = asker
-            repeats.told(call, caller)
+        if submitter is not None and isinstance(call, Append) and isinstance(Future.exception(self), OutcomeUnknown):
+            deduplicator, caller = submitter
+            deduplicator.record_unknown(call, caller)

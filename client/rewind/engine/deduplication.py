@@ -41,29 +41,29 @@ def this_caller() -> object:
 
 
 class RetryDeduplicator:
-    """The append attempts of one store that can be retried. `any`: whether there are any."""
+    """The append attempts of one store that can be retried. `has_attempts`: whether there are any."""
 
     def __init__(self) -> None:
-        self.any = False
+        self.has_attempts = False
         # The thread that reports outcomes takes no lock that callers take, because the lock's holder may be in a signal
         # handler that waits for that same thread.
-        self._news: deque[AppendAttempt] = deque()
+        self._reported: deque[AppendAttempt] = deque()
         self._lock = threading.RLock()
         self._attempts: dict[AppendAttempt, None] = {}  # in the order of reporting
         self._known: dict[Same, list[AppendAttempt]] = {}
 
-    def told(self, append: Append, caller: object) -> None:
+    def record_unknown(self, append: Append, caller: object) -> None:
         """Record that `caller` got an unknown outcome for an append. Safe to call from any thread."""
-        last, told = append.repeats, (ref(caller), now_us() / 1e6)
+        last, reported = append.previous_attempt, (ref(caller), now_us() / 1e6)
         if last is not None:  # reuse the first attempt's key, because this retry's `expected` may have been changed
-            attempt = AppendAttempt(*told, last.same, last.given, last.single, last.parts, last.size)
+            attempt = AppendAttempt(*reported, last.same, last.given, last.single, last.parts, last.size)
         elif _has_generated_ids(append):
             parts = append.parts if append.single is None else ()
-            attempt = AppendAttempt(*told, _same(append), append.given, append.single, parts, append.size)
+            attempt = AppendAttempt(*reported, _same(append), append.given, append.single, parts, append.size)
         else:
             return
-        self._news.append(attempt)
-        self.any = True
+        self._reported.append(attempt)
+        self.has_attempts = True
 
     def recognise(self, append: Append) -> None:
         """If an append is a retry, give it the IDs and content of its previous attempt."""
@@ -77,22 +77,22 @@ class RetryDeduplicator:
                 if attempt is not None:
                     self._forget(attempt)
                     append.parts, append.single, append.size = attempt.parts, attempt.single, attempt.size
-                    append.repeats = attempt
+                    append.previous_attempt = attempt
             if not self._attempts:
-                self.any = False
-                self.any = bool(self._news)  # read last, because more may have been reported meanwhile
+                self.has_attempts = False
+                self.has_attempts = bool(self._reported)  # read last, because more may have been reported meanwhile
 
     def _learn(self) -> None:
         """Index the newly reported attempts, and evict those that have expired or exceed the limit."""
         with suppress(IndexError):
             while True:
-                attempt = self._news.popleft()
+                attempt = self._reported.popleft()
                 self._attempts[attempt] = None
                 self._known.setdefault(attempt.same, []).append(attempt)
         since_s = now_us() / 1e6 - RETRY_WINDOW_S
         while self._attempts:
             oldest = next(iter(self._attempts))
-            if oldest.told_s > since_s and len(self._attempts) <= ATTEMPTS_MAX:
+            if oldest.reported_s > since_s and len(self._attempts) <= ATTEMPTS_MAX:
                 break
             self._forget(oldest)
 

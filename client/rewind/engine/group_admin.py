@@ -78,7 +78,7 @@ def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: i
         lambda number, deadline_us: ListGroups(number, partition, origin.context, group, deadline_us),
         GroupsAre,
         accept,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         partition=partition,
     )
 
@@ -95,7 +95,7 @@ def list_parked(origin: Origin, partition: int, group: str, timeout_us: int, *, 
         lambda number, deadline_us: ListParked(number, partition, origin.context, group, after, count_max, deadline_us),
         ParkedAre,
         accept,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         partition=partition,
     )
 
@@ -147,7 +147,7 @@ def _change(
         make,
         GroupDone,
         accept,
-        place=RequestTarget.LEADER,
+        target=RequestTarget.LEADER,
         partition=partition,
         kind=RequestKind.WRITE,
         retry_codes=retry_codes,
@@ -187,13 +187,13 @@ class GroupAdmin:
     def reset(self, name: str, after: After | Now) -> Steps[bool]:
         """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
         checked = arguments.check_group(name)
-        beginning = self._calls.subscribe(after, None, "", self._left_us / 1e6)
-        for partition, newest in (yield dict(beginning.wanted())).items():
-            beginning.accept(partition, newest)
+        start_position = self._calls.subscribe(after, None, "", self._left_us / 1e6)
+        for partition, newest in (yield dict(start_position.requests())).items():
+            start_position.accept(partition, newest)
         listings = yield from self._list(checked)
         yield {
             partition: reset_group(self._origin, partition, checked, self._left_us, checkpoint=position)
-            for partition, position in beginning.positions().items()
+            for partition, position in start_position.positions().items()
         }
         return not any(listing.groups or listing.members for listing in listings.values())
 
@@ -259,25 +259,25 @@ class GroupAdmin:
         return (yield {each: list_groups(self._origin, each, name, self._left_us) for each in self._calls.partitions})
 
 
-def run(steps: Steps[T], ask_all: Callable[[Iterable[tuple[int, Request]]], list[tuple[int, Any]]]) -> T:
+def run(steps: Steps[T], execute_all: Callable[[Iterable[tuple[int, Request]]], list[tuple[int, Any]]]) -> T:
     """Run a call to its end on a blocking engine."""
     try:
         requests = next(steps)
         while True:
-            requests = steps.send(dict(ask_all(requests.items())))
+            requests = steps.send(dict(execute_all(requests.items())))
     except StopIteration as end:
         result: T = end.value
         return result
 
 
 async def run_async(
-    steps: Steps[T], ask_all: Callable[[Iterable[tuple[int, Request]]], Awaitable[list[tuple[int, Any]]]]
+    steps: Steps[T], execute_all: Callable[[Iterable[tuple[int, Request]]], Awaitable[list[tuple[int, Any]]]]
 ) -> T:
     """Run a call to its end on an asyncio engine."""
     try:
         requests = next(steps)
         while True:
-            requests = steps.send(dict(await ask_all(requests.items())))
+            requests = steps.send(dict(await execute_all(requests.items())))
     except StopIteration as end:
         result: T = end.value
         return result

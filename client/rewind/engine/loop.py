@@ -50,12 +50,12 @@ class LoopEngine:
         self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
         self._pid = getpid()
         self._closed = ""  # why no calls are taken any more
-        self._callers = PendingCalls()
-        self.room = InFlightLimit()
+        self._pending = PendingCalls()
+        self.in_flight_limit = InFlightLimit()
         self._waiting_for_room: deque[asyncio.Future[None]] = deque()
         self._drained: asyncio.Future[None] | None = None  # completed when no append is in flight
         self._is_forgotten = False
-        self._turn_due = False
+        self._is_scheduled = False
         self._timer: Timer | None = None
         self._timer_us = now_us()  # when the next iteration was due
         self._warn_us = 0  # the earliest time to warn of a blocked loop
@@ -113,57 +113,57 @@ class LoopEngine:
 
     def _begin(self, request: Request) -> None:
         self.check_open()
-        self._callers.calls.add(request)
+        self._pending.calls.add(request)
         self.core.request(request, now_us())
         self._schedule()
 
-    async def ask_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
+    async def execute_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
         """Start all requests before any is waited for, and return their results, each with its number."""
         asked = [(number, self.start(request)) for number, request in requests]
         results = await asyncio.gather(*(future for _, future in asked))
         return [(number, result) for (number, _), result in zip(asked, results, strict=True)]
 
     def append(self, append: Append) -> "asyncio.Future[Any]":
-        """Start an append that `room` has admitted and return its future. The store must be open."""
+        """Start an append that `in_flight_limit` has admitted and return its future. The store must be open."""
         future = append.future = self._loop.create_future()
-        self._callers.calls.add(append)
+        self._pending.calls.add(append)
         # Not deferred to the next iteration, although that would save clock reads, because a program can block its loop
         # for a long time, and the call's timeout must run meanwhile.
         self.core.append(append, now_us())
-        if not self._turn_due:
+        if not self._is_scheduled:
             self._schedule()
         return future
 
-    def tell(self, news: Callable[[int], None]) -> None:
-        """Call `news` with the current time, unless the store has closed."""
+    def run_in_core(self, callback: Callable[[int], None]) -> None:
+        """Call `callback` with the current time, unless the store has closed."""
         if not self._closed and self.is_ours:
-            news(now_us())
+            callback(now_us())
             self._schedule()
 
-    def tell_soon(self, news: Callable[[int], None]) -> None:
-        """Schedule `tell` on the event loop. For finalizers, which can run at any point and in any thread."""
+    def run_in_core_soon(self, callback: Callable[[int], None]) -> None:
+        """Schedule `run_in_core` on the event loop. For finalizers, which can run at any point and in any thread."""
         if self.is_ours:
             with suppress(RuntimeError):  # the loop has ended, and the store with it
-                self._loop.call_soon_threadsafe(self.tell, news)
+                self._loop.call_soon_threadsafe(self.run_in_core, callback)
 
     def register_consumer(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
         """Register a consumer to be notified when the store closes, and call `begin` with the current time."""
         self.check_open()
-        self._callers.register_consumer(consumer)
-        self.tell(begin)
+        self._pending.register_consumer(consumer)
+        self.run_in_core(begin)
 
     async def wait_for_capacity(self, append: Append) -> None:
         """Wait until the in-flight limit admits an append. Raises `Overloaded` on timeout, and `Closed`."""
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         try:
             async with time_limit(append.timeout_us):
-                while not self.room.enter(append):
+                while not self.in_flight_limit.enter(append):
                     room = self._loop.create_future()
                     self._waiting_for_room.append(room)
                     await room
                     self.check_open()
         except TimeoutError:
-            overloaded = self.room.overloaded(append)
+            overloaded = self.in_flight_limit.overloaded(append)
             append.end_trace(overloaded)
             raise overloaded from None
         except (asyncio.CancelledError, RewindError) as error:
@@ -193,7 +193,7 @@ class LoopEngine:
 
     def forget(self) -> None:
         """Stop once no write is in flight. Deferred to the event loop, because a finalizer can run anywhere."""
-        self.tell_soon(self._stop_when_drained)
+        self.run_in_core_soon(self._stop_when_drained)
 
     def _stop_when_drained(self, _: int) -> None:
         self._closed = "nobody held the store any more; connect again"
@@ -223,7 +223,7 @@ class LoopEngine:
         if self._sockets.closed:
             return
         try:
-            self._callers.end_all(self._closed)
+            self._pending.end_all(self._closed)
             self._wake_waiting()
             if self._drained is not None and not self._drained.done():
                 self._drained.set_result(None)
@@ -241,17 +241,17 @@ class LoopEngine:
 
     def _schedule(self) -> None:
         # Deferred, so that the appends of all tasks that run in this loop iteration are sent together.
-        if not self._turn_due:
-            self._turn_due = True
-            self._loop.call_soon(self._turn)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._iterate)
 
     def _wake(self) -> None:
         """Schedule an iteration, from any thread."""
         with suppress(RuntimeError):  # the loop has ended, and the store with it
             self._loop.call_soon_threadsafe(self._schedule)
 
-    def _turn(self) -> None:
-        self._turn_due = False
+    def _iterate(self) -> None:
+        self._is_scheduled = False
         if self._sockets.closed:
             return
         self._do(self._step)
@@ -263,10 +263,10 @@ class LoopEngine:
         if time_us - self._timer_us >= LOOP_BLOCKED_US:
             self._catch_up(time_us)
         work = self.core.take(time_us)
-        self._sockets.carry_out(work)
+        self._sockets.perform(work)
         if work.send:
             for link in self._sockets.readable_after_send(work):
-                self._hear(link)
+                self._poll(link)
         self._deliver(work)
         self._set_timer(time_us)
         if self._drained is not None and not self._drained.done() and not self.core.writing:
@@ -275,7 +275,7 @@ class LoopEngine:
     def _catch_up(self, time_us: int) -> None:
         """After a blocked loop, receive pending messages before nodes are deemed unresponsive, and warn."""
         for link in list(self._links):
-            self._accept_news(link)
+            self._poll_once(link)
         if time_us >= self._warn_us:
             self._warn_us = time_us + WARN_AGAIN_US
             logger.warning(
@@ -291,24 +291,24 @@ class LoopEngine:
         time_us = now_us()
         self._do(self._receive, link, time_us)
         # An iteration that checks timeouts has to wait, because other links may have messages too.
-        if self.core.all_answered and not self._turn_due and time_us < self.core.wake_us:
-            self._turn()
+        if self.core.all_answered and not self._is_scheduled and time_us < self.core.wake_us:
+            self._iterate()
         else:
             self._schedule()
 
     def _receive(self, link: Link, time_us: int) -> None:
         if self._sockets.receive(link, time_us):
-            self._loop.call_soon(self._hear, link)
+            self._loop.call_soon(self._poll, link)
 
-    def _hear(self, link: Link) -> None:
+    def _poll(self, link: Link) -> None:
         if link not in self._links:
             return
-        self._do(self._accept_news, link)
+        self._do(self._poll_once, link)
         self._schedule()
 
-    def _accept_news(self, link: Link) -> None:
-        if self._sockets.hear(link, now_us()):
-            self._loop.call_soon(self._hear, link)
+    def _poll_once(self, link: Link) -> None:
+        if self._sockets.poll(link, now_us()):
+            self._loop.call_soon(self._poll, link)
 
     def _set_timer(self, time_us: int) -> None:
         """Set a timer for the core's next wake-up time, unless an earlier one is set."""
@@ -328,8 +328,8 @@ class LoopEngine:
         if work.batches or work.ended:
             deliver_to_consumers(work)
         if work.completed:
-            some_left = self.room.leave(work.completed)
-            self._callers.tell(work.completed)
+            some_left = self.in_flight_limit.leave(work.completed)
+            self._pending.complete(work.completed)
             if some_left and self._waiting_for_room:
                 self._wake_waiting()
 
@@ -343,8 +343,8 @@ class LoopEngine:
     def _opened(self, link: Link) -> None:
         self._links.add(link)
         self._loop.add_reader(link.dealer.fileno(), self._readable, link)
-        self._loop.add_reader(link.monitor.fileno(), self._hear, link)
-        self._loop.call_soon(self._hear, link)  # edge-triggered: ZeroMQ signals only after an empty poll
+        self._loop.add_reader(link.monitor.fileno(), self._poll, link)
+        self._loop.call_soon(self._poll, link)  # edge-triggered: ZeroMQ signals only after an empty poll
 
     def _closing(self, link: Link) -> None:
         self._links.discard(link)

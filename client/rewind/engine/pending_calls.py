@@ -56,7 +56,7 @@ class InFlightLimit:
         """Return the error for an append that was not admitted in time."""
         appends, size = self._entered - self._left, self._entered_bytes - self._left_bytes
         return Overloaded(
-            f"{append.what()}: {appends} appends of {size} bytes are in flight in this store, which is "
+            f"{append.describe()}: {appends} appends of {size} bytes are in flight in this store, which is "
             "the limit; nothing was written: try again, more slowly"
         )
 
@@ -88,7 +88,7 @@ class PendingCalls:
         """Register a consumer."""
         self._consumers.add(consumer)
 
-    def tell(self, ended: Iterable[Call]) -> None:
+    def complete(self, ended: Iterable[Call]) -> None:
         """Wake the threads that wait for these completed calls, and complete their futures."""
         for call in ended:
             self.calls.discard(call)
@@ -96,28 +96,28 @@ class PendingCalls:
                 if call.trace is not None:
                     call.end_trace(call.error)
             finally:
-                if call.told is not None:
-                    self.relay.add(call.told)
+                if call.done_lock is not None:
+                    self.relay.add(call.done_lock)
                 else:
                     if self.relay.locks:
                         self.relay.wake_all()  # a callback may take long, or wait for one of them
                     _complete_future(call)
 
-    def end_all(self, why: str) -> None:
+    def end_all(self, reason: str) -> None:
         """Fail all remaining calls and consumers, because the store has closed."""
         for call in list(self.calls):
-            call.error = _unanswered(call, why)
+            call.error = _unanswered(call, reason)
             try:
-                self.tell([call])
+                self.complete([call])
             except Exception:
-                logger.exception("%s: could not be completed cleanly", call.what())
-        self.end_consumers(why)
+                logger.exception("%s: could not be completed cleanly", call.describe())
+        self.end_consumers(reason)
 
-    def end_consumers(self, why: str) -> None:
+    def end_consumers(self, reason: str) -> None:
         """End all subscriptions and groups with `Closed`."""
         for consumer in list(self._consumers):
             try:
-                consumer.end(Closed(why))
+                consumer.end(Closed(reason))
             except Exception:
                 logger.exception("a consumer could not be notified that its store has closed")
 
@@ -132,8 +132,8 @@ def _complete_future(call: Call) -> None:
         pass  # cancelled, or already completed; the operation itself continues
 
 
-def _unanswered(call: Call, why: str) -> RewindError:
+def _unanswered(call: Call, reason: str) -> RewindError:
     if isinstance(call, Append) or (isinstance(call, Request) and call.kind is RequestKind.WRITE):
         parts = call.parts if isinstance(call, Append) else ()
-        return OutcomeUnknown(f"{call.what()}: {why}; it may have taken effect: look, then try again", parts)
-    return Closed(f"{call.what()}: {why}")
+        return OutcomeUnknown(f"{call.describe()}: {reason}; it may have taken effect: look, then try again", parts)
+    return Closed(f"{call.describe()}: {reason}")

@@ -14,7 +14,7 @@ RELAY_US = 2000  # enough for about thirty threads
 
 
 class Relay:
-    """The locks of threads that still wait although their calls have completed. Any thread can call `pass_on`."""
+    """The locks of threads that still wait although their calls have completed. Any thread can call `wake_next`."""
 
     def __init__(self) -> None:
         self.locks: deque[Lock] = deque()
@@ -28,18 +28,18 @@ class Relay:
             self._begun_us = None
         self.locks.append(lock)
 
-    def look(self, now_us: int) -> bool:
+    def advance(self, now_us: int) -> bool:
         """Wake the first thread, or all once `RELAY_US` has passed; return whether some are left."""
         if not self.locks:
             return False
         if self._begun_us is None:
             self._begun_us = now_us
-            self.pass_on()
+            self.wake_next()
         elif now_us >= self._begun_us + RELAY_US:
             self.wake_all()
         return bool(self.locks)
 
-    def pass_on(self) -> bool:
+    def wake_next(self) -> bool:
         """Wake the next thread, and return whether there was one."""
         try:
             next(self._releases)
@@ -50,4 +50,4 @@ class Relay:
     def wake_all(self) -> None:
         """Wake all that are left."""
         while self.locks:
-            self.pass_on()
+            self.wake_next()

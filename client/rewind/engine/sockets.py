@@ -78,7 +78,7 @@ class Link:
 class Sockets:
     """All links of a client. `opened` and `closing` are called with each link, so that the engine can poll it.
 
-    `wake` is called, from any thread, when `carry_out` has work although nothing was received.
+    `wake` is called, from any thread, when `perform` has work although nothing was received.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Sockets:
         self._forgotten = weakref.finalize(self, _close_forgotten, self._all, self._context)
         self._forgotten.atexit = False  # a program that ends does not wait
 
-    def carry_out(self, work: Work) -> None:
+    def perform(self, work: Work) -> None:
         """Open, close and send what the core asks for."""
         if work.sockets is not None:
             self._dial_wanted(work.sockets)
@@ -200,7 +200,7 @@ class Sockets:
                 self._wake()
 
     def _open(self, address: str, endpoint: str, approach: ConnectionAttempts | None = None) -> None:
-        approach = approach or ConnectionAttempts(endpoint, self._keychain.ways, self._wake)
+        approach = approach or ConnectionAttempts(endpoint, self._keychain.security_options, self._wake)
         dealer = self._context.socket(zmq.DEALER)
         approach.prepare(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
@@ -249,13 +249,13 @@ class Sockets:
             if (link := self._links.get(address)) is not None and zmq.zmq_poll(link.messages, _AT_ONCE)
         ]
 
-    def hear(self, link: Link, now_us: int) -> bool:
+    def poll(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages and one event of its monitor, and return whether there may be more."""
         has_event = bool(zmq.zmq_poll(link.events, _AT_ONCE))  # polled first, so earlier messages are handled first
         if self.receive(link, now_us):
             return True
         if has_event:
-            self._hear_event(link, now_us)
+            self._handle_event(link, now_us)
         return has_event
 
     def receive(self, link: Link, now_us: int) -> bool:
@@ -269,10 +269,10 @@ class Sockets:
                 self._core.received(link.address, frames, now_us)
         return True
 
-    def _hear_event(self, link: Link, now_us: int) -> None:
+    def _handle_event(self, link: Link, now_us: int) -> None:
         """Handle one monitor event, and report a connection, disconnection or failed attempt to the core."""
-        told = parse_monitor_message(link.monitor.recv_multipart(_NO_WAIT))
-        event, value = told["event"], told["value"]
+        parsed = parse_monitor_message(link.monitor.recv_multipart(_NO_WAIT))
+        event, value = parsed["event"], parsed["value"]
         if link in self._over:
             return  # a second connection of a socket that is to be replaced, or one too many
         if event == zmq.EVENT_CONNECT_DELAYED:
@@ -280,11 +280,11 @@ class Sockets:
         elif event == zmq.EVENT_CONNECTED:
             link.descriptor = value
             link.approach.connected()
-            self._core.unreachable(link.address, _why(link, now_us))  # until somebody greets there
+            self._core.unreachable(link.address, _failure_reason(link, now_us))  # until somebody greets there
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._links[link.address] = link
             link.approach.succeeded()
-            self._keychain.ways_in[link.address] = link.approach.way
+            self._keychain.security_by_address[link.address] = link.approach.way
             self._wait_no_more(link.address)
             self._stop_resolving(link.address)
             self._over.extend(other for other in self._to(link.address) if other is not link)
@@ -294,7 +294,7 @@ class Sockets:
             self._over.append(link)
             self._core.disconnected(link.address, now_us)
         elif event == zmq.EVENT_CONNECT_RETRIED:
-            self._core.unreachable(link.address, _why(link, now_us))
+            self._core.unreachable(link.address, _failure_reason(link, now_us))
             link.attempt_us = link.descriptor = None
         else:
             self._failed(link, denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
@@ -334,17 +334,17 @@ def _weakly(wake: Callable[[], None]) -> Callable[[], None]:
     return call
 
 
-def _why(link: Link, now_us: int) -> str:
+def _failure_reason(link: Link, now_us: int) -> str:
     """Return a readable reason for a failed connection attempt. ZeroMQ reports only how far it got."""
     if link.descriptor is not None:
-        why = "connected, but nobody greets as a node does: is it a node's address for clients, and does it run?"
+        reason = "connected, but nobody greets as a node does: is it a node's address for clients, and does it run?"
     elif link.attempt_us is None:
-        why = "there is no way there from this machine"
+        reason = "there is no way there from this machine"
     elif now_us - link.attempt_us < CONNECT_TIMEOUT_MS * 900:  # within nine tenths of the time it had
-        why = "the connection is refused: is a node running there?"
+        reason = "the connection is refused: is a node running there?"
     else:
-        why = f"no answer within {CONNECT_TIMEOUT_MS / 1000:g} s"
-    return why if link.endpoint == link.address else f"{why} ({link.endpoint})"
+        reason = f"no answer within {CONNECT_TIMEOUT_MS / 1000:g} s"
+    return reason if link.endpoint == link.address else f"{reason} ({link.endpoint})"
 
 
 def _close_forgotten(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]") -> None:

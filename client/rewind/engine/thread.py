@@ -56,9 +56,9 @@ def deliver_to_consumers(work: Work) -> None:
     """Deliver batches and errors to the consumers of subscriptions."""
     for batch in work.batches:
         batch.consumer.put(batch)
-    for tail in work.ended:
-        assert tail.consumer is not None
-        tail.consumer.end(tail.error)
+    for subscription in work.ended:
+        assert subscription.consumer is not None
+        subscription.consumer.end(subscription.error)
 
 
 class Engine:
@@ -66,16 +66,16 @@ class Engine:
 
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
-        self._inbox: deque[Call | Callable[[int], None]] = deque()
+        self._queue: deque[Call | Callable[[int], None]] = deque()
         self._woken = False
         self._missing: dict[tuple[int, int], int] = {}  # from the core, before the last check of the queue
         self._wake_out, self._wake_in = socket.socketpair()
         self._wake_out.setblocking(False)
         self._wake_in.setblocking(False)
-        self._room = InFlightLimit()
-        self._callers = PendingCalls()
-        self._relay = self._callers.relay
-        self._watchdog = Watchdog(lambda call: self.tell(partial(self.core.withdraw, call)))
+        self._in_flight_limit = InFlightLimit()
+        self._pending = PendingCalls()
+        self._relay = self._pending.relay
+        self._watchdog = Watchdog(lambda call: self.run_in_core(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
         self._changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
         self._blocked_count = 0  # threads blocked by backpressure
@@ -85,8 +85,8 @@ class Engine:
         self._stop_us: int | None = None  # when to stop even if something is being written
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._wake_out, selectors.EVENT_READ)
-        self._unheard: set[Link] = set()  # links that may have input but will not signal it
-        self._sockets = Sockets(self.core, self._opened, self._closing, self._have_turn, keychain)
+        self._unpolled: set[Link] = set()  # links that may have input but will not signal it
+        self._sockets = Sockets(self.core, self._opened, self._closing, self._request_iteration, keychain)
         self._thread_id = 0  # set only while the thread runs, because the system reuses thread IDs
         self._thread = threading.Thread(target=self._run, name="rewind", daemon=True)
         self._thread.start()
@@ -115,15 +115,15 @@ class Engine:
         if self._pid != getpid():
             raise fork_error(self._pid)
 
-    def ask(self, call: Call) -> Any:
+    def execute(self, call: Call) -> Any:
         """Hand a call to the thread and return its result, in any thread but the engine's own."""
-        call.told = told = threading.Lock()
-        told.acquire()
+        call.done_lock = done_lock = threading.Lock()
+        done_lock.acquire()
         left_us = self._hand_over(call)
         # The I/O thread releases the lock. An exception from a signal handler ends this wait, but not the call.
-        if not (told.acquire(True, left_us / 1e6) or told.acquire(True, self._watchdog.grace_s())):
+        if not (done_lock.acquire(True, left_us / 1e6) or done_lock.acquire(True, self._watchdog.grace_s())):
             return self._watchdog.give_up(call)
-        if not self._relay.pass_on() and self._inbox and not self._woken:
+        if not self._relay.wake_next() and self._queue and not self._woken:
             self._wake()
         if call.error is None:
             return call.result
@@ -147,7 +147,7 @@ class Engine:
         self._hand_over(request)
         return reply
 
-    def ask_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
+    def execute_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
         """Start all requests before any is waited for, and return their results, each with its number."""
         asked = [(number, self.prefetch(request)) for number, request in requests]
         return [(number, self.wait(reply)) for number, reply in asked]
@@ -156,7 +156,7 @@ class Engine:
         """Queue a call for the thread, and return how many microseconds are left of its timeout."""
         left_us = call.timeout_us
         try:
-            if call.told is not None:
+            if call.done_lock is not None:
                 if self._pid != getpid():  # first, because after a fork the lock may be held forever
                     raise fork_error(self._pid)
                 if threading.get_ident() == self._thread_id:
@@ -164,17 +164,17 @@ class Engine:
             with self._lock:
                 if self._closed:
                     raise Closed(self._closed)
-                if type(call) is Append and not self._room.enter(call):
+                if type(call) is Append and not self._in_flight_limit.enter(call):
                     self._wait_for_capacity(call)
                     left_us = max(0, call.deadline_us - now_us())
-                self._inbox.append(call)
+                self._queue.append(call)
         except BaseException as error:
             call.end_trace(error)
             raise
         # Waking the I/O thread now would take the GIL from threads that are about to submit. The last of them wakes it.
         if self._woken or self._relay.locks:
             return left_us
-        if type(call) is not Append or len(self._inbox) >= self._missing.get((call.origin.context, call.partition), 0):
+        if type(call) is not Append or len(self._queue) >= self._missing.get((call.origin.context, call.partition), 0):
             self._wake()
         return left_us
 
@@ -182,27 +182,27 @@ class Engine:
         """Register a consumer to be notified when the store closes, and run `begin` on the I/O thread."""
         with self._changed:
             self.check_open()
-            self._callers.register_consumer(consumer)
-        self.tell(begin)
+            self._pending.register_consumer(consumer)
+        self.run_in_core(begin)
 
-    def check_admitted(self, tail: SubscriptionState, timeout_us: int) -> None:
+    def check_admitted(self, subscription: SubscriptionState, timeout_us: int) -> None:
         """Raise `Overloaded` if the core refuses a new subscription. Waits for the thread only near the limit."""
-        if self.core.feeds.may_exceed_limit(self._callers.consumer_count) and not self.is_current:
+        if self.core.subscriptions.may_exceed_limit(self._pending.consumer_count) and not self.is_current:
             handled = threading.Event()
-            self.tell(lambda _: handled.set())
+            self.run_in_core(lambda _: handled.set())
             handled.wait(timeout_us / 1e6)
-            if tail.error is not None:
-                raise tail.error
+            if subscription.error is not None:
+                raise subscription.error
 
-    def tell(self, news: Callable[[int], None]) -> None:
-        """Have the I/O thread call `news` with the current time, unless the store has closed."""
+    def run_in_core(self, callback: Callable[[int], None]) -> None:
+        """Have the I/O thread call `callback` with the current time, unless the store has closed."""
         if self.is_ours and not self._closed:
-            self._inbox.append(news)
+            self._queue.append(callback)
             if not self._woken:
                 self._wake()
 
-    def _have_turn(self) -> None:
-        self.tell(lambda _: None)
+    def _request_iteration(self) -> None:
+        self.run_in_core(lambda _: None)
 
     def wait(self, reply: Reply) -> Any:
         """Wait for a reply's result. Raises on the I/O thread and after a fork, where no reply could arrive."""
@@ -233,19 +233,19 @@ class Engine:
         self._thread.join(timeout_us / 1e6)
         self._thread.join(CLOSE_GRACE_US / 1e6)
         if self._thread.is_alive():  # it is stuck, and closes the sockets when it runs again
-            self._callers.end_consumers(self._closed)
+            self._pending.end_consumers(self._closed)
 
     def forget(self) -> None:
         """Stop the thread once no write is in flight. Does not block, because a finalizer may hold any lock."""
-        self.tell(self._stop)
+        self.run_in_core(self._stop)
 
     def _stop(self, time_us: int) -> None:
         self._accept_no_more("nobody held the store any more; connect again")
         self._stop_us = time_us + int(TIMEOUT_MAX_S * 1e6)  # each write ends by its own deadline
 
-    def _accept_no_more(self, why: str) -> None:
+    def _accept_no_more(self, reason: str) -> None:
         with self._changed:
-            self._closed = why
+            self._closed = reason
             self._changed.notify_all()
 
     def _wait_for_capacity(self, append: Append) -> None:
@@ -255,12 +255,12 @@ class Engine:
         append.deadline_us = now_us() + append.timeout_us  # the wait counts
         self._blocked_count += 1
         try:
-            has_entered = self._changed.wait_for(lambda: self._closed or self._room.enter(append), timeout_s)
+            has_entered = self._changed.wait_for(lambda: self._closed or self._in_flight_limit.enter(append), timeout_s)
         finally:
             self._blocked_count -= 1
         self.check_open()
         if not has_entered:
-            raise self._room.overloaded(append)
+            raise self._in_flight_limit.overloaded(append)
 
     def _wake(self) -> None:
         # The thread clears the flag before it checks the queue, so it finds a call then or is woken by the byte.
@@ -276,7 +276,7 @@ class Engine:
         self._thread_id = threading.get_ident()
         try:
             while self._stop_us is None or not self._finished():
-                self._turn()
+                self._iterate()
             self.core.abandon()
             self._deliver(self.core.take(now_us()))
         except BaseException:
@@ -288,8 +288,8 @@ class Engine:
     def _end_all(self) -> None:
         """Fail all pending calls and close all sockets, without relying on the core's state."""
         try:
-            self._callers.end_all(self._closed)
-            self._drop_inbox()
+            self._pending.end_all(self._closed)
+            self._fail_queued()
         finally:
             self._relay.wake_all()
             self._thread_id = 0
@@ -298,12 +298,12 @@ class Engine:
             self._wake_in.close()
             self._wake_out.close()
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         """Run one loop iteration: wait for input and handle it, with the work that callers wait for first."""
-        core, unheard = self.core, self._unheard
+        core, unpolled = self.core, self._unpolled
         time_us = now_us()
-        due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.look(time_us) else core.wake_us
-        wait_us = 0 if unheard or self._inbox else max(0, due_us - time_us)  # checked last: callers skip the wake-up
+        due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.advance(time_us) else core.wake_us
+        wait_us = 0 if unpolled or self._queue else max(0, due_us - time_us)  # checked last: callers skip the wake-up
         if self._has_left:
             wait_us = min(wait_us, NOTIFY_RETRY_US)
         ready = self._selector.select(wait_us / 1e6)
@@ -314,26 +314,26 @@ class Engine:
             if (link := key.data) is None:
                 is_called = True
             elif key.fileobj is link.monitor or self._sockets.receive(link, time_us):
-                unheard.add(link)
-        for link in list(unheard):
-            if not self._sockets.hear(link, time_us):
-                unheard.discard(link)
-        if self._inbox:
+                unpolled.add(link)
+        for link in list(unpolled):
+            if not self._sockets.poll(link, time_us):
+                unpolled.discard(link)
+        if self._queue:
             self._accept_calls(time_us)
         work = core.take(time_us)
-        self._sockets.carry_out(work)
+        self._sockets.perform(work)
         self._deliver(work)
         if work.send:
-            unheard.update(self._sockets.readable_after_send(work))
+            unpolled.update(self._sockets.readable_after_send(work))
         self._missing = core.missing()
         if is_called:
             self._wake_out.recv(4096)
         self._woken = False
 
     def _accept_calls(self, time_us: int) -> None:
-        inbox, calls = self._inbox, self._callers.calls
-        for _ in range(len(inbox)):
-            call = inbox.popleft()
+        queue, calls = self._queue, self._pending.calls
+        for _ in range(len(queue)):
+            call = queue.popleft()
             if type(call) is Append:
                 calls.add(call)
                 self.core.append(call, time_us)
@@ -345,7 +345,7 @@ class Engine:
                 call(time_us)
 
     def _finished(self) -> bool:
-        if self._stop_us is None or self._inbox:
+        if self._stop_us is None or self._queue:
             return False
         return not self.core.writing or now_us() >= self._stop_us
 
@@ -353,8 +353,8 @@ class Engine:
         if work.batches or work.ended:
             deliver_to_consumers(work)
         if work.completed:
-            self._has_left = self._room.leave(work.completed) or self._has_left
-            self._callers.tell(work.completed)
+            self._has_left = self._in_flight_limit.leave(work.completed) or self._has_left
+            self._pending.complete(work.completed)
         if self._has_left:
             self._wake_blocked()
 
@@ -370,19 +370,19 @@ class Engine:
             self._lock.release()
         self._has_left = False
 
-    def _drop_inbox(self) -> None:
-        while self._inbox:
-            call = self._inbox.popleft()
+    def _fail_queued(self) -> None:
+        while self._queue:
+            call = self._queue.popleft()
             if isinstance(call, Call):
-                call.error = Closed(f"{call.what()}: {self._closed}; nothing was sent")
-                self._callers.tell([call])
+                call.error = Closed(f"{call.describe()}: {self._closed}; nothing was sent")
+                self._pending.complete([call])
 
     def _opened(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):
             self._selector.register(polled, selectors.EVENT_READ, link)
-        self._unheard.add(link)  # edge-triggered: ZeroMQ signals only after an empty poll
+        self._unpolled.add(link)  # edge-triggered: ZeroMQ signals only after an empty poll
 
     def _closing(self, link: Link) -> None:
         for polled in (link.dealer, link.monitor):
             self._selector.unregister(polled)
-        self._unheard.discard(link)
+        self._unpolled.discard(link)

@@ -349,7 +349,7 @@ def test_an_append_that_ends_in_two_ways_at_once_is_completed_once(lab: Any, end
     leader.paused = True
     event = NewEvent("T", b"")
     append = lab.calls.append("s", event, ANY, 1.0)
-    append.asker = lab.calls.repeats, this_caller()
+    append.submitter = lab.calls.deduplicator, this_caller()
     lab.core.append(append, lab.now_us)
     lab.append("s")
     lab.settle()

@@ -183,7 +183,7 @@ def test_an_event_that_is_held_takes_no_room_from_what_is_waited_for(one: Any, m
     add(one, "s", kind="A", data=bytes(30_000))
     add(one, "s", 10, kind="B")
     watcher = one.subscribe(types=["A"], eager=False)
-    (feed,) = one.core.feeds.tails[watcher.tail]
+    (feed,) = one.core.subscriptions.active[watcher.tail]
 
     one.settle()
     early = pops(watcher)
@@ -200,7 +200,7 @@ def test_nothing_is_held_any_more_once_it_has_caught_up(lab: Any) -> None:
     watcher = lab.subscribe(eager=False)
     lab.settle()
     *_, (_, caught_up) = pops(watcher)
-    feed = next(each for each in lab.core.feeds.tails[watcher.tail] if each.partition == partition)
+    feed = next(each for each in lab.core.subscriptions.active[watcher.tail] if each.partition == partition)
 
     watcher.inbox.put(Batch(feed, Rows(partition, (), 0), 50, 0, 100))  # it resubscribed, and much is missing
     add(lab, stream)
@@ -217,7 +217,7 @@ def test_a_partition_that_resubscribes_before_that_must_catch_up_again(lab: Any)
     mute(lab, *silent)
     watcher = lab.subscribe(eager=False)
     lab.settle()
-    feed = next(each for each in lab.core.feeds.tails[watcher.tail] if each.partition == partition)
+    feed = next(each for each in lab.core.subscriptions.active[watcher.tail] if each.partition == partition)
 
     watcher.inbox.put(Batch(feed, Rows(partition, (), 0), 50, 0, 100))
     mute(lab)

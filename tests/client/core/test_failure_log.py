@@ -16,12 +16,12 @@ def failures(caplog: pytest.LogCaptureFixture) -> FailureLog:
 def test_a_persistent_failure_is_logged_and_again_each_minute(
     failures: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
-    failures.fails("settling", 3, "no leader", 0)
-    failures.fails("settling", 3, "no answer", 5_000_000)
+    failures.record_failure("settling", 3, "no leader", 0)
+    failures.record_failure("settling", 3, "no answer", 5_000_000)
 
     counts = []
     for now_us in (WARN_AFTER_US - 1, WARN_AFTER_US, WARN_AFTER_US + 1, WARN_AFTER_US + WARN_AGAIN_US):
-        failures.complain(now_us)
+        failures.warn_overdue(now_us)
         counts.append(len(caplog.messages))
 
     assert counts == [0, 1, 1, 2]
@@ -33,21 +33,21 @@ def test_a_persistent_failure_is_logged_and_again_each_minute(
 def test_a_recovery_is_logged_only_after_a_persistent_failure(
     failures: FailureLog, caplog: pytest.LogCaptureFixture
 ) -> None:
-    failures.fails("settling", 3, "no leader", 0)
-    failures.works("settling", 3, WARN_AFTER_US - 1)
-    failures.fails("settling", 3, "no leader", 0)
-    failures.works("settling", 3, WARN_AFTER_US)
-    failures.complain(10 * WARN_AFTER_US)
+    failures.record_failure("settling", 3, "no leader", 0)
+    failures.record_success("settling", 3, WARN_AFTER_US - 1)
+    failures.record_failure("settling", 3, "no leader", 0)
+    failures.record_success("settling", 3, WARN_AFTER_US)
+    failures.warn_overdue(10 * WARN_AFTER_US)
 
     assert caplog.messages == ["group 'mailer': settling partition 3 works again"]
 
 
 def test_what_is_not_wanted_any_more_is_forgotten(failures: FailureLog, caplog: pytest.LogCaptureFixture) -> None:
-    failures.fails("settling", 3, "no leader", 0)
-    failures.fails("claiming", 3, "no leader", 0)
-    failures.fails("claiming", 13, "no leader", 0)
+    failures.record_failure("settling", 3, "no leader", 0)
+    failures.record_failure("claiming", 3, "no leader", 0)
+    failures.record_failure("claiming", 13, "no leader", 0)
 
     failures.forget(3)
-    failures.complain(2 * WARN_AFTER_US)
+    failures.warn_overdue(2 * WARN_AFTER_US)
 
     assert [each.split(" has")[0] for each in caplog.messages] == ["group 'mailer': claiming partition 13"]

@@ -26,7 +26,7 @@ SECOND_US = 1_000_000
 @pytest.fixture
 def crowded(one: Any) -> Any:
     """Return a core of one partition in which all further subscriptions share a feed."""
-    one.core.feeds.dedicated_max = 0
+    one.core.subscriptions.dedicated_max = 0
     one.subscribe(prefix="nothing")
     return one
 
@@ -137,7 +137,7 @@ def test_a_stalled_subscription_does_not_hold_a_large_event_for_each_partition(
 ) -> None:
     monkeypatch.setattr(fanout, "WINDOWS_BYTES", 0)
     monkeypatch.setattr(fanout, "NEAR_EVENTS", 0)
-    lab.core.feeds.dedicated_max = 0
+    lab.core.subscriptions.dedicated_max = 0
     lab.subscribe(prefix="nothing")
     for stream in {lab.calls.partition_of(f"s{number}"): f"s{number}" for number in range(50)}.values():
         add(lab, stream, data=bytes(100_000))
@@ -204,7 +204,7 @@ def test_an_error_of_a_shared_feed_ends_all_its_subscriptions(crowded: Any) -> N
     crowded.settle()
 
     assert [type(watcher.inbox.error) for watcher in watchers] == [ContextNotFound] * 2
-    assert not crowded.core.feeds.tails
+    assert not crowded.core.subscriptions.active
 
 
 def test_a_closed_store_ends_followers_whatever_they_wait_for(crowded: Any) -> None:
@@ -335,7 +335,7 @@ def test_checkpoints_cover_exactly_what_was_returned_whatever_happens(
     for name, value in (small | {"RANGE_EVENTS_MAX": 4, "CHUNK_EVENTS_MAX": 2}).items():
         monkeypatch.setattr(fanout, name, value)
     lab = make_lab(partitions=2).connect()
-    lab.core.feeds.dedicated_max = seed
+    lab.core.subscriptions.dedicated_max = seed
     log = lab.subscribe().events
     subscriptions: list[Checked] = []
 

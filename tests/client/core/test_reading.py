@@ -139,7 +139,7 @@ def listing(lab: Any, prefix: str = "") -> list[str]:
     streams = lab.calls.streams(prefix, None)
     names: list[str] = []
     while True:
-        wanted = streams.wanted()
+        wanted = streams.requests()
         for partition, request in wanted:
             streams.accept(partition, lab.ask(request).result)
         popped = streams.pop()

@@ -86,7 +86,7 @@ def test_a_node_of_another_cluster_is_left_alone(make_lab: Callable[..., Any], f
     stranger.hears.clear()
     lab.advance(500_000)
 
-    assert "other" in lab.core._connections.troubles()
+    assert "other" in lab.core._connections.describe_states()
     assert not [message for message in stranger.hears if not isinstance(message, Hello)]
 
 

@@ -31,7 +31,7 @@ def test_a_stream_belongs_to_the_partition_of_its_slot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "told_by", "believed"),
+    ("told", "reported_by", "believed"),
     [
         (Leader(4, "b"), "c", Leader(4, "b")),  # a higher term, whichever node reports it
         (Leader(2, "b"), "b", Leader(3, "a")),  # a lower one, even of itself
@@ -43,11 +43,11 @@ def test_a_stream_belongs_to_the_partition_of_its_slot() -> None:
         (Leader(4, ""), "c", Leader(3, "a")),  # a candidate, perhaps alone in a term that never has a leader
     ],
 )
-def test_the_highest_term_that_has_a_leader_is_believed(told: Leader, told_by: str, believed: Leader) -> None:
+def test_the_highest_term_that_has_a_leader_is_believed(told: Leader, reported_by: str, believed: Leader) -> None:
     routing = Routing()
     routing.learn_map(MAP, "a")
 
-    routing.learn_leader(1, told, told_by=told_by)
+    routing.learn_leader(1, told, reported_by=reported_by)
 
     assert routing.leader(1) == believed
 
@@ -62,13 +62,13 @@ def test_a_leader_is_found_after_a_candidate_of_a_higher_term_was_forgotten() ->
     assert routing.leader(1) == Leader(3, "a")
 
 
-@pytest.mark.parametrize("told_by", ["a", "c"])
-def test_a_term_that_nobody_won_keeps_no_later_leader_of_a_lower_term_from_being_believed(told_by: str) -> None:
+@pytest.mark.parametrize("reported_by", ["a", "c"])
+def test_a_term_that_nobody_won_keeps_no_later_leader_of_a_lower_term_from_being_believed(reported_by: str) -> None:
     routing = Routing()
     routing.learn_map(MAP, "a")
-    routing.learn_leader(1, Leader(9, ""), told_by=told_by)
+    routing.learn_leader(1, Leader(9, ""), reported_by=reported_by)
 
-    routing.learn_leader(1, Leader(4, "b"), told_by="b")
+    routing.learn_leader(1, Leader(4, "b"), reported_by="b")
 
     assert routing.leader(1) == Leader(4, "b")
 
@@ -76,8 +76,8 @@ def test_a_term_that_nobody_won_keeps_no_later_leader_of_a_lower_term_from_being
 def test_before_any_leader_is_known_a_term_without_one_hides_none() -> None:
     routing = Routing()
 
-    routing.learn_leader(1, Leader(9, ""), told_by="c")
-    routing.learn_leader(1, Leader(3, "a"), told_by="b")
+    routing.learn_leader(1, Leader(9, ""), reported_by="c")
+    routing.learn_leader(1, Leader(3, "a"), reported_by="b")
 
     assert routing.leader(1) == Leader(3, "a")
 

@@ -64,7 +64,7 @@ def test_a_subscription_waits_for_a_range_that_takes_long_though_the_leader_know
     watcher = slow.subscribe()
     slow.slow_down(SLOW_BYTES_PER_S // 2)
     before = dict(slow.sockets)
-    (feed,) = slow.core.feeds.tails[watcher.tail]
+    (feed,) = slow.core.subscriptions.active[watcher.tail]
     slow.advance(100_000)
     connection = feed.connection
     slow.push(slow.cluster.elect(1, slow.cluster.other(slow.at[connection.address])))

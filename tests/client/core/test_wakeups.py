@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from rewind.core.connection import SILENCE_US
-from rewind.core.core import CALM_POLL_US, LOOK_US
+from rewind.core.core import CALM_POLL_US, CHECK_INTERVAL_US
 from rewind_cluster.client_messages import CLIENT_CODEC, GetMap, ReadStream, StreamIs, pack_chunk
 
 
@@ -46,7 +46,7 @@ def test_a_silent_leader_is_noticed_in_time_whenever_the_call_began(calm: Any, b
         node.answer = lambda message, _: asked.append(type(message))
 
     begin(calm)
-    calm.advance(SILENCE_US + LOOK_US)
+    calm.advance(SILENCE_US + CHECK_INTERVAL_US)
 
     assert GetMap in asked
 
@@ -60,7 +60,7 @@ def test_a_call_that_cannot_be_sent_brings_the_next_check_closer(calm: Any, begi
     begin(calm)
     calm.settle()
 
-    assert calm.core.wake_us == calm.now_us + LOOK_US
+    assert calm.core.wake_us == calm.now_us + CHECK_INTERVAL_US
 
 
 def test_a_corrupt_answer_is_asked_for_again_before_the_next_check(calm: Any) -> None:
@@ -74,7 +74,7 @@ def test_a_corrupt_answer_is_asked_for_again_before_the_next_check(calm: Any) ->
     calm.leading().answer = answer
 
     request = begin_read(calm)
-    calm.advance(LOOK_US)
+    calm.advance(CHECK_INTERVAL_US)
 
     assert not damaged
     assert len(request.result.events) == 1

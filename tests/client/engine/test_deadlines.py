@@ -55,7 +55,7 @@ def store(server: Any) -> Iterator[rewind.Store]:
 def stuck(store: rewind.Store) -> Iterator[None]:
     """Block the store's I/O thread, as a callback may."""
     is_stuck, may_go_on = threading.Event(), threading.Event()
-    store._engine.tell(lambda _: (is_stuck.set(), may_go_on.wait()))
+    store._engine.run_in_core(lambda _: (is_stuck.set(), may_go_on.wait()))
     is_stuck.wait()
     try:
         yield
@@ -104,8 +104,8 @@ def test_an_append_that_was_written_while_its_caller_gave_up_is_repeated_once(
 def test_an_answer_that_the_thread_has_not_passed_on_is_taken(
     store: rewind.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    may_go_on, tell = threading.Event(), PendingCalls.tell
-    monkeypatch.setattr(PendingCalls, "tell", lambda *calls: may_go_on.wait() and tell(*calls))
+    may_go_on, tell = threading.Event(), PendingCalls.complete
+    monkeypatch.setattr(PendingCalls, "complete", lambda *calls: may_go_on.wait() and tell(*calls))
 
     result = store.append("s", EVENT, timeout=1)
     may_go_on.set()

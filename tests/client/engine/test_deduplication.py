@@ -236,7 +236,7 @@ def test_after_unavailable_nothing_is_remembered(lab: Any) -> None:
 
     lab.calls.failed(append, Unavailable("surely not written"))
 
-    assert not lab.calls.repeats.any
+    assert not lab.calls.deduplicator.has_attempts
 
 
 def test_a_retry_rejected_by_backpressure_can_be_retried(
@@ -285,11 +285,11 @@ def test_attempts_are_forgotten_after_a_minute_and_beyond_a_number(lab: Any, mon
 
     told = [tell(event) for event in events[:3]]
     assert [ids(event) == first for event, first in zip(events, told, strict=False)] == [False, True, True]
-    assert not lab.calls.repeats.any
+    assert not lab.calls.deduplicator.has_attempts
     first = tell(events[3])
     now_s += 61
     assert ids(events[3]) != first
-    assert not lab.calls.repeats.any
+    assert not lab.calls.deduplicator.has_attempts
 
 
 def test_an_event_whose_buffer_was_refilled_is_not_a_retry(cluster: Cluster, store: rewind.Store) -> None:

@@ -56,12 +56,12 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
     store = rewind.connect(server.addresses)
     store.append("s", EVENT)
     engine, given_up, held = store._engine, store._calls.append("s", EVENT, rewind.ANY, None), threading.Event()
-    given_up.told = threading.Lock()
-    given_up.told.acquire()
-    engine.tell(lambda _: held.wait(PATIENCE_S))  # so that all go in one batch
+    given_up.done_lock = threading.Lock()
+    given_up.done_lock.acquire()
+    engine.run_in_core(lambda _: held.wait(PATIENCE_S))  # so that all go in one batch
     engine._hand_over(given_up)
     waiting = [in_a_thread(lambda: store.append("s", EVENT)) for _ in range(4)]
-    while engine._room._entered < 6:
+    while engine._in_flight_limit._entered < 6:
         time.sleep(0.005)
 
     held.set()
@@ -123,7 +123,7 @@ def test_a_call_made_while_the_thread_exits_fails(server: Any, monkeypatch: pyte
     assert kinds(closing) == ["NoneType"]
 
 
-@pytest.fixture(params=[(Groups, "look"), (Core, "take"), (Core, "abandon")], ids=["groups", "every turn", "the end"])
+@pytest.fixture(params=[(Groups, "tick"), (Core, "take"), (Core, "abandon")], ids=["groups", "every turn", "the end"])
 def break_core(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Return a function that makes the core fail at a given point."""
 

@@ -118,7 +118,7 @@ def test_a_forgotten_asyncio_store_is_collected_though_its_groups_thread_wants_a
             pass
 
     with wanted:
-        thread.tell(log)
+        thread.run_in_core(log)
         assert waits.wait(PATIENCE_S)
         with pytest.warns(ResourceWarning):
             del store

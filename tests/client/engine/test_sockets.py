@@ -66,18 +66,18 @@ class Client:
         self.notes = Notes()
         self.address = address
         self.sockets = Sockets(self.notes, self.notes.opened, self.notes.closing, self.notes.wake)  # type: ignore[arg-type]
-        self.sockets.carry_out(Work(sockets={address: 1}))
+        self.sockets.perform(Work(sockets={address: 1}))
 
     def send(self, *frames: bytes) -> None:
-        self.sockets.carry_out(Work(send=[(self.address, [frames])]))
+        self.sockets.perform(Work(send=[(self.address, [frames])]))
 
     def until(self, condition: Callable[[], bool]) -> None:
         give_up = time.monotonic() + PATIENCE_S
         while not condition():
             assert time.monotonic() < give_up, self.notes.told
             for link in list(self.notes.links):
-                self.sockets.hear(link, time.monotonic_ns() // 1000)
-            self.sockets.carry_out(Work())
+                self.sockets.poll(link, time.monotonic_ns() // 1000)
+            self.sockets.perform(Work())
             time.sleep(0.005)
 
 
@@ -130,7 +130,7 @@ def test_an_address_without_a_listener_keeps_its_socket_until_one_starts(server:
 
 
 def test_sending_to_an_unconnected_address_is_harmless(client: Client) -> None:
-    client.sockets.carry_out(Work(send=[("127.0.0.1:1", [(b"x",)])]))
+    client.sockets.perform(Work(send=[("127.0.0.1:1", [(b"x",)])]))
 
     assert len(client.notes.links) == 1
 
@@ -198,7 +198,7 @@ def test_a_slow_resolver_blocks_nothing(server: RestartableRouter, monkeypatch: 
     resolve(monkeypatch, wait)
     client = Client(server.address)
     named = f"db.test:{server.port}"
-    client.sockets.carry_out(Work(sockets={client.address: 1, named: 2}))
+    client.sockets.perform(Work(sockets={client.address: 1, named: 2}))
 
     client.until(lambda: client.notes.told == [f"connected {server.address}"])
     woken_early = client.notes.woken.is_set()
@@ -239,7 +239,7 @@ def test_the_reason_for_a_failed_connection_is_reported(monkeypatch: pytest.Monk
         gone.close()
         addresses = [f"127.0.0.1:{gone_port}", f"127.0.0.1:{silent_port}", "none.test:7070"]
         client = Client(addresses[0])
-        client.sockets.carry_out(Work(sockets=dict.fromkeys(addresses, 1)))
+        client.sockets.perform(Work(sockets=dict.fromkeys(addresses, 1)))
         client.until(lambda: len(client.notes.obstacles) == 3)
         client.sockets.close()
 
@@ -336,7 +336,7 @@ def test_sockets_close_although_one_could_not_be_made_to_the_end(monkeypatch: py
     monkeypatch.setattr(zmq.Socket, "get_monitor_socket", fail)
 
     with pytest.raises(zmq.ZMQError) as raised:
-        made.carry_out(Work(sockets={"127.0.0.1:1": 1}))
+        made.perform(Work(sockets={"127.0.0.1:1": 1}))
     made.close()
 
     assert raised.value.errno == errno.EMFILE  # the error is still held, and with it the socket

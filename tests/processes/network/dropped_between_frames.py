@@ -32,7 +32,7 @@ def dial_as_client(address: str) -> tuple[Any, Any, object]:
     links: list[Link] = []
     stub = Stub()
     sockets = Sockets(stub, links.append, links.remove, stub.wake)  # type: ignore[arg-type]
-    sockets.carry_out(Work(sockets={address: 1}))
+    sockets.perform(Work(sockets={address: 1}))
     return links[0].dealer, links[0].monitor, sockets
 
 

@@ -218,16 +218,16 @@ _memberships: dict[int, Any] = {}  # by the `id` of their `PendingMember`
 
 def remember_memberships() -> None:
     """Patch `PendingMember` to cache its membership, because the library does not expose a member's ID."""
-    make = PendingMember.membership
+    make = PendingMember.resolved_spec
 
     def membership(joining: PendingMember) -> Any:
         if id(joining) not in _memberships:
             _memberships[id(joining)] = joining, make(joining)  # the reference keeps its `id` from being reused
         return _memberships[id(joining)][1]
 
-    PendingMember.membership = membership  # type: ignore[method-assign] # in a test's own process
+    PendingMember.resolved_spec = membership  # type: ignore[method-assign] # in a test's own process
 
 
 def membership_of(member: Any) -> Any:
     """Return the identity of a group member."""
-    return member._who if hasattr(member, "_who") else member._joining.membership()
+    return member._spec if hasattr(member, "_spec") else member._joining.resolved_spec()

@@ -38,7 +38,7 @@ CORE_SHARE = 10_000_000  # request numbers reserved for each client core of a pr
 def overhear(client: int, journal: Journal) -> None:
     """Patch this process's client to journal its group requests and their replies."""
     taps: dict[int, GroupTrafficRecorder] = {}
-    carry_out, received = Sockets.carry_out, Core.received
+    perform, received = Sockets.perform, Core.received
 
     def tap(core: Core) -> GroupTrafficRecorder:
         if id(core) not in taps:
@@ -50,11 +50,11 @@ def overhear(client: int, journal: Journal) -> None:
         for address, messages in work.send:
             for frames in messages:
                 tap(sockets._core).overhear(address, bytes(frames[0]))
-        carry_out(sockets, work)
+        perform(sockets, work)
 
     def receive(core: Core, address: str, frames: Any, time_us: int) -> None:
         tap(core).overhear(address, bytes(frames[0]))
         received(core, address, frames, time_us)
 
-    Sockets.carry_out = carry  # type: ignore[method-assign] # in a test's own process
+    Sockets.perform = carry  # type: ignore[method-assign] # in a test's own process
     Core.received = receive  # type: ignore[method-assign]

@@ -69,7 +69,7 @@ PLANTS = (
             Change(
                 InDoubtAppends.ready,
                 """
-                - if append.key in self.asked:
+                - if append.key in self.probes:
                 + if False:
                 """,
             ),

@@ -170,10 +170,10 @@ PLANTS = (
         ("cuts", "disks", "lossy"),
         (
             Change(
-                StartPosition.wanted,
+                StartPosition.requests,
                 """
-                - (partition, ask(self._origin, partition, ReadConsistency(fresh=True, at_least=0), self.timeout_us))
-                + (partition, ask(self._origin, partition, ReadConsistency(fresh=False, at_least=0), self.timeout_us))
+                - consistency = ReadConsistency(fresh=True, at_least=0)
+                + consistency = ReadConsistency(fresh=False, at_least=0)
                 """,
             ),
         ),
@@ -236,7 +236,7 @@ PLANTS = (
             Change(
                 Follower.__init__,
                 """
-                - self.version = tail.version  # of the last event that was delivered, in a subscription to one stream
+                - self.version = subscription.version
                 + self.version = 0
                 """,
             ),

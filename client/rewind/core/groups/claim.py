@@ -67,9 +67,11 @@ class ClaimTerms:
 
 
 class PartitionClaim:
-    """A partition that a member holds. `spent` is called with each range whose last event was begun."""
+    """A partition that a member holds. `on_consumed` is called with each range whose last event was begun."""
 
-    def __init__(self, partition: int, granted: Granted, terms: ClaimTerms, spent: Callable[[Batch], None]) -> None:
+    def __init__(
+        self, partition: int, granted: Granted, terms: ClaimTerms, on_consumed: Callable[[Batch], None]
+    ) -> None:
         self.partition = partition
         self.epoch = granted.epoch
         self.checkpoint = granted.checkpoint
@@ -86,10 +88,10 @@ class PartitionClaim:
         self.lost = False
         self.in_doubt = False  # a report got no answer, and may have been applied
         self.in_hand = 0
-        self.looked_for_us = 0  # when the core will look at it
+        self.scheduled_us = 0  # when the core will look at it
         self.full_since_us = 0  # since when nothing was settled while more could have been begun
         self._max_attempts = terms.max_attempts
-        self._spent = spent
+        self._on_consumed = on_consumed
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
         self._attempts = dict(granted.attempts)  # of events that are not begun, like the next
         self._due_us = {position: terms.granted_us + delay_us for position, delay_us in granted.delays}
@@ -128,14 +130,16 @@ class PartitionClaim:
         """Queue a parked event for replay."""
         self._enter(HeldEvent(event, 0, claim=self, replayed=True, due_us=self._due_us.pop(event.position, 0)), now_us)
 
-    def put_backlog(self, events: Sequence[Event], wanted: Filter, now_us: int) -> None:
+    def put_backlog(self, events: Sequence[Event], event_filter: Filter, now_us: int) -> None:
         """Queue the next events of a backlog, as many as there is room for."""
         last = None
         for event in events:
             if last is not None and not self.window.has_room_to_read:
                 break
             last = event
-            if event.stream.startswith(wanted.prefix) and (wanted.types is None or event.type in wanted.types):
+            if event.stream.startswith(event_filter.prefix) and (
+                event_filter.types is None or event.type in event_filter.types
+            ):
                 self._enter_new(event, now_us)
         assert last is not None
         self.window.mark_read(last)
@@ -236,7 +240,7 @@ class PartitionClaim:
         if not self._left:
             batch, self._current = self._current, None
             self._pass_over(batch.through)
-            self._spent(batch)
+            self._on_consumed(batch)
         return True
 
     def _pass_over(self, through: int) -> None:
@@ -335,14 +339,14 @@ class PartitionClaim:
             self.reporting.attempted(Attempt(held.position, held.attempts, waiting=True), now_us, urgent=urgent)
         self.reporting.delayed(held.position, held.due_us, now_us)
 
-    def fail(self, held: HeldEvent, why: str, blame: Blame, now_us: int) -> None:
+    def fail(self, held: HeldEvent, reason: str, blame: Blame, now_us: int) -> None:
         """Record that the application is failing, perhaps because of this event, so that the next owner isolates it.
 
         Only certain blame parks it. A replay's attempts cannot be reported, so it is parked again at its first failure.
         """
         is_last = held.attempts + 1 >= self._max_attempts
         if held.replayed or (is_last and blame is Blame.CERTAIN):
-            self.park(held, f"its consumer ended with {why}", now_us)
+            self.park(held, f"its consumer ended with {reason}", now_us)
             return
         self._take_back(held, now_us)
         held.attempts += not is_last and blame is not Blame.SHARED

@@ -25,11 +25,11 @@ JOIN_WAIT_US = 750_000  # for the coordinator's first answer; a program must sta
 class Deliveries:
     """The claims of a member, guarded by `lock`.
 
-    `clock` returns the time. `changed` is called, with the lock held, to wake consumers. `tell` schedules a callback on
-    the core's thread, which passes it the time. `check` raises if the current thread must not settle events.
-    `wait_until` is called with the lock held. It returns once a condition is true, which can change when `changed` is
-    called, or earlier: an application thread must not wait forever, because it may hold a lock that the core's thread
-    needs in a callback.
+    `clock` returns the time. `changed` is called, with the lock held, to wake consumers. `run_in_core` schedules a
+    callback on the core's thread, which passes it the time. `check` raises if the current thread must not settle
+    events. `wait_until` is called with the lock held. It returns once a condition is true, which can change when
+    `changed` is called, or earlier: an application thread must not wait forever, because it may hold a lock that the
+    core's thread needs in a callback.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class Deliveries:
         lock: AbstractContextManager[object],
         clock: Callable[[], int],
         changed: Callable[[], None],
-        tell: Callable[[Callable[[int], None]], None],
+        run_in_core: Callable[[Callable[[int], None]], None],
         check: Callable[[], None],
         wait_until: Callable[[Callable[[], bool]], object] = lambda _: None,
     ) -> None:
@@ -50,7 +50,7 @@ class Deliveries:
         self.holder: object = None  # detects that the application no longer references the member
         self.clock = clock
         self.changed = changed
-        self.tell = tell
+        self.run_in_core = run_in_core
         self._check = check
         self._wait_until = wait_until
         self.touched: Callable[[int], None] = lambda _: None  # runs on the core's thread when a claim is due earlier
@@ -125,12 +125,12 @@ class Deliveries:
         with self.lock:
             in_hand = list(chain.from_iterable(self._in_hand()))
             failures = find_failures(error, [held.event for held in in_hand], kind)
-            blamed = [(*each, failure.why) for failure in failures for each in _blame(failure, in_hand)]
+            blamed = [(*each, failure.reason) for failure in failures for each in _blame(failure, in_hand)]
             self._fail_all(blamed)
             if guess and not failures:
                 self.suspect(describe(error))
 
-    def suspect(self, why: str) -> None:
+    def suspect(self, reason: str) -> None:
         """Count an attempt for the first unsettled delivery of each partition, as the cluster does after a crash."""
         with self.lock:
             by_partition = self._in_hand()
@@ -139,17 +139,17 @@ class Deliveries:
             for first, *_ in by_partition:
                 batch = _taken_with(first, in_hand)
                 if not batch and first.polled <= 1:
-                    blamed.append((first, Blame.CERTAIN, why))
+                    blamed.append((first, Blame.CERTAIN, reason))
                 elif first.polled:
-                    blamed += [(held, Blame.SHARED, why) for held in (first, *batch)]
+                    blamed += [(held, Blame.SHARED, reason) for held in (first, *batch)]
                 else:
-                    blamed.append((first, Blame.LIKELY, why))
+                    blamed.append((first, Blame.LIKELY, reason))
             self._fail_all(blamed)
 
     def _fail_all(self, blamed: list[tuple[HeldEvent, Blame, str]]) -> None:
-        for held, blame, why in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
+        for held, blame, reason in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
             if held.state is EventState.IN_HAND:
-                held.claim.fail(held, why, blame, self.clock())
+                held.claim.fail(held, reason, blame, self.clock())
 
     def _in_hand(self) -> list[list[HeldEvent]]:
         """Return the events that the application has, by partition."""
@@ -183,9 +183,9 @@ class Deliveries:
 
     def _touch(self, claim: PartitionClaim) -> None:
         """Wake the core if the claim is due earlier than scheduled."""
-        if claim.due_us() < claim.looked_for_us:
-            claim.looked_for_us = claim.due_us()
-            self.tell(self.touched)
+        if claim.due_us() < claim.scheduled_us:
+            claim.scheduled_us = claim.due_us()
+            self.run_in_core(self.touched)
 
     # ── for the core ─────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -44,7 +44,7 @@ class Failure:
     pool's thread which was started for its one event.
     """
 
-    why: str
+    reason: str
     named: list[Event]
     listed: list[Event]
     dedicated: bool

@@ -19,7 +19,7 @@ from rewind.core.groups.deliveries import Deliveries
 from rewind.core.groups.requests import MemberSpec, SettleResult
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AGAIN_US, FailureLog
-from rewind.core.subscriptions import Feeds
+from rewind.core.subscriptions import Subscriptions
 from rewind.errors import RewindError
 from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
@@ -37,30 +37,30 @@ logger = logging.getLogger("rewind.client")
 
 
 class LocalMember:
-    """One member. `ask` begins a request. Everything here runs on the core's thread."""
+    """One member. `submit` begins a request. Everything here runs on the core's thread."""
 
     def __init__(
         self,
-        who: MemberSpec,
+        spec: MemberSpec,
         deliveries: Deliveries,
-        feeds: Feeds,
+        subscriptions: Subscriptions,
         random: Callable[[], float],
-        ask: Callable[[Request, int], None],
+        submit: Callable[[Request, int], None],
     ) -> None:
         self.due_us = 0
         self.gone = False  # it has left or failed
-        self.group = who.group
+        self.group = spec.group
         self.deliveries = deliveries
-        self._who = who
-        self._feeds = feeds
+        self._spec = spec
+        self._subscriptions = subscriptions
         self._random = random
-        self._ask = ask
-        self._what = f"group {who.group!r}"
+        self._submit = submit
+        self._what = f"group {spec.group!r}"
         self._assigned: frozenset[int] = frozenset()
         self._claiming: dict[int, int] = {}  # partitions that are asked for; since when
         self._claim_after_us: dict[int, int] = {}
-        self._tails: dict[PartitionClaim, SubscriptionState] = {}
-        self._asked: dict[Request, Callable[[Request], None]] = {}
+        self._claim_subscriptions: dict[PartitionClaim, SubscriptionState] = {}
+        self._pending: dict[Request, Callable[[Request], None]] = {}
         self._read_after_us = 0  # a read of evicted events has failed, and the next should not begin earlier
         self._attending = False
         self._attend_us = 0
@@ -85,17 +85,17 @@ class LocalMember:
     @property
     def is_forgotten(self) -> bool:
         """Whether it is gone and has no request pending."""
-        return self.gone and not self._asked
+        return self.gone and not self._pending
 
-    def look(self, now_us: int) -> None:
+    def tick(self, now_us: int) -> None:
         """Do what is due."""
         with self.deliveries.lock:
             for held in list(self.deliveries.claims.values()):
                 self._tend(held, now_us)
             self._claim_assigned(now_us)
             self._attend(now_us)
-            self._failure_log.complain(now_us)
-            due = [held.looked_for_us for held in self.deliveries.claims.values()]
+            self._failure_log.warn_overdue(now_us)
+            due = [held.scheduled_us for held in self.deliveries.claims.values()]
             due += [due_us for due_us in self._claim_after_us.values() if due_us > now_us]
             if self._may_attend:
                 due.append(self._attend_us)
@@ -120,7 +120,7 @@ class LocalMember:
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to this member."""
-        accept = self._asked.pop(request, None)
+        accept = self._pending.pop(request, None)
         if accept is None or self.gone:
             return accept is not None
         final = None if request.error is None or request.last_refusal is None else request.last_refusal.code
@@ -135,11 +135,11 @@ class LocalMember:
         return True
 
     def _begin(self, request: Request, accept: Callable[[Request], None], now_us: int) -> None:
-        self._asked[request] = accept
-        self._ask(request, now_us)
+        self._pending[request] = accept
+        self._submit(request, now_us)
 
     def _failed(self, what: str, partition: int, request: Request) -> None:
-        self._failure_log.fails(what, partition, str(request.error), request.sent_us or request.deadline_us)
+        self._failure_log.record_failure(what, partition, str(request.error), request.sent_us or request.deadline_us)
 
     # ── heartbeats ──────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -153,23 +153,23 @@ class LocalMember:
         self._attending = True
         holds = sorted({*self.deliveries.claims, *self._claiming})
         self._attend_us = now_us + GROUP_HEARTBEAT_US
-        request = requests.attend(self._who, holds, leaving=self.leaving)
+        request = requests.attend(self._spec, holds, leaving=self.leaving)
         self._begin(request, partial(self._attended, self.leaving), now_us)
 
     def _attended(self, leaving: bool, request: Request) -> None:
         self._attending = False
         if request.error is not None:
-            self._failed("attending at", self._who.coordinator, request)
+            self._failed("attending at", self._spec.coordinator, request)
             self._attend_us = request.sent_us + AGAIN_US
         else:
-            self._failure_log.works("attending at", self._who.coordinator, request.sent_us)
+            self._failure_log.record_success("attending at", self._spec.coordinator, request.sent_us)
         if leaving:
             self.gone = True
             self.deliveries.left = True
             self.deliveries.changed()
         elif request.error is None and not self.leaving:
             self._compare(request.result.unlike, request.sent_us)
-            assigned = request.result.partitions & self._who.starts.keys()
+            assigned = request.result.partitions & self._spec.starts.keys()
             for number in self._assigned - assigned:
                 self._failure_log.forget(number)
             self._assigned = assigned
@@ -186,7 +186,7 @@ class LocalMember:
                 "%s: its members want different events: this one wants %s, but %s; what a member does not want it "
                 "passes over for all, so partitions go to those that want all that any wants, if there are such: give "
                 "all members the same types and prefix",
-                self._what, self._who.wants, unlike,
+                self._what, self._spec.wants, unlike,
             )  # fmt: skip
 
     # ── claiming ────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -195,26 +195,26 @@ class LocalMember:
         for number in self._assigned - self.deliveries.claims.keys() - self._claiming.keys():
             if now_us >= self._claim_after_us.get(number, 0):
                 self._claiming[number] = now_us
-                self._begin(requests.claim(self._who, number), partial(self._claimed, number), now_us)
+                self._begin(requests.claim(self._spec, number), partial(self._claimed, number), now_us)
 
     def _claimed(self, number: int, request: Request) -> None:
         asked_us = self._claiming.pop(number)
         if request.error is None:
-            self._failure_log.works("claiming", number, request.sent_us)
+            self._failure_log.record_success("claiming", number, request.sent_us)
             self._claim_after_us.pop(number, None)
             self._granted(number, request.result, asked_us)
             return
         self._claim_after_us[number] = request.sent_us + int(AGAIN_US * (1 + self._random()))
         if number in self._assigned:
-            self._failure_log.fails("claiming", number, str(request.error), asked_us)
+            self._failure_log.record_failure("claiming", number, str(request.error), asked_us)
 
     def _granted(self, number: int, granted: Granted, asked_us: int) -> None:
         self._log(logging.INFO, "%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
-        terms = ClaimTerms(self._who.max_attempts, self._who.window, asked_us, self.deliveries.clock())
-        self.deliveries.claims[number] = PartitionClaim(number, granted, terms, self._spent)
+        terms = ClaimTerms(self._spec.max_attempts, self._spec.window, asked_us, self.deliveries.clock())
+        self.deliveries.claims[number] = PartitionClaim(number, granted, terms, self._on_consumed)
 
-    def _spent(self, batch: Batch) -> None:
-        self.deliveries.tell(partial(self._feeds.consumed, batch))
+    def _on_consumed(self, batch: Batch) -> None:
+        self.deliveries.run_in_core(partial(self._subscriptions.consumed, batch))
 
     # ── tending to claims ───────────────────────────────────────────────────────────────────────────────────────────
 
@@ -232,21 +232,21 @@ class LocalMember:
         self._read_evicted(held, now_us)
         if held.reporting.in_flight is None and held.due_us() <= now_us:
             self._settle(held, now_us)
-        held.looked_for_us = held.due_us()
+        held.scheduled_us = held.due_us()
 
     def _follow(self, held: PartitionClaim, now_us: int) -> None:
-        if held not in self._tails:
-            tail = SubscriptionState(
-                self._who.origin, {held.partition: held.checkpoint}, self._who.wanted, len(self._who.starts)
+        if held not in self._claim_subscriptions:
+            subscription = SubscriptionState(
+                self._spec.origin, {held.partition: held.checkpoint}, self._spec.event_filter, len(self._spec.starts)
             )
-            tail.consumer = _ClaimConsumer(self, held)
-            self._tails[held] = tail
-            self._feeds.add(tail, now_us)
+            subscription.consumer = _ClaimConsumer(self, held)
+            self._claim_subscriptions[held] = subscription
+            self._subscriptions.add(subscription, now_us)
 
     def _unfollow(self, held: PartitionClaim) -> None:
-        tail = self._tails.pop(held, None)
-        if tail is not None:
-            self._feeds.remove(tail, 0)
+        subscription = self._claim_subscriptions.pop(held, None)
+        if subscription is not None:
+            self._subscriptions.remove(subscription, 0)
 
     def _drop(self, held: PartitionClaim) -> None:
         self._unfollow(held)
@@ -256,15 +256,15 @@ class LocalMember:
     def _check_full(self, held: PartitionClaim, now_us: int) -> None:
         what = "handing out events of"
         if held.full_since_us and now_us - held.full_since_us >= FULL_US:
-            self._failure_log.fails(what, held.partition, held.describe_queues(), held.full_since_us)
+            self._failure_log.record_failure(what, held.partition, held.describe_queues(), held.full_since_us)
         else:
-            self._failure_log.works(what, held.partition, now_us)
+            self._failure_log.record_success(what, held.partition, now_us)
 
     def _settle(self, held: PartitionClaim, now_us: int) -> None:
         report = held.begin_report(now_us)
         if held.release_due_us <= now_us and not held.reporting.has_news:
             held.releasing = held.lost = True
-        request = requests.settle(self._who, held, report, release=held.releasing)
+        request = requests.settle(self._spec, held, report, release=held.releasing)
         self._begin(request, partial(self._settled, held), now_us)
 
     def _settled(self, held: PartitionClaim, request: Request) -> None:
@@ -272,7 +272,7 @@ class LocalMember:
             return
         held.in_doubt = request.error is not None and (held.in_doubt or request.unanswered > 0)
         if request.error is None:
-            self._failure_log.works("settling", held.partition, request.sent_us)
+            self._failure_log.record_success("settling", held.partition, request.sent_us)
             self._confirmed(held, request.result, request.sent_us)
         elif request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
             self._log(logging.INFO, "%s: lost partition %d: %s", self._what, held.partition, request.last_refusal.text)
@@ -306,10 +306,10 @@ class LocalMember:
         for each in held.to_read()[: READS_MAX - len(held.reading)]:
             if isinstance(each, HeldEvent):
                 held.reading.add(each.event.stream)
-                request = requests.read_event(self._who.origin, held.partition, each.position, READ_TIMEOUT_US)
+                request = requests.read_event(self._spec.origin, held.partition, each.position, READ_TIMEOUT_US)
             else:
                 held.reading.add(each.stream)
-                request = requests.read_backlog(self._who.origin, held.partition, each, READ_TIMEOUT_US)
+                request = requests.read_backlog(self._spec.origin, held.partition, each, READ_TIMEOUT_US)
             self._begin(request, partial(self._evicted_read, held, each), now_us)
 
     def _evicted_read(self, held: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
@@ -321,11 +321,11 @@ class LocalMember:
             self._failed(what, held.partition, request)
             self._read_after_us = now_us + AGAIN_US
             return
-        self._failure_log.works(what, held.partition, now_us)
+        self._failure_log.record_success(what, held.partition, now_us)
         if isinstance(wanted, HeldEvent):
             held.put_data(wanted, request.result, now_us)
         else:
-            held.put_backlog(request.result, self._who.wanted, now_us)
+            held.put_backlog(request.result, self._spec.event_filter, now_us)
         self.deliveries.mark(held)
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -334,7 +334,7 @@ class LocalMember:
         for position in sorted(held.replays)[: REPLAYS_MAX - len(held.replaying)]:
             held.replays.discard(position)
             held.replaying.add(position)
-            request = requests.read_event(self._who.origin, held.partition, position, READ_TIMEOUT_US)
+            request = requests.read_event(self._spec.origin, held.partition, position, READ_TIMEOUT_US)
             self._begin(request, partial(self._read_replay, held, position), now_us)
 
     def _read_replay(self, held: PartitionClaim, position: int, request: Request) -> None:
@@ -344,7 +344,7 @@ class LocalMember:
             self._failed("reading parked events of", held.partition, request)
             held.replaying.discard(position)  # the next answer to a report asks for it again
         else:
-            self._failure_log.works("reading parked events of", held.partition, request.sent_us)
+            self._failure_log.record_success("reading parked events of", held.partition, request.sent_us)
             held.put_replay(request.result, request.sent_us)
             self.deliveries.mark(held)
 
@@ -367,17 +367,19 @@ class _ClaimConsumer:
 
 
 class Groups:
-    """The members of a core. `ask` begins a request."""
+    """The members of a core. `submit` begins a request."""
 
-    def __init__(self, feeds: Feeds, random: Callable[[], float], ask: Callable[[Request, int], None]) -> None:
-        self._feeds = feeds
+    def __init__(
+        self, subscriptions: Subscriptions, random: Callable[[], float], submit: Callable[[Request, int], None]
+    ) -> None:
+        self._subscriptions = subscriptions
         self._random = random
-        self._ask = ask
+        self._submit = submit
         self.members: dict[Deliveries, LocalMember] = {}
 
-    def join(self, who: MemberSpec, deliveries: Deliveries, _: int) -> None:
+    def join(self, spec: MemberSpec, deliveries: Deliveries, _: int) -> None:
         """Become a member of a group."""
-        self.members[deliveries] = LocalMember(who, deliveries, self._feeds, self._random, self._ask)
+        self.members[deliveries] = LocalMember(spec, deliveries, self._subscriptions, self._random, self._submit)
 
     def leave(self, deliveries: Deliveries, now_us: int) -> None:
         """Start leaving the group. `deliveries` is notified when that is done."""
@@ -406,16 +408,16 @@ class Groups:
         for member in self.members.values():
             member.end(error(f"group {member.group!r}"))
 
-    def look(self, now_us: int) -> None:
+    def tick(self, now_us: int) -> None:
         """Do what is due."""
         for deliveries, member in list(self.members.items()):
             if member.is_forgotten:
                 del self.members[deliveries]
             elif not member.gone and member.due_us <= now_us:
-                member.look(now_us)
+                member.tick(now_us)
 
-    def next_look_us(self) -> int | None:
-        """Return when `look` is due."""
+    def next_tick_us(self) -> int | None:
+        """Return when `tick` is due."""
         return min((member.due_us for member in self.members.values() if not member.gone), default=None)
 
     def answered(self, request: Request) -> bool:

@@ -55,27 +55,27 @@ class MemberSpec:
     label: str
     coordinator: int
     starts: Mapping[int, int]
-    wanted: Filter
+    event_filter: Filter
     max_attempts: int
     window: int = GROUP_WINDOW
 
     @property
     def wants(self) -> Wanted:
         """Which events are wanted, as members compare it."""
-        types = self.wanted.types
-        return Wanted(None if types is None else frozenset(types), self.wanted.prefix)
+        types = self.event_filter.types
+        return Wanted(None if types is None else frozenset(types), self.event_filter.prefix)
 
 
 @dataclass(frozen=True, slots=True)
 class PendingMember:
-    """A member that has not joined yet. It has no `starts` until `beginning`, a new group's start, is resolved."""
+    """A member that has not joined yet. It has no `starts` until `start_position`, a new group's start, is resolved."""
 
-    who: MemberSpec
-    beginning: StartPosition
+    spec: MemberSpec
+    start_position: StartPosition
 
-    def membership(self) -> MemberSpec:
+    def resolved_spec(self) -> MemberSpec:
         """Return the member."""
-        return replace(self.who, starts=self.beginning.positions())
+        return replace(self.spec, starts=self.start_position.positions())
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,19 +95,19 @@ class SettleResult:
     level: int
 
 
-def attend(who: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
+def attend(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
     """Return a request for the partitions that a member should have, an `Assignment`."""
-    types, prefix = who.wanted.wire_types(), who.wanted.prefix
+    types, prefix = spec.event_filter.wire_types(), spec.event_filter.prefix
     is_short = sum(map(len, types or ())) <= WANTED_BYTES_MAX
 
     def make(number: int, deadline_us: int) -> AttendGroup:
         return AttendGroup(
             number,
-            who.coordinator,
-            who.origin.context,
-            who.group,
-            who.member,
-            encodable(who.label, LABEL_CHARACTERS_MAX),
+            spec.coordinator,
+            spec.origin.context,
+            spec.group,
+            spec.member,
+            encodable(spec.label, LABEL_CHARACTERS_MAX),
             list(holds),
             leaving,
             deadline_us,
@@ -117,22 +117,22 @@ def attend(who: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
     def accept(message: AssignmentIs, _: Frames) -> Assignment:
         return Assignment(frozenset(unpack_numbers(message.partitions)), message.unlike)
 
-    text = f"attending group {who.group!r}"
-    return _to_leader(text, ATTEND_TIMEOUT_US, make, AssignmentIs, accept, who.coordinator)
+    text = f"attending group {spec.group!r}"
+    return _to_leader(text, ATTEND_TIMEOUT_US, make, AssignmentIs, accept, spec.coordinator)
 
 
-def claim(who: MemberSpec, partition: int) -> Request:
+def claim(spec: MemberSpec, partition: int) -> Request:
     """Return a request for the claim on a partition, a `Granted`."""
 
     def make(number: int, deadline_us: int) -> ClaimGroup:
         return ClaimGroup(
             number,
             partition,
-            who.origin.context,
-            who.group,
-            who.member,
-            who.starts[partition],
-            who.max_attempts,
+            spec.origin.context,
+            spec.group,
+            spec.member,
+            spec.starts[partition],
+            spec.max_attempts,
             deadline_us,
             feature_levels.PROGRAM,
         )
@@ -151,11 +151,11 @@ def claim(who: MemberSpec, partition: int) -> Request:
             unpack_rows_of(Backlog, message.backlogs or ()),
         )
 
-    text = f"claiming partition {partition} for group {who.group!r}"
+    text = f"claiming partition {partition} for group {spec.group!r}"
     return _to_leader(text, CLAIM_TIMEOUT_US, make, ClaimIs, accept, partition)
 
 
-def settle(who: MemberSpec, held: PartitionClaim, report: Report, *, release: bool) -> Request:
+def settle(spec: MemberSpec, held: PartitionClaim, report: Report, *, release: bool) -> Request:
     """Return a request that sends a report. Its result is a `SettleResult`."""
     partition = held.partition
 
@@ -163,8 +163,8 @@ def settle(who: MemberSpec, held: PartitionClaim, report: Report, *, release: bo
         return SettleGroup(
             number,
             partition,
-            who.origin.context,
-            who.group,
+            spec.origin.context,
+            spec.group,
             held.epoch,
             report.settled,
             report.attempts,
@@ -179,7 +179,7 @@ def settle(who: MemberSpec, held: PartitionClaim, report: Report, *, release: bo
         _check_partition(message.partition, partition)
         return SettleResult(unpack_numbers(message.unparked), unpack_numbers(message.replays), message.level)
 
-    text = f"settling partition {partition} of group {who.group!r}"
+    text = f"settling partition {partition} of group {spec.group!r}"
     return _to_leader(text, SETTLE_TIMEOUT_US, make, SettledIs, accept, partition)
 
 
@@ -234,7 +234,7 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
 
 
 def _to_leader(text: str, timeout_us: int, make: Any, answer: type[Any], accept: Any, partition: int) -> Request:
-    return Request(text, timeout_us, make, answer, accept, place=RequestTarget.LEADER, partition=partition)
+    return Request(text, timeout_us, make, answer, accept, target=RequestTarget.LEADER, partition=partition)
 
 
 def _check_partition(told: int, asked: int) -> None:

@@ -75,7 +75,7 @@ class Worker:
             arguments["timeout_ms"] / 1000,
         )
         tag, begun_us = application.recorder.begin_scan(self._operation), application.world.now_us
-        asked = joining.beginning.wanted()
+        asked = joining.start_position.requests()
         self._joining = True
         left = {partition for partition, _ in asked}
 
@@ -89,7 +89,7 @@ class Worker:
                 return
             who = *tag, calls.origin.context, partition, begun_us, application.world.now_us
             application.recorder.scanned(ScanDone(*who, call.result, newest=call.result))
-            joining.beginning.accept(partition, call.result)
+            joining.start_position.accept(partition, call.result)
             left.remove(partition)
             if not left:
                 self._join(joining, tag, begun_us)
@@ -106,7 +106,7 @@ class Worker:
         name = f"{application.seed}/{self._operation.number}/{tag}"
         member = blake2b(name.encode(), digest_size=MEMBER_BYTES).digest()
         window = self._operation.arguments.get("window", GROUP_WINDOW)
-        who = replace(joining.membership(), member=member, label=application.machine.name, window=window)
+        who = replace(joining.resolved_spec(), member=member, label=application.machine.name, window=window)
         self.life = Life(self, application, self._operation, who, tag, begun_us)
         self.life.hurried = self._hurried
         if not self._hurried and self._lives[0] is not None:
@@ -329,7 +329,7 @@ class Life:
                     start,
                     who.max_attempts,
                     tuple(self._handed[partition]),
-                    who.wanted.types,
-                    who.wanted.prefix,
+                    who.event_filter.types,
+                    who.event_filter.prefix,
                 )
             )

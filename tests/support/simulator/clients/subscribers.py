@@ -60,7 +60,7 @@ class Subscriber:
             return
         beginning = self._subscribe(application.calls[arguments["context"]], arguments)
         tag, begun_us = application.recorder.begin_scan(self._operation), application.world.now_us
-        asked = beginning.wanted()
+        asked = beginning.requests()
         self._beginning = True
         left = {partition for partition, _ in asked}
 
@@ -100,7 +100,7 @@ class Subscriber:
         application, arguments = self._application, self._operation.arguments
         self._beginning = False
         application.recorder.end_scan(tag)
-        tail = beginning.tail()
+        tail = beginning.subscription()
         tail.window = arguments["window_bytes"] or tail.window
         self.life = Life(application, self._operation, tail, tag, begun_us, self.kept, self._keep)
         if self.kept is NOW:
@@ -190,7 +190,7 @@ class Life:
         self._tag = tag
         self._begun_us = begun_us
         self._keep = keep
-        self._feeds = application.machine.core.feeds
+        self._feeds = application.machine.core.subscriptions
         self._tail = tail
         self._inbox = ReceiveBuffer(tail.origin, tail.positions, self._spent)
         begun = dict.fromkeys(tail.positions, 0)
@@ -311,7 +311,7 @@ class Life:
         """Record the received events in the history."""
         self._ended = True
         self._mark()
-        wanted = self._tail.wanted
+        wanted = self._tail.event_filter
         for partition, after in self._after.items():
             self._application.recorder.scanned(
                 ScanDone(

@@ -104,7 +104,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         log.info("stopped")
     except BootstrapRevoked as revoked:
         log.warning("discarding the empty cluster that this node has bootstrapped, to join", reason=str(revoked))
-        directory.set_aside()
+        directory.discard_data()
         raise
     finally:
         if transport is not None:

@@ -379,7 +379,7 @@ def test_a_truncated_key_is_reported_as_corrupt_once(length: int) -> None:
         engine.put(layout.RAFT, [(bytes(length), b"")])
     store = Store(engine)
 
-    if length >= layout.SPACE.size:
+    if length >= layout.CONTEXT_KEY.size:
         with pytest.raises(DamagedError):
             store.position_head(1, 1)
     if length >= 2:

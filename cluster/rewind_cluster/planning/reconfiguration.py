@@ -63,7 +63,7 @@ def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Me
     """Return the joint membership that leads to the best available voters, None if they are the current ones."""
     voters = frozenset(membership.voters)
     goal = wanted if wanted <= ready else _strongest(voters, wanted, ready)
-    return None if goal == voters else membership.towards(goal)
+    return None if goal == voters else membership.joint_with(goal)
 
 
 def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Membership:
@@ -72,8 +72,8 @@ def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Mem
     A leader that is only among the new voters never reverts. It would have to transfer leadership to a replica that may
     reach all new voters, and that one would transfer it again.
     """
-    old, new = membership.electorates
-    goes_on = leader in membership.coming or new <= ready or _spare(new, ready) > _spare(old, ready)
+    old, new = membership.voter_sets
+    goes_on = leader in membership.incoming or new <= ready or _spare(new, ready) > _spare(old, ready)
     return membership.with_voters(new if goes_on else old)
 
 

@@ -214,7 +214,7 @@ class Elector:
                 self._outbox.send_late(replica, vote)
 
     def _count_votes(self) -> None:
-        results = {count_votes(voters, self._votes) for voters in self.membership.electorates}
+        results = {count_votes(voters, self._votes) for voters in self.membership.voter_sets}
         won = results == {VoteResult.WON}
         if VoteResult.LOST in results:
             self._become_follower(self.term)

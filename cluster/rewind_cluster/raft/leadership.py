@@ -12,6 +12,7 @@ and 10.
 from operator import attrgetter
 
 from rewind_cluster.entry import EntryKind
+from rewind_cluster.raft.deferred_followers import DeferredFollowers
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import (
@@ -28,10 +29,9 @@ from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 from rewind_cluster.raft.outbox import Outbox
 from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress, ProgressState
 from rewind_cluster.raft.read_index import ReadRounds
-from rewind_cluster.raft.reserve import Reserve
 from rewind_cluster.raft.voter_set import VoterSet
 
-COPY_GAIN = 2  # minimum bytes sent to a learner per byte of log growth, so even a throttled catch-up ends
+CATCH_UP_GAIN = 2  # minimum bytes sent to a learner per byte of log growth, so even a throttled catch-up ends
 _FULL = attrgetter("full")
 
 
@@ -61,10 +61,10 @@ class Leadership:
         self._timeout_now_due = False
         self._appends: dict[tuple[int, int, int], tuple[Append, int]] = {}
         self.rounds = ReadRounds()
-        self._reserve = Reserve(log, self.rounds)
+        self._deferred = DeferredFollowers(log, self.rounds)
         self.transferee = NOBODY
         self.committed_in_term = False
-        self.copies_wait = False  # set by the driver: throttle learners to the minimum, see `COPY_GAIN`
+        self.catch_up_throttled = False  # set by the driver: throttle learners to the minimum, see `CATCH_UP_GAIN`
         self.followers: dict[ReplicaId, Progress] = {}
         self.adopt(membership)
 
@@ -79,13 +79,13 @@ class Leadership:
             progress.voter = member.voter
             self.followers[replica] = progress
         self._voters = [progress for progress in self.followers.values() if progress.voter]
-        self._electorates = [VoterSet(voters, self._replica, self.followers) for voters in membership.electorates]
-        self._reserve.dissolve()
+        self._voter_sets = [VoterSet(voters, self._replica, self.followers) for voters in membership.voter_sets]
+        self._deferred.reset()
 
     @property
     def deadline_us(self) -> int:
         """When `tick` is due."""
-        due_us = self._reserve.deadline_us
+        due_us = self._deferred.deadline_us
         if self._heartbeat_us < due_us:
             due_us = self._heartbeat_us
         return due_us if self.transferee == NOBODY else min(due_us, self._transfer_us)
@@ -100,7 +100,7 @@ class Leadership:
             return
         self._heartbeat_us = now_us + self._options.heartbeat_ms * US_PER_MS
         self._heartbeat_due = True
-        self._reserve.dissolve()
+        self._deferred.reset()
         for progress in self.followers.values():
             progress.tick()
 
@@ -108,9 +108,9 @@ class Leadership:
         """Return whether a majority was heard from within the last election timeout."""
         if self._since_us is None or now_us - self._since_us < self._timeout_us:
             return True
-        return all(each.is_heard(now_us - self._timeout_us) for each in self._electorates)
+        return all(each.is_heard(now_us - self._timeout_us) for each in self._voter_sets)
 
-    def knows_who_answers(self, now_us: int) -> bool:
+    def knows_responsive_voters(self, now_us: int) -> bool:
         """Return whether every voter has responded in this term, or an election timeout has passed."""
         if self._since_us is not None and now_us - self._since_us >= self._timeout_us:
             return True
@@ -120,7 +120,7 @@ class Leadership:
         """Return whether too many voters have full storage for a majority to accept events. `full`: ours is."""
         if not full and not any(map(_FULL, self._voters)):
             return False
-        return True in [each.is_full(leader_full=full) for each in self._electorates]
+        return True in [each.is_full(leader_full=full) for each in self._voter_sets]
 
     def append_answered(self, sender: ReplicaId, reply: AppendReply, now_us: int) -> bool:
         """Handle a follower's reply in our term, and return whether its match index advanced."""
@@ -156,27 +156,27 @@ class Leadership:
             progress.paused = True
         if replica == self.transferee:
             self.transferee = NOBODY
-        self._reserve.dissolve()
+        self._deferred.reset()
 
     def connected(self, replica: ReplicaId) -> None:
         """Handle a restored connection to a follower: probe it, and send it a heartbeat."""
         if progress := self.followers.get(replica):
             if progress.state is PROBE:
                 progress.paused = False
-            progress.greeted = True
+            progress.heartbeat_due = True
 
     def agreed(self) -> int:
         """Return the highest index that is durable on a majority of the voters."""
-        agreed = self._electorates[0].agreed(self._log.persisted)
-        if len(self._electorates) > 1:
-            return min(agreed, self._electorates[1].agreed(self._log.persisted))
+        agreed = self._voter_sets[0].agreed(self._log.persisted)
+        if len(self._voter_sets) > 1:
+            return min(agreed, self._voter_sets[1].agreed(self._log.persisted))
         return agreed
 
     def confirmed_round(self) -> int | None:
         """Return the highest round newly answered by a majority, once something is committed in our term."""
         if not self.committed_in_term:
             return None
-        return self.rounds.confirm(min([each.answered(self.rounds.current) for each in self._electorates]))
+        return self.rounds.confirm(min([each.answered(self.rounds.current) for each in self._voter_sets]))
 
     def transfer(self, to: ReplicaId | None, now_us: int) -> bool:
         """Start a leadership transfer, by default to the most up-to-date voter; return False if it cannot work."""
@@ -188,7 +188,7 @@ class Leadership:
             able = [progress for progress in able if progress.replica == to]
         if not able:
             return False
-        self._reserve.dissolve()
+        self._deferred.reset()
         transfer_target = max(able, key=lambda progress: (progress.match, -progress.replica))
         self.transferee = transfer_target.replica
         self._transfer_us = now_us + self._timeout_us
@@ -203,27 +203,27 @@ class Leadership:
     def committed(self, index: int) -> None:
         """Record that an entry of our term is committed at `index`."""
         self.committed_in_term = True
-        if self._reserve.undecided and len(self._electorates) == 1:  # a joint membership is brief: all are asked
-            self._reserve.choose(index, self._voters, self._electorates[0].needed)
+        if self._deferred.undecided and len(self._voter_sets) == 1:  # a joint membership is brief: all are asked
+            self._deferred.choose(index, self._voters, self._voter_sets[0].needed)
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
         """Send each follower its messages for this iteration. With `is_last`, hold nothing back."""
-        log, reserve, rounds = self._log, self._reserve, self.rounds
+        log, deferred, rounds = self._log, self._deferred, self.rounds
         if is_last:
-            reserve.dissolve()
-        reserve.look(commit, now_us)
+            deferred.reset()
+        deferred.check_limits(commit, now_us)
         for progress in self.followers.values():
-            held_back = progress.replica in reserve.replicas and not progress.listening
+            held_back = progress.replica in deferred.replicas and not progress.listening
             last = log.first_cached - 1 if held_back else log.last_index  # a catch-up from disk is never held back
             appended = False
             if progress.state is PROBE:
                 appended = self._send_probe(progress, commit)
-            elif progress.next <= last or progress.nudged:
+            elif progress.next <= last or progress.empty_append_due:
                 appended = self._send_appends(progress, last, commit)
             is_waiting = progress.listening or is_last  # for the commit index
             is_asked = rounds.pending and progress.voter and not held_back and progress.round_sent < rounds.current
-            if self._heartbeat_due or progress.greeted or is_asked:
-                progress.greeted, progress.round_sent = False, rounds.current
+            if self._heartbeat_due or progress.heartbeat_due or is_asked:
+                progress.heartbeat_due, progress.round_sent = False, rounds.current
                 self._send_heartbeat(progress, commit, rounds.current)
             elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
                 self._send_heartbeat(progress, commit, 0)
@@ -242,7 +242,7 @@ class Leadership:
         sent = False
         while progress.next <= last and progress.window_open(self._options):
             if not progress.voter and progress.next <= commit:
-                sent = self._send_copy(progress, commit)
+                sent = self._send_catch_up(progress, commit)
                 if progress.next <= commit:
                     break
                 continue
@@ -253,31 +253,33 @@ class Leadership:
             sent = True
             if from_disk:
                 break  # Catching up costs a turn one read per follower; its answer brings the next.
-        if progress.nudged and not sent:
+        if progress.empty_append_due and not sent:
             self._send(progress, self._append_from(progress.next, 0, commit)[0])
-        progress.nudged = False
+        progress.empty_append_due = False
         return sent
 
-    def has_copy_due(self, commit: int) -> bool:
+    def has_catch_up_due(self, commit: int) -> bool:
         """Return whether a learner could be sent a slice of committed entries."""
-        return any(self._takes_slice(progress, commit) for progress in self.followers.values())
+        return any(self._is_slice_due(progress, commit) for progress in self.followers.values())
 
-    def _takes_slice(self, progress: Progress, commit: int) -> bool:
+    def _is_slice_due(self, progress: Progress, commit: int) -> bool:
         copies = not progress.voter and progress.state is ProgressState.REPLICATE and progress.next <= commit
-        return copies and not self._options.fills_copy_window(len(progress.inflight), progress.inflight_bytes)
+        return copies and not self._options.fills_catch_up_window(len(progress.inflight), progress.inflight_bytes)
 
-    def _send_copy(self, progress: Progress, commit: int) -> bool:
+    def _send_catch_up(self, progress: Progress, commit: int) -> bool:
         """Send a learner one slice unless throttled, and enough to outrun the log; return whether any was sent."""
         options, grown, first = self._options, self._log.appended_bytes, progress.next
         progress.outrun_bytes = max(progress.outrun_bytes, grown - options.inflight_bytes_max)  # it may have been away
-        granted = not self.copies_wait and self._takes_slice(progress, commit)
+        granted = not self.catch_up_throttled and self._is_slice_due(progress, commit)
         while progress.next <= commit and progress.window_open(options):
-            if not granted and COPY_GAIN * (grown - progress.outrun_bytes) < options.copy_bytes_max:
+            if not granted and CATCH_UP_GAIN * (grown - progress.outrun_bytes) < options.catch_up_bytes_max:
                 break
-            append, size = self._append_from(progress.next, options.copy_bytes_max, commit, options.copy_entries_max)
+            append, size = self._append_from(
+                progress.next, options.catch_up_bytes_max, commit, options.catch_up_entries_max
+            )
             self._send(progress, append)
             progress.sent(append.prev_index + len(append.entries), size)
-            progress.outrun_bytes = min(grown, progress.outrun_bytes + size // COPY_GAIN)
+            progress.outrun_bytes = min(grown, progress.outrun_bytes + size // CATCH_UP_GAIN)
             granted = False
         return progress.next > first
 

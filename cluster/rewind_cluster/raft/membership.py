@@ -41,13 +41,13 @@ class Membership:
     """The replicas of a partition. `voters` is derived, in ascending order.
 
     `place`: the index of the `PlacementChange` that it implements, 0 for the bootstrap placement.
-    `going`, `coming`: in a joint membership, the voters that are only among the old ones, and only among the new.
+    `outgoing`, `incoming`: in a joint membership, the voters that are only among the old ones, and only among the new.
     """
 
     members: Mapping[ReplicaId, Member]
     place: int = 0
-    going: frozenset[ReplicaId] = frozenset()
-    coming: frozenset[ReplicaId] = frozenset()
+    outgoing: frozenset[ReplicaId] = frozenset()
+    incoming: frozenset[ReplicaId] = frozenset()
     voters: tuple[ReplicaId, ...] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -58,24 +58,24 @@ class Membership:
     @property
     def joint(self) -> bool:
         """Whether the group is in joint consensus."""
-        return bool(self.going or self.coming)
+        return bool(self.outgoing or self.incoming)
 
     @property
-    def electorates(self) -> tuple[frozenset[ReplicaId], ...]:
+    def voter_sets(self) -> tuple[frozenset[ReplicaId], ...]:
         """The sets of voters of which each must have a majority: one, or the old and the new."""
         voters = frozenset(self.voters)
-        return (voters - self.coming, voters - self.going) if self.joint else (voters,)
+        return (voters - self.incoming, voters - self.outgoing) if self.joint else (voters,)
 
     def with_voters(self, voters: Collection[ReplicaId]) -> Self:
         """Return the membership, not joint, in which these members vote and all others learn."""
         members = {replica: Member(member.node, replica in voters) for replica, member in self.members.items()}
         return type(self)(members, self.place)
 
-    def towards(self, voters: Collection[ReplicaId]) -> Self:
+    def joint_with(self, voters: Collection[ReplicaId]) -> Self:
         """Return the joint membership of this one's voters and these members."""
         assert not self.joint
         old, new = frozenset(self.voters), frozenset(voters)
-        return replace(self.with_voters(old | new), going=old - new, coming=new - old)
+        return replace(self.with_voters(old | new), outgoing=old - new, incoming=new - old)
 
     def add_learner(self, replica: ReplicaId, node: str) -> Self:
         """Return this membership with a new learner."""
@@ -104,15 +104,15 @@ class Membership:
                 )
 
     def _check_voters(self, change: "Membership") -> None:
-        if not all(change.electorates):
+        if not all(change.voter_sets):
             raise InvalidArgumentError("a membership needs a voter")
-        if not change.going.union(change.coming).issubset(change.voters) or change.going & change.coming:
+        if not change.outgoing.union(change.incoming).issubset(change.voters) or change.outgoing & change.incoming:
             raise InvalidArgumentError("who goes or comes in a joint membership must be a voter, and not do both")
         if self.joint:
-            if change.joint or change.electorates[0] not in self.electorates:
+            if change.joint or change.voter_sets[0] not in self.voter_sets:
                 raise InvalidArgumentError("a joint membership ends with its old voters or with its new ones")
         elif change.joint:
-            if change.electorates[0] != self.electorates[0]:
+            if change.voter_sets[0] != self.voter_sets[0]:
                 raise InvalidArgumentError("the old voters of a joint membership must be those that vote before it")
         elif len(set(self.voters) ^ set(change.voters)) > 1:
             raise InvalidArgumentError("a membership change may add or take away one voter, not more")
@@ -120,7 +120,7 @@ class Membership:
     def pack(self) -> bytes:
         """Return the body of this membership's entry. From feature level 2 on, rows also hold `place` if it is set."""
         place = [self.place] if self.place else []
-        only = dict.fromkeys(self.going, ONLY_OLD) | dict.fromkeys(self.coming, ONLY_NEW)
+        only = dict.fromkeys(self.outgoing, ONLY_OLD) | dict.fromkeys(self.incoming, ONLY_NEW)
         packed: bytes = msgpack.packb(
             [
                 [replica, member.node, only.get(replica, member.voter), *place]
@@ -145,9 +145,9 @@ class Membership:
         place = places.pop()
         if places or type(place) is not int or place < 0:
             raise DamagedError("a membership does not say which place it obeys")
-        going, coming = (frozenset(row[0] for row in rows if row[2] == only) for only in (ONLY_OLD, ONLY_NEW))
-        membership = cls(members, place, going, coming)
-        if membership.joint and not all(membership.electorates):
+        outgoing, incoming = (frozenset(row[0] for row in rows if row[2] == only) for only in (ONLY_OLD, ONLY_NEW))
+        membership = cls(members, place, outgoing, incoming)
+        if membership.joint and not all(membership.voter_sets):
             raise DamagedError("a joint membership lacks old voters or new ones")
         return membership
 

@@ -20,12 +20,12 @@ class RaftOptions:
     probe_bytes_max: int = (
         4 * 1024
     )  # to a follower whose log is not known: heartbeats wait behind those of all partitions
-    copy_bytes_max: int = 192 * 1024  # to a learner that catches up: what a store takes without holding up others
-    copy_entries_max: int = 128  # in one such slice: small entries cost by their number, some 20 us each
+    catch_up_bytes_max: int = 192 * 1024  # to a learner that catches up: what a store takes without holding up others
+    catch_up_entries_max: int = 128  # in one such slice: small entries cost by their number, some 20 us each
     inflight_appends_max: int = 64  # unanswered messages per follower: more than a turn of the loop ever sends
     inflight_bytes_max: int = 4 * 1024 * 1024  # covers 20 ms of a 1.6 Gbit/s link, and is what the log keeps in memory
 
-    def fills_copy_window(self, appends: int, size: int) -> bool:
+    def fills_catch_up_window(self, appends: int, size: int) -> bool:
         """Return whether this many appends and bytes in flight fill the window of a learner's regular catch-up.
 
         That is half the full window. The other half is reserved for outrunning a growing log.
@@ -40,6 +40,6 @@ class RaftOptions:
             )
         if self.drop_delay_ms < 0 or self.drop_repeat_ms <= 0:
             raise InvalidArgumentError("the waits after a dropped connection must not be negative, the repeat not 0")
-        sizes = (self.append_bytes_max, self.probe_bytes_max, self.copy_bytes_max, self.copy_entries_max)
+        sizes = (self.append_bytes_max, self.probe_bytes_max, self.catch_up_bytes_max, self.catch_up_entries_max)
         if min(*sizes, self.inflight_appends_max, self.inflight_bytes_max) <= 0:
             raise InvalidArgumentError("the limits of appends must be positive")

@@ -1,8 +1,8 @@
 """A replica's output to its driver: messages to send and state to persist.
 
 In each loop iteration the driver calls `take()`; sends `early`; writes the `Output` in one transaction and syncs it;
-calls `persisted(mark)`; sends `late`; and calls `take()` again. `late` holds votes and acknowledgements, which must not
-be sent before the state behind them is durable.
+calls `persisted(token)`; sends `late`; and calls `take()` again. `late` holds votes and acknowledgements, which must
+not be sent before the state behind them is durable.
 """
 
 from msgspec import Struct, field
@@ -29,13 +29,13 @@ class PersistenceToken(Struct, frozen=True):
     index_term: int
 
 
-NO_MARK = PersistenceToken(0, NOBODY, 0, 0)
+NO_TOKEN = PersistenceToken(0, NOBODY, 0, 0)
 
 
 class Output(Struct):
     """One turn's output. `reads`: (round, index) pairs; serve reads up to that round once the index is applied."""
 
-    mark: PersistenceToken = NO_MARK
+    token: PersistenceToken = NO_TOKEN
     early: list[Envelope] = field(default_factory=list)
     late: list[Envelope] = field(default_factory=list)
     reads: list[tuple[int, int]] = field(default_factory=list)

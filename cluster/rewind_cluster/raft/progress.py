@@ -44,14 +44,14 @@ class Progress:
     round_sent: int = 0  # the highest round it was asked to answer
     commit_sent: int = 0  # the highest commit index it was sent
     listening: bool = True  # it is sent each commit at once, else with the next entry or heartbeat
-    nudged: bool = False  # owed an empty message that shows whether what was sent has arrived
-    greeted: bool = False  # owed a heartbeat at once, because its connection has just come up
+    empty_append_due: bool = False  # owed an empty message that shows whether what was sent has arrived
+    heartbeat_due: bool = False  # owed a heartbeat at once, because its connection has just come up
     stalled: bool = False
     waiting: bool = False  # something was unanswered at the last tick
     answered: bool = False  # since the last tick
     inflight: deque[tuple[int, int]] = field(default_factory=deque)  # last index and bytes of each unanswered message
     inflight_bytes: int = 0
-    given_up: int = 0  # the last index of a rejected pipeline, whose other messages may be rejected too
+    abandoned_through: int = 0  # the last index of a rejected pipeline, whose other messages may be rejected too
     outrun_bytes: int = 0  # bytes of the log's growth that its catch-up has already covered
 
     def window_open(self, options: RaftOptions) -> bool:
@@ -91,8 +91,8 @@ class Progress:
         if prev_index <= self.match:
             return  # A stale rejection: the replica has matched that index since.
         if self.state is ProgressState.REPLICATE:
-            if prev_index >= self.given_up:
-                self.given_up = self.next - 1
+            if prev_index >= self.abandoned_through:
+                self.abandoned_through = self.next - 1
                 self.probe()
             return
         if prev_index != self.next - 1:
@@ -105,7 +105,7 @@ class Progress:
         self.state = ProgressState.PROBE
         self.next = self.match + 1
         self.paused = False
-        self.nudged = False
+        self.empty_append_due = False
         self.inflight.clear()
         self.inflight_bytes = 0
 
@@ -124,5 +124,5 @@ class Progress:
         if self.state is PROBE:
             self.paused = False
         else:
-            self.nudged = True
-            self.given_up = 0  # all rejections of that pipeline have arrived by now
+            self.empty_append_due = True
+            self.abandoned_through = 0  # all rejections of that pipeline have arrived by now

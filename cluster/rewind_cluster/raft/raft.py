@@ -89,7 +89,7 @@ class Raft(Elector):
         )
         self.quarantined = quarantined
         self._listen_until_us = FOREVER_US
-        self._asks = False
+        self._awaits_commit_index = False
         self._written_state = hard_state
         self._damage: DamagedError | None = None
         self._handlers: dict[type[Any], Handler] = {
@@ -213,13 +213,13 @@ class Raft(Elector):
         self._listen_until_us = until_us
         if begins and self.role is Role.FOLLOWER and self.leader != NOBODY and not self.quarantined:
             self._enter(now_us)
-            self._asks = True
+            self._awaits_commit_index = True
             self._answer_heartbeat(self.leader, 0)
 
     @property
     def awaits_commit_index(self) -> bool:
         """Whether this follower has begun to listen and has not yet received the leader's commit index."""
-        return self._asks and self.leader != NOBODY
+        return self._awaits_commit_index and self.leader != NOBODY
 
     def listens(self, now_us: int) -> bool:
         """Return whether a reader on this replica is waiting for commits."""
@@ -234,8 +234,8 @@ class Raft(Elector):
         reads = [] if self._leadership is None else self._send(self._leadership)
         truncate_from, entries = log.take_unwritten()
         early, late = self._outbox.drain()
-        mark = PersistenceToken(self.term, self.vote, log.last_index, log.last_term)
-        output = Output(mark, early, late, reads, truncate_from, entries, bool(entries) or truncate_from is not None)
+        token = PersistenceToken(self.term, self.vote, log.last_index, log.last_term)
+        output = Output(token, early, late, reads, truncate_from, entries, bool(entries) or truncate_from is not None)
         if self.term != written.term or self.vote != written.vote:
             output.hard_state = self._written_state = HardState(self.term, self.vote)
             output.writes = True
@@ -246,20 +246,20 @@ class Raft(Elector):
             output.damage, self._damage = self._damage, None
         return output
 
-    def persisted(self, mark: PersistenceToken) -> None:
-        """Record that the output with the token `mark` is durable.
+    def persisted(self, token: PersistenceToken) -> None:
+        """Record that the output with the token `token` is durable.
 
         A token of an earlier term is ignored, because the output that carried this term has its own. Within a term no
         entry is truncated and appended again, so index and term identify one entry.
         """
-        if mark.term != self.term:
+        if token.term != self.term:
             return
-        if self.log.term_at(mark.index) == mark.index_term:
-            self.log.mark_persisted(mark.index)
+        if self.log.term_at(token.index) == token.index_term:
+            self.log.mark_persisted(token.index)
         try:
             if self._leadership is not None:
                 self._advance_commit(self._leadership)
-            elif mark.vote == self.replica and self.role is Role.CANDIDATE:
+            elif token.vote == self.replica and self.role is Role.CANDIDATE:
                 self.has_output = True
                 self._votes[self.replica] = True
                 self._count_votes()
@@ -276,23 +276,23 @@ class Raft(Elector):
         """Whether we lead and an entry of our term is committed."""
         return self._leadership is not None and self._leadership.committed_in_term
 
-    def knows_who_answers(self, now_us: int) -> bool:
+    def knows_responsive_voters(self, now_us: int) -> bool:
         """Return whether we have led long enough to treat a voter that has not responded as unresponsive."""
-        return self._leadership is not None and self._leadership.knows_who_answers(now_us)
+        return self._leadership is not None and self._leadership.knows_responsive_voters(now_us)
 
     def progress(self, replica: ReplicaId) -> Progress | None:
         """Return the leader's view of another replica; None if we do not lead, or for ourselves and non-members."""
         return None if self._leadership is None else self._leadership.followers.get(replica)
 
     @property
-    def has_copy_due(self) -> bool:
+    def has_catch_up_due(self) -> bool:
         """Whether we lead, and a learner that catches up could be sent its next slice."""
-        return self._leadership is not None and self._leadership.has_copy_due(self.commit)
+        return self._leadership is not None and self._leadership.has_catch_up_due(self.commit)
 
-    def pace_copies(self, *, wait: bool) -> None:
+    def throttle_catch_up(self, *, wait: bool) -> None:
         """Let each `take` of this term send catching-up learners a slice; `wait` throttles them to the minimum."""
         if self._leadership is not None:
-            self._leadership.copies_wait = wait
+            self._leadership.catch_up_throttled = wait
             self.has_output |= not wait
 
     def quorum_full(self) -> bool:
@@ -368,7 +368,7 @@ class Raft(Elector):
         self._become_follower(self.term)
 
     def _commit_to(self, index: int) -> None:
-        self._asks = False
+        self._awaits_commit_index = False
         if index > self.commit:
             self.has_output = True
             self.commit = index

@@ -286,7 +286,7 @@ class Replica(ABC):
         envelopes: list[Envelope] = []
         for output in owed:
             envelopes += output.late
-            self.raft.persisted(output.mark)
+            self.raft.persisted(output.token)
         if self.raft.has_output:
             envelopes += self._take()
         return envelopes

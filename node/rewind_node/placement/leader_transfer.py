@@ -45,7 +45,7 @@ def keeps_leadership(state: State, node: str) -> bool:
 
 def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
     """Return whether a voter hears enough of the others to win an election."""
-    return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.electorates)
+    return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.voter_sets)
 
 
 def _is_eligible(state: State, raft: Raft, voter: ReplicaId) -> bool:

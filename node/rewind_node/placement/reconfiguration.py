@@ -82,9 +82,9 @@ def take_step(state: State, replica: Replica, change: Membership, targets: Seque
     state.log.info(
         "a partition's replicas change",
         partition=replica.partition,
-        voters=_names(state, change, change.electorates[-1]),
+        voters=_names(state, change, change.voter_sets[-1]),
         learners=_names(state, change, change.members.keys() - change.voters),
-        **({"old_voters": _names(state, change, change.electorates[0])} if change.joint else {}),
+        **({"old_voters": _names(state, change, change.voter_sets[0])} if change.joint else {}),
     )
     return True
 

@@ -66,7 +66,7 @@ def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     """Return responsive voters and caught-up learners; a voter that is being added must have disk space."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)
-    full = {replica for replica in raft.membership.coming if (progress := raft.progress(replica)) and progress.full}
+    full = {replica for replica in raft.membership.incoming if (progress := raft.progress(replica)) and progress.full}
     return (voters - full) | complete_replicas(state, raft)
 
 
@@ -74,7 +74,7 @@ def may_change(replica: Replica, now_us: int) -> bool:
     """Return whether a replica leads, can propose a membership, and knows which replicas respond."""
     raft = replica.raft
     able = replica.leading and not raft.transferring and raft.committed_in_term
-    return able and raft.membership_index <= raft.commit and raft.knows_who_answers(now_us)
+    return able and raft.membership_index <= raft.commit and raft.knows_responsive_voters(now_us)
 
 
 def must_delay_joint_config(state: State, raft: Raft, change: Membership) -> bool:
@@ -86,7 +86,7 @@ def must_delay_joint_config(state: State, raft: Raft, change: Membership) -> boo
     """
     if not change.joint:
         return False
-    new = change.electorates[-1]
+    new = change.voter_sets[-1]
     complete = new & complete_replicas(state, raft)
     if len(complete) < majority(len(new)) or all(is_cut_off(state, raft, each, new) for each in complete):
         return True
@@ -103,4 +103,4 @@ def has_space(state: State, replica: Replica) -> bool:
         return True
     members = replica.raft.membership
     roomy = {voter for voter in members.voters if members.members[voter].node not in state.peers.full}
-    return all(len(voters & roomy) >= majority(len(voters)) for voters in members.electorates)
+    return all(len(voters & roomy) >= majority(len(voters)) for voters in members.voter_sets)

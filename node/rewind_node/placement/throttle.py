@@ -98,8 +98,8 @@ class RebalanceThrottle:
 
     def _send(self, *, wait: bool) -> bool:
         for replica in self._senders:
-            replica.raft.pace_copies(wait=wait)
-        due = [] if wait else [replica for replica in self._senders if replica.raft.has_copy_due]
+            replica.raft.throttle_catch_up(wait=wait)
+        due = [] if wait else [replica for replica in self._senders if replica.raft.has_catch_up_due]
         for replica in due:
             self._state.touch(replica)
         return bool(due)
@@ -130,7 +130,11 @@ class RebalanceThrottle:
         waiting = [backlog for backlog in state.backlogs.values() if backlog]
         if any(backlog.ends_copy for backlog in waiting):
             self.deadline_us = 0
-        elif waiting or self._replica_deletion.due is not None or any(each.raft.has_copy_due for each in self._senders):
+        elif (
+            waiting
+            or self._replica_deletion.due is not None
+            or any(each.raft.has_catch_up_due for each in self._senders)
+        ):
             self.deadline_us = self._share.next_us
         else:
             self.deadline_us = FOREVER_US

@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.layout import U16, is_sound, partition_range
+from rewind_node.storage.layout import U16, has_valid_checksum, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
 Proof = Callable[[bytes, bytes], bool]  # whether a value belongs to a key
 REACH = 16  # rows on each side: more than are ever corrupt next to each other, unless a whole page is lost
 
 
-def delete_out_of_order(engine: Tables, table: str, key: bytes, proof: Proof = is_sound) -> int:
+def delete_out_of_order(engine: Tables, table: str, key: bytes, proof: Proof = has_valid_checksum) -> int:
     """Delete the out-of-order rows around the position where a search for `key` ends; return how many."""
     rows = engine.around(table, key, REACH)
     deleted = 0
@@ -50,17 +50,17 @@ def scan_verified(engine: Tables, table: str, partition: int) -> Iterator[Pair]:
 def check_adjacent_rows(engine: Tables, table: str, key: bytes) -> None:
     """Raise `DamagedError` if a search for `key` is misdirected, or ends next to a corrupt row of its partition."""
     for row in engine.around(table, key, 1):
-        if is_sound(*row):
+        if has_valid_checksum(*row):
             continue
         rows = engine.around(table, key, REACH)
         is_own = row[0][: U16.size] == key[: U16.size] or _is_misfiled(row, key)
-        if is_own or rows.index(row) in _out_of_order(rows, is_sound):
+        if is_own or rows.index(row) in _out_of_order(rows, has_valid_checksum):
             raise DamagedError(f"the row {row[0].hex()} of table {table} fails its checksum, and may hide others")
 
 
 def _is_misfiled(row: Pair, key: bytes) -> bool:
     """Return whether a row is corrupt, and would pass its checksum with the partition of `key`."""
-    return not is_sound(*row) and is_sound(key[: U16.size] + row[0][U16.size :], row[1])
+    return not has_valid_checksum(*row) and has_valid_checksum(key[: U16.size] + row[0][U16.size :], row[1])
 
 
 def _out_of_order(rows: Sequence[Pair], proof: Proof) -> list[int]:

@@ -134,7 +134,7 @@ class DataDirectory:
             return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
         return 0
 
-    def set_aside(self) -> None:
+    def discard_data(self) -> None:
         """Rename the data, so that the next `open` finds the directory empty. Only `close` may follow."""
         with _creating(self.path):
             shutil.rmtree(self.path / DISCARDED, ignore_errors=True)

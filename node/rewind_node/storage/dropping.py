@@ -11,26 +11,26 @@ from rewind_node.storage.damaged_keys import delete_out_of_order
 from rewind_node.storage.log_pieces import is_piece
 from rewind_node.storage.tables import KEY_BYTES_MAX, Tables, TablesReader
 
-GOING, GONE = b"\x00", b"\x01"  # the values of a tombstone
+DELETING, DELETED = b"\x00", b"\x01"  # the values of a tombstone
 ROW_BYTES_MIN = 256  # the minimum that a row counts for, because deleting even a small one takes time
-_MARK = b"dropped:"  # followed by the partition: the key of a tombstone
+_TOMBSTONE_PREFIX = b"dropped:"  # followed by the partition: the key of a tombstone
 _TABLE_END = b"\xff" * KEY_BYTES_MAX  # sorts after every key, even a corrupt one
 
 
-def marks(reader: TablesReader) -> dict[int, bytes]:
+def tombstones(reader: TablesReader) -> dict[int, bytes]:
     """Return the tombstone of each partition that had a replica here. Corrupt tombstones are ignored."""
-    rows = reader.scan(layout.NODE, _MARK, layout.beyond_number(_MARK))
-    sound = [(key, value) for key, value in rows if layout.is_sound(key, value)]
-    return {int(key.removeprefix(_MARK)): layout.unseal(layout.NODE, key, value) for key, value in sound}
+    rows = reader.scan(layout.NODE, _TOMBSTONE_PREFIX, layout.prefix_end(_TOMBSTONE_PREFIX))
+    sound = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
+    return {int(key.removeprefix(_TOMBSTONE_PREFIX)): layout.unseal(layout.NODE, key, value) for key, value in sound}
 
 
-def put_mark(engine: Tables, partition: int, word: bytes) -> None:
+def put_tombstone(engine: Tables, partition: int, word: bytes) -> None:
     """Record that a partition's replica is being deleted, or has been."""
     key = _key(partition)
     engine.put(layout.NODE, [(key, layout.seal(key, word))])
 
 
-def delete_mark(engine: Tables, partition: int) -> None:
+def delete_tombstone(engine: Tables, partition: int) -> None:
     """Delete the tombstone of a partition that gets a new replica."""
     engine.delete(layout.NODE, [_key(partition)])
 
@@ -42,7 +42,7 @@ def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
     ranges += [(table, *rows_of_it) for table in (layout.PIECES, *layout.INDEX_TABLES) if table in engine.tables()]
     left = bytes_max
     for table, start, stop in ranges:
-        proof = is_piece if table == layout.PIECES else layout.is_sound
+        proof = is_piece if table == layout.PIECES else layout.has_valid_checksum
         strays = 1
         while strays:  # out-of-order rows may have hidden others
             size = _delete_up_to(engine, table, start, stop, left, rows_min=int(left == bytes_max))
@@ -67,4 +67,4 @@ def _delete_up_to(engine: Tables, table: str, start: bytes, stop: bytes, bytes_m
 
 
 def _key(partition: int) -> bytes:
-    return b"%s%d" % (_MARK, partition)
+    return b"%s%d" % (_TOMBSTONE_PREFIX, partition)

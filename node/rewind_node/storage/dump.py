@@ -32,7 +32,7 @@ from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_d
 from rewind_node.storage.errors import StorageFailedError
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.log_end import log_end
-from rewind_node.storage.log_pieces import whole
+from rewind_node.storage.log_pieces import reassemble
 from rewind_node.storage.offline_reader import open_offline
 from rewind_node.storage.stream_blocks import Block
 from rewind_node.storage.subprocess_isolation import run_isolated
@@ -91,11 +91,13 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
         yield _damage(None, layout.NODE, "format", error)
     partitions = set(layout.logged_partitions(reader.tables()))
     try:
-        partitions.update(layout.partition_of_key(key) for key, _ in reader.scan(layout.RAFT, b"", layout.SPACE_END))
+        partitions.update(
+            layout.partition_of_key(key) for key, _ in reader.scan(layout.RAFT, b"", layout.CONTEXT_KEYS_END)
+        )
     except DamagedError as error:
         yield _damage(None, layout.RAFT, None, error)
     try:
-        partitions.difference_update(dropping.marks(reader))
+        partitions.difference_update(dropping.tombstones(reader))
     except DamagedError as error:
         yield _damage(None, layout.NODE, None, error)
     for partition in sorted(partitions):
@@ -170,7 +172,7 @@ class _Replica:
 
     def _entry(self, index: int, data: bytes) -> Iterator[Line]:
         try:
-            entry = Entry.decode(whole(self._reader, self._partition, index, data))
+            entry = Entry.decode(reassemble(self._reader, self._partition, index, data))
             line = self._entry_line(entry)
             if entry.index != index:
                 raise DamagedError(f"entry {entry.index} is stored in its place")

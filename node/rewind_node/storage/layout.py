@@ -63,8 +63,8 @@ U16 = Struct(">H")
 U64 = Struct(">Q")
 U64_MAX = (1 << 64) - 1
 NUMBERS_END = b"\xff" * 8 + b"\x00"  # beyond every key that is, or ends with, a 64-bit integer
-SPACE = Struct(">HI")  # partition, context
-SPACE_END = b"\xff" * 6
+CONTEXT_KEY = Struct(">HI")  # partition, context
+CONTEXT_KEYS_END = b"\xff" * 6
 SEGMENT_KEY = Struct(">HII")  # partition, context, segment
 SESSION_KEY = Struct(">HQQ")
 CHECKSUM = Struct(">I")
@@ -179,12 +179,12 @@ def seal(key: bytes, payload: bytes) -> bytes:
 
 def unseal(table: str, key: bytes, value: bytes) -> bytes:
     """Return the payload of a value, or raise `DamagedError`."""
-    if not is_sound(key, value):
+    if not has_valid_checksum(key, value):
         raise DamagedError(f"the row {key.hex()} of table {table} fails its checksum")
     return value[: -CHECKSUM.size]
 
 
-def is_sound(key: bytes, value: bytes) -> bool:
+def has_valid_checksum(key: bytes, value: bytes) -> bool:
     """Return whether a value's checksum is that of its key and itself."""
     payload = value[: -CHECKSUM.size]
     return value[-CHECKSUM.size :] == CHECKSUM.pack(crc32(payload, crc32(key)))
@@ -195,12 +195,12 @@ def partition_range(partition: int) -> tuple[bytes, bytes]:
     return U16.pack(partition), U16.pack(partition + 1)
 
 
-def space_end(partition: int, context: int) -> bytes:
+def context_end(partition: int, context: int) -> bytes:
     """Return where the rows of a context in a partition stop."""
-    return beyond_number(SPACE.pack(partition, context))
+    return prefix_end(CONTEXT_KEY.pack(partition, context))
 
 
-def beyond_number(key: bytes) -> bytes:
+def prefix_end(key: bytes) -> bytes:
     """Return the least byte string beyond all that start with `key`, which ends with a number."""
     return (int.from_bytes(key) + 1).to_bytes(len(key))
 
@@ -253,7 +253,7 @@ def unpack_state(key: bytes, value: bytes) -> ReplicaState:
 
 def pack_position(partition: int, context: int, row: PositionRow) -> tuple[bytes, bytes]:
     """Return key and value of a row of positions."""
-    key = SPACE.pack(partition, context) + U64.pack(row.first_position)
+    key = CONTEXT_KEY.pack(partition, context) + U64.pack(row.first_position)
     return key, seal(key, POSITION_ROW.pack(row.index, row.count))
 
 
@@ -288,7 +288,7 @@ def unpack_session_run(key: bytes, value: bytes) -> SessionRun:
 
 def group_key(partition: int, context: int, group: str) -> bytes:
     """Return the key of a group's row."""
-    return SPACE.pack(partition, context) + group.encode()
+    return CONTEXT_KEY.pack(partition, context) + group.encode()
 
 
 def pack_group(partition: int, row: GroupRow) -> tuple[bytes, bytes]:
@@ -301,14 +301,14 @@ def unpack_group(key: bytes, value: bytes) -> GroupRow:
     """Return a group's row, or raise `DamagedError`."""
     state = unseal(GROUPS, key, value)
     try:
-        return GroupRow(SPACE.unpack_from(key)[1], key[SPACE.size :].decode(), state)
+        return GroupRow(CONTEXT_KEY.unpack_from(key)[1], key[CONTEXT_KEY.size :].decode(), state)
     except (StructError, UnicodeDecodeError):
         raise DamagedError(f"the key {key.hex()} of table {GROUPS} names no group") from None
 
 
 def pack_mark(partition: int, row: MarkRow) -> tuple[bytes, bytes]:
     """Return key and value of a mark's row."""
-    key = SPACE.pack(partition, row.context) + row.name.encode()
+    key = CONTEXT_KEY.pack(partition, row.context) + row.name.encode()
     return key, seal(key, U64.pack(row.value))
 
 
@@ -316,7 +316,7 @@ def unpack_mark(key: bytes, value: bytes) -> MarkRow:
     """Return a mark's row, or raise `DamagedError`."""
     (number,) = _unpack(U64, MARKS, key, unseal(MARKS, key, value))
     try:
-        return MarkRow(SPACE.unpack_from(key)[1], key[SPACE.size :].decode(), number)
+        return MarkRow(CONTEXT_KEY.unpack_from(key)[1], key[CONTEXT_KEY.size :].decode(), number)
     except (StructError, UnicodeDecodeError):
         raise DamagedError(f"the key {key.hex()} of table {MARKS} names no mark") from None
 

@@ -44,7 +44,7 @@ def size_of(stored: bytes) -> int:
     return max(PIECE_BYTES, HEADER_BYTES + body_bytes)
 
 
-def whole(reader: TablesReader, partition: int, index: int, stored: bytes) -> bytes:
+def reassemble(reader: TablesReader, partition: int, index: int, stored: bytes) -> bytes:
     """Reassemble an entry from its row in the log's table. Missing pieces are detected when it is decoded."""
     rest_bytes = size_of(stored) - len(stored)
     if not rest_bytes:

@@ -105,4 +105,4 @@ class Catalogue:
                 if key not in counting:
                     self.last_number = max(self.last_number, number)
                     yield key
-                start = layout.beyond_number(key)
+                start = layout.prefix_end(key)

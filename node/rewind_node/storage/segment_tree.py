@@ -191,7 +191,7 @@ class StreamSegments:
     def _delete_slice(self) -> int:
         """Delete a slice of a segment that is not live, and return the number of rows."""
         key = next(iter(self._garbage))
-        end = layout.beyond_number(key)
+        end = layout.prefix_end(key)
         count = 0
         for table in (layout.STREAMS, layout.FILTERS):
             count += self._engine.delete_range(table, key, end, DELETED_AT_ONCE - count)

@@ -56,7 +56,7 @@ class Segment:
         if len(key) != layout.SEGMENT_KEY.size or len(payload) != _SEGMENT.size:
             raise DamagedError(f"the row {key.hex()} of table {layout.SEGMENTS} describes no segment")
         row_count, through = _SEGMENT.unpack(payload)
-        pieces = engine.scan(layout.FILTERS, key, layout.beyond_number(key))
+        pieces = engine.scan(layout.FILTERS, key, layout.prefix_end(key))
         return cls(key, row_count, through, StreamFilter.unpack(key, row_count, pieces))
 
 

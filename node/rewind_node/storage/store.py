@@ -27,8 +27,8 @@ from rewind_node.storage.log_pieces import (
     delete_pieces,
     delete_pieces_from,
     further_pieces,
+    reassemble,
     size_of,
-    whole,
 )
 from rewind_node.storage.tables import Pair, Tables
 
@@ -75,18 +75,18 @@ class Store:
 
     def partitions(self) -> list[int]:
         """Return the partitions this node has a replica of, as far as its state is sound."""
-        rows = self.engine.scan(layout.RAFT, b"", layout.SPACE_END)
-        replicas = {layout.partition_of_key(key) for key, value in rows if layout.is_sound(key, value)}
-        return sorted(replicas - dropping.marks(self.engine).keys())
+        rows = self.engine.scan(layout.RAFT, b"", layout.CONTEXT_KEYS_END)
+        replicas = {layout.partition_of_key(key) for key, value in rows if layout.has_valid_checksum(key, value)}
+        return sorted(replicas - dropping.tombstones(self.engine).keys())
 
     def stateless_partitions(self) -> list[int]:
         """Return the partitions whose replica state is lost: they have a log, no valid state and no tombstone."""
-        known = {*self.partitions(), *dropping.marks(self.engine)}
+        known = {*self.partitions(), *dropping.tombstones(self.engine)}
         return [number for number in layout.logged_partitions(self.engine.tables()) if number not in known]
 
     def half_dropped_partitions(self) -> list[int]:
         """Return the partitions whose deletion is unfinished, so that `drop_partition` must continue."""
-        return sorted(number for number, word in dropping.marks(self.engine).items() if word != dropping.GONE)
+        return sorted(number for number, word in dropping.tombstones(self.engine).items() if word != dropping.DELETED)
 
     def repair_states(self) -> None:
         """Repair the table of replica states if its keys are out of order, keeping only valid rows.
@@ -97,7 +97,7 @@ class Store:
         rows = self.engine.run(layout.RAFT, b"", layout.STATES_MAX)
         if all(row[0] < following[0] for row, following in pairwise(rows)):
             return
-        sound = [(key, value) for key, value in rows if layout.is_sound(key, value)]
+        sound = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
         times = Counter(key for key, _ in sound)
         self.engine.delete_run(layout.RAFT, b"", len(rows))
         self.engine.put(layout.RAFT, sorted(pair for pair in sound if times[pair[0]] == 1))
@@ -109,7 +109,7 @@ class Store:
             "a replica is dropped before the next one"
         )
         assert partition not in self.half_dropped_partitions(), "a replica is dropped whole before the next one"
-        dropping.delete_mark(self.engine, partition)
+        dropping.delete_tombstone(self.engine, partition)
 
     def replica_state(self, partition: int) -> ReplicaState | None:
         """Return the state of this node's replica of a partition, or None."""
@@ -153,7 +153,7 @@ class Store:
         data = self.engine.get(layout.log_table(partition), U64.pack(index))
         if data is None:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
-        return data if len(data) != PIECE_BYTES else whole(self.engine, partition, index, data)
+        return data if len(data) != PIECE_BYTES else reassemble(self.engine, partition, index, data)
 
     def entry_position_and_timestamp(self, partition: int, index: int) -> tuple[int, int]:
         """Return position and timestamp of an entry's first event, without gathering its pieces."""
@@ -167,7 +167,7 @@ class Store:
             bytes_left -= len(stored) if len(stored) != PIECE_BYTES else size_of(stored)
             if found and bytes_left < 0:
                 break
-            found.append(stored if len(stored) != PIECE_BYTES else whole(self.engine, partition, index, stored))
+            found.append(stored if len(stored) != PIECE_BYTES else reassemble(self.engine, partition, index, stored))
         return found
 
     def scan_entries(self, partition: int, first: int, last: int) -> Iterator[bytes]:
@@ -176,7 +176,7 @@ class Store:
         The caller finishes or drops the iterator before the next write.
         """
         for index, stored in self._scan_log(partition, first, last):
-            yield whole(self.engine, partition, index, stored)
+            yield reassemble(self.engine, partition, index, stored)
 
     def _scan_log(self, partition: int, first: int, last: int) -> Iterator[tuple[int, bytes]]:
         """Yield the indexes of entries `first` to `last`, each with what the log's table holds of it."""
@@ -227,7 +227,7 @@ class Store:
         """Return up to `count` entries from `index` on, in stored order, regardless of their keys."""
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         rows = self.engine.run(table, before, count)
-        return [whole(self.engine, partition, index_of(data) or index, data) for _, data in rows]
+        return [reassemble(self.engine, partition, index_of(data) or index, data) for _, data in rows]
 
     def drop_rows_from(self, partition: int, index: int) -> None:
         """Delete the rows from entry `index` on, by position, regardless of their keys."""
@@ -255,7 +255,7 @@ class Store:
     def position_head(self, partition: int, context: int) -> int:
         """Return the position of a context's last event, 0 where there is none."""
         check_adjacent_rows(
-            self.engine, layout.POSITIONS, layout.SPACE.pack(partition, context) + U64.pack(layout.U64_MAX)
+            self.engine, layout.POSITIONS, layout.CONTEXT_KEY.pack(partition, context) + U64.pack(layout.U64_MAX)
         )
         row = next(self.position_rows(partition, context, layout.U64_MAX, reverse=True), None)
         return row.last_position if row else 0
@@ -264,8 +264,8 @@ class Store:
         self, partition: int, context: int, position: int, *, reverse: bool = False
     ) -> Iterator[PositionRow]:
         """Yield a context's rows from the one that holds a position, or the next beyond it, on; or down from it."""
-        space = layout.SPACE.pack(partition, context)
-        start, stop = space, layout.space_end(partition, context)
+        space = layout.CONTEXT_KEY.pack(partition, context)
+        start, stop = space, layout.context_end(partition, context)
         if reverse:
             stop = min(stop, space + U64.pack(position) + b"\x00")
         else:
@@ -276,7 +276,7 @@ class Store:
 
     def _position_at(self, partition: int, context: int, position: int) -> PositionRow | None:
         """Return the last row of a context whose first position is not beyond `position`."""
-        space = layout.SPACE.pack(partition, context)
+        space = layout.CONTEXT_KEY.pack(partition, context)
         pair = self.engine.floor(layout.POSITIONS, space + U64.pack(position))
         return layout.unpack_position(*pair) if pair and pair[0].startswith(space) else None
 
@@ -339,16 +339,16 @@ class Store:
         There is no replica from the first slice on, see `rewind_node.storage.dropping`, and after a crash between two
         `half_dropped_partitions` names it. Raises `DamagedError` where a page of it cannot be passed.
         """
-        word = dropping.marks(self.engine).get(partition)
+        word = dropping.tombstones(self.engine).get(partition)
         if word is None:
             self.engine.delete(layout.RAFT, [U16.pack(partition)])
             mark_rows.forget_count(self.engine, partition)
-            dropping.put_mark(self.engine, partition, dropping.GOING)
-        if word == dropping.GONE:
+            dropping.put_tombstone(self.engine, partition, dropping.DELETING)
+        if word == dropping.DELETED:
             return True
         if not dropping.delete_slice(self.engine, partition, bytes_max):
             return False
-        dropping.put_mark(self.engine, partition, dropping.GONE)
+        dropping.put_tombstone(self.engine, partition, dropping.DELETED)
         return True
 
     def delete_index_rows(self, partition: int, count_max: int) -> bool:

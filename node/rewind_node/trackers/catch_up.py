@@ -43,7 +43,7 @@ class Backlog:
         if type(append) is not Append:
             self._raft.step(envelope, now_us)
             return
-        while self._options.fills_copy_window(len(self._appends), self._bytes):
+        while self._options.fills_catch_up_window(len(self._appends), self._bytes):
             self._take_next(now_us)
         size = sum([len(entry.data) for entry in append.entries])
         self._appends.append((envelope, len(append.entries), size))
@@ -56,7 +56,7 @@ class Backlog:
         while self._appends:
             _, more, more_bytes = self._appends[0]
             count, size = count + more, size + more_bytes
-            if count > self._options.copy_entries_max or size > self._options.copy_bytes_max:
+            if count > self._options.catch_up_entries_max or size > self._options.catch_up_bytes_max:
                 return
             self._take_next(now_us)
 

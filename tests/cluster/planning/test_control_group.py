@@ -125,7 +125,7 @@ def test_a_node_and_its_successor_count_as_one(name):
 
     _, way = arrive(cluster, cluster.map.bootstrap_record.placement(CONTROL), silent={"n2"})
 
-    assert max(len(voters) for each in way for voters in each.electorates) == 3
+    assert max(len(voters) for each in way for voters in each.voter_sets) == 3
     assert "n2" not in voting(way[-1])
 
 

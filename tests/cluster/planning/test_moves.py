@@ -47,7 +47,7 @@ class Groups:
         return all(
             len(self.ready(partition) & voters) >= majority(len(voters))
             for partition, membership in self.members.items()
-            for voters in membership.electorates
+            for voters in membership.voter_sets
         )
 
     def step(self, partition):

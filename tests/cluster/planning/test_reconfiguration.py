@@ -33,7 +33,7 @@ def follow(voters, wanted, ready):
             return way
         membership.check_change(step)
         membership = step
-        way += step.electorates
+        way += step.voter_sets
     raise AssertionError(f"it does not settle: {way}")
 
 
@@ -86,7 +86,7 @@ def ready(digits):
 
 
 def joint(old, new, place=7):
-    return members(old, "".join(set(new) - set(old)), place).towards(ready(new))
+    return members(old, "".join(set(new) - set(old)), place).joint_with(ready(new))
 
 
 def test_a_replica_is_replaced_step_by_step():

@@ -133,7 +133,7 @@ class Node:
         self.disk.write(owed, self.raft)
         for output in owed:
             self.group.send(output.late)
-            self.raft.persisted(output.mark)
+            self.raft.persisted(output.token)
             self.group.observe(self)
 
     def crash(self) -> None:

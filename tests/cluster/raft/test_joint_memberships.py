@@ -12,7 +12,7 @@ from rewind_cluster.raft.membership import Member, Membership
 
 OLD, NEW = {1, 2, 3}, {1, 4, 5}
 BEFORE = Membership({replica: Member(f"node-{replica}", replica in OLD) for replica in OLD | NEW})
-JOINT = BEFORE.towards(NEW)
+JOINT = BEFORE.joint_with(NEW)
 EITHER_AWAY = pytest.mark.parametrize("away", [(2, 3), (4, 5)], ids=["old voters", "new voters"])
 
 
@@ -28,7 +28,7 @@ def group(make_group: Any) -> Any:
 def test_a_joint_membership_is_stored_so_that_a_program_that_knows_none_stops_at_it() -> None:
     assert [row[2] for row in msgpack.unpackb(JOINT.pack())] == [True, "old", "old", "new", "new"]
     assert Membership.unpack(JOINT.pack()) == JOINT
-    assert JOINT.electorates == (OLD, NEW)
+    assert JOINT.voter_sets == (OLD, NEW)
 
 
 @pytest.mark.parametrize("votes", ["old", "new", "both", ["old"]])
@@ -41,13 +41,13 @@ def test_a_joint_membership_without_old_or_new_voters_is_corruption(votes: Any) 
     ("before", "after"),
     [
         (BEFORE, BEFORE.with_voters(NEW)),
-        (BEFORE, BEFORE.with_voters({1, 2}).towards(NEW)),
-        (BEFORE, BEFORE.towards(())),
+        (BEFORE, BEFORE.with_voters({1, 2}).joint_with(NEW)),
+        (BEFORE, BEFORE.joint_with(())),
         (BEFORE, JOINT.without(5)),
-        (BEFORE, replace(BEFORE, going=frozenset({4}))),
+        (BEFORE, replace(BEFORE, outgoing=frozenset({4}))),
         (JOINT, JOINT.with_voters(OLD | NEW)),
         (JOINT, JOINT.with_voters({1, 4})),
-        (JOINT, BEFORE.towards({4, 5})),
+        (JOINT, BEFORE.joint_with({4, 5})),
     ],
 )
 def test_a_joint_membership_stands_between_its_old_voters_and_its_new_ones_alone(

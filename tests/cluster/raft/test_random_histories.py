@@ -154,9 +154,9 @@ class History:
             return
         membership = raft.membership
         if membership.joint:
-            change = membership.with_voters(self.random.choice(membership.electorates))
+            change = membership.with_voters(self.random.choice(membership.voter_sets))
         elif self.random.random() < 0.5:
-            change = membership.towards([each for each in self.group.nodes if self.random.random() < 0.5])
+            change = membership.joint_with([each for each in self.group.nodes if self.random.random() < 0.5])
         else:
             change = (demote if replica in membership.voters else promote)(membership, replica)
         with suppress(NotLeaderError, ChangeRefusedError, InvalidArgumentError):
@@ -199,7 +199,7 @@ class History:
             if index <= len(node.disk.log) and node.disk.log[index - 1] == data
         }
         memberships = [node.raft.membership for node in self.group.nodes.values()]
-        assert any(all(2 * len(holders & voters) > len(voters) for voters in each.electorates) for each in memberships)
+        assert any(all(2 * len(holders & voters) > len(voters) for voters in each.voter_sets) for each in memberships)
 
     def check_reads(self, node: Any) -> None:
         for number, index in node.reads:

@@ -323,7 +323,7 @@ def test_a_follower_catches_up_from_disk(make_group: Any) -> None:
 
 
 def test_a_new_learner_is_sent_smaller_appends_than_a_voter_that_catches_up(make_group: Any) -> None:
-    options = RaftOptions(append_bytes_max=4000, copy_bytes_max=1000, probe_bytes_max=1)
+    options = RaftOptions(append_bytes_max=4000, catch_up_bytes_max=1000, probe_bytes_max=1)
     group = make_group(3, cache_bytes_max=500, options=options)
     group.elect(1)
     group.crash(3)

@@ -20,7 +20,7 @@ from rewind_node.connections.clients import Client, Outbox
 from rewind_node.health.group_report import measure_groups
 from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.group_requests import GroupRequestHandler
-from rewind_node.storage.layout import SPACE, group_key, pack_group
+from rewind_node.storage.layout import CONTEXT_KEY, group_key, pack_group
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
 
@@ -408,7 +408,7 @@ def test_corruption_found_while_measuring_quarantines_the_replica_and_not_the_no
     cluster.turns(11_000)
     for host in cluster.hosts:
         host.crash()
-        space = SPACE.pack(partition, CONTEXT)
+        space = CONTEXT_KEY.pack(partition, CONTEXT)
         for key, value in list(host.engine.scan("positions", space, space + b"\xff" * 9)):
             host.engine.put("positions", [(key, value[:-1] + bytes([value[-1] ^ 1]))])
         host.engine.commit()

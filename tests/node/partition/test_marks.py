@@ -128,7 +128,7 @@ def test_marks_come_back_from_checkpoint_and_log(cluster, fate):
 
     host.crash()
     if fate == "damage":
-        flip(host, layout.MARKS, layout.SPACE.pack(1, 1) + b"kept")
+        flip(host, layout.MARKS, layout.CONTEXT_KEY.pack(1, 1) + b"kept")
     if fate == "wipe":
         host.wipe()
     host.start()

@@ -118,8 +118,8 @@ PLANTS = (
             Change(
                 Leadership.agreed,
                 """
-                - return min(agreed, self._electorates[1].agreed(self._log.persisted))
-                + return self._electorates[1].agreed(self._log.persisted)
+                - return min(agreed, self._voter_sets[1].agreed(self._log.persisted))
+                + return self._voter_sets[1].agreed(self._log.persisted)
                 """,
             ),
         ),

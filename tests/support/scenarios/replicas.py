@@ -146,7 +146,7 @@ class Replica:
         write = self.owed.pop(0)
         self.disk.write(write)
         self._send(write.output.late)
-        self.raft.persisted(write.output.mark)
+        self.raft.persisted(write.output.token)
 
     def _send(self, envelopes: Sequence[Envelope]) -> None:
         for envelope in envelopes:

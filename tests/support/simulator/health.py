@@ -152,7 +152,7 @@ class Health:
 
         def survives(lost: ReplicaId) -> bool:
             return any(
-                all(2 * len(voters & reached - {lost}) > len(voters) for voters in group.membership.electorates)
+                all(2 * len(voters & reached - {lost}) > len(voters) for voters in group.membership.voter_sets)
                 for leader, reached in peers.items()
                 if leader != lost
             )

@@ -132,7 +132,7 @@ class Invariants:
         starts, before = self._repairing.pop(host, (0, set()))
         if state.repairs:
             self._repairing[host] = host.starts, set(state.repairs)
-            for partition in (state.repairs.keys() - before) & dropping.marks(host.engine).keys():
+            for partition in (state.repairs.keys() - before) & dropping.tombstones(host.engine).keys():
                 self._note(WITHDRAWN_TOO_SOON, partition, f"{host.name} has deleted data of a replica in service")
         for partition in before.difference(state.repairs, state.replicas) if starts == host.starts else ():
             if replica := self._last.get((host.engine, partition)):
@@ -190,7 +190,7 @@ class Invariants:
         if raft.membership.place < before.place:
             text = f"{host.name} goes from place {before.place} back to {raft.membership.place}"
             self._note(OLDER_PLACE, partition, text)
-        if before.electorates == raft.membership.electorates:
+        if before.voter_sets == raft.membership.voter_sets:
             return
         assert host.node is not None
         state, after = host.node.state, raft.membership
@@ -207,8 +207,8 @@ class Invariants:
         if partition == CONTROL:
             return
         wanted = state.map.placement(partition).replicas.values() if state.map else ()
-        ends = [_spare(voters, ready) for voters in (*before.electorates, tuple(wanted))]
-        if min(_spare(voters, ready) for voters in after.electorates) < min(ends):
+        ends = [_spare(voters, ready) for voters in (*before.voter_sets, tuple(wanted))]
+        if min(_spare(voters, ready) for voters in after.voter_sets) < min(ends):
             text = f"voters {before.voters} became {after.voters} of {tuple(wanted)} while {sorted(ready)} were ready"
             self._note(WEAKER_GROUP, partition, text)
 

@@ -26,7 +26,7 @@ SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
 # Waits that only cost time in short runs.
 SHORT_RUN_US = ((replica_lifecycle, "GRACE_US", 1_000_000), (leader_transfer, "STEADY_US", 1_000_000))
 SMALL_RUN_LAG_MAX = 4
-SMALL_RUN_OPTIONS = RaftOptions(probe_bytes_max=256, copy_bytes_max=256, inflight_appends_max=8)
+SMALL_RUN_OPTIONS = RaftOptions(probe_bytes_max=256, catch_up_bytes_max=256, inflight_appends_max=8)
 SMALL_RUN_SIZES: tuple[tuple[object, str, object], ...] = (
     *((module, "CAUGHT_UP_LAG_MAX", SMALL_RUN_LAG_MAX) for module in (leader_transfer, replica_progress, controller)),
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),

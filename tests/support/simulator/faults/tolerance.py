@@ -71,7 +71,7 @@ def _next_voters(world: World) -> Iterator[set[str]]:
     membership = control.raft.membership
     change = next_control_step(membership, control.map, membership.members, (), control.raft.replica)
     if change is not None and change.joint:
-        yield {change.members[voter].node for voter in change.electorates[-1]}
+        yield {change.members[voter].node for voter in change.voter_sets[-1]}
 
 
 def may_miss(world: World, host: Host, partition: int) -> bool:
@@ -83,7 +83,7 @@ def has_majority(world: World, partition: int, membership: Membership, without: 
     """Return whether the replicas that are not missing, `without` one host's, are a majority of a membership."""
     if world.shape.elastic:
         whole = {_replica_id(host, partition) for host in world.hosts if host is not without}
-        return all(2 * len(whole & voters) > len(voters) for voters in membership.electorates)
+        return all(2 * len(whole & voters) > len(voters) for voters in membership.voter_sets)
     left = {_identity(host) for host in world.hosts if host is not without and not is_missing(host, partition)}
     voters = [membership.members[voter].node for voter in membership.voters]
     return 2 * sum(voter in left for voter in voters) > len(voters)

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from rewind_cluster.raft.deferred_followers import HELD_BYTES_MAX, REPLY_TIMEOUT_US
 from rewind_cluster.raft.elections import Role
 from rewind_cluster.raft.messages import APPEND_ENTRIES_MAX, Append, Heartbeat
 from rewind_cluster.raft.options import RaftOptions
-from rewind_cluster.raft.reserve import HELD_BYTES_MAX, REPLY_TIMEOUT_US
 
 HEARTBEAT_MS = RaftOptions().heartbeat_ms
 PATIENCE_MS = REPLY_TIMEOUT_US // 1000

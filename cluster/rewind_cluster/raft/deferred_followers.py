@@ -28,7 +28,7 @@ REPLY_TIMEOUT_US = 20_000  # ten times what an append takes; a client's timeout 
 HELD_BYTES_MAX = 256 * 1024  # what a new leader may have to send first: some milliseconds, and far less than is cached
 
 
-class Reserve:
+class DeferredFollowers:
     """One leader's deferred followers, `replicas`. Those that listen for commits are not deferred.
 
     It only ever delays entries, the newest by a heartbeat's interval at most.
@@ -43,7 +43,7 @@ class Reserve:
         self._asked_index = self._asked_round = 0  # what the deadline is for
         self._full_at = 0  # the log's bytes at which the reserve gets what it lacks
 
-    def dissolve(self) -> None:
+    def reset(self) -> None:
         """Send to all followers again, and choose the reserve by the next replies."""
         self.replicas = frozenset()
         self.undecided = True
@@ -56,7 +56,7 @@ class Reserve:
         self.replicas = frozenset(progress.replica for progress in quickest[needed:])
         self.undecided = False
 
-    def look(self, commit: int, now_us: int) -> None:
+    def check_limits(self, commit: int, now_us: int) -> None:
         """Before sending, dissolve the reserve if the chosen followers are late or too much is held back.
 
         Otherwise make sure that an uncommitted entry or an unconfirmed round has a deadline.
@@ -65,7 +65,7 @@ class Reserve:
         if commit >= self._asked_index and rounds.confirmed >= self._asked_round:
             self.deadline_us = FOREVER_US
         if now_us >= self.deadline_us or log.appended_bytes >= self._full_at:
-            self.dissolve()
+            self.reset()
         elif self.replicas and self.deadline_us == FOREVER_US and (commit < log.last_index or rounds.pending):
             self.deadline_us = now_us + REPLY_TIMEOUT_US
             self._asked_index, self._asked_round = log.last_index, rounds.current

@@ -20,9 +20,10 @@ from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
 SPACE_INTERVAL_US = 100_000
 SNAPSHOT_INTERVAL_US = 500_000
-STATUS_INTERVAL_US = 4_000_000  # while nobody asks: HTTP shows the last status of a node that hangs
+# The status is published this often without a request, so that HTTP can show it if the node hangs.
+STATUS_INTERVAL_US = 4_000_000
 DRAIN_TIME_MAX_US = 5_000_000  # a leadership that is not transferred by then is left to an election
-DRAIN_LINGER_US = 50_000  # after the last transfer, for replies that are still in flight
+DRAIN_LINGER_US = 50_000  # the loop runs this long after the last transfer, for replies that are still in flight
 
 
 class Carrier(Protocol):
@@ -76,7 +77,7 @@ class Stopping:
 
 def monotonic_us() -> int:
     """Return this machine's monotonic clock."""
-    return time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000  # tests that freeze time leave this one alone
+    return time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000  # libraries that freeze time do not patch this clock
 
 
 def wall_us() -> int:
@@ -130,8 +131,8 @@ def turn(
     wall_us: int,
     clock: Callable[[], int],
 ) -> None:
-    """Run one turn on what is `ready`. All of it has the same `now_us`; `clock` only measures how long it takes."""
-    # Everything that has arrived, peers first; only then the timers.
+    """Run one turn on the `ready` sockets. The whole turn uses `now_us`; `clock` only measures its duration."""
+    # Handle all received messages, those of peers first, and only then the timers.
     node.begin_turn(now_us, wall_us)
     transport.receive_links(ready, node.link_up, node.link_down, node.peer_protocol.link_received)
     transport.receive(ready, node.peer_protocol.received, node.client_protocol.received)

@@ -73,7 +73,7 @@ class GroupProtocol:
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif context is None:
             self._fail(client, message.request, *absence(state.map, message.context), message.partition)
-        elif message.partition not in self._partitions(message, context):
+        elif message.partition not in self._allowed_partitions(message, context):
             text = f"partition {message.partition} has no part in it, or does not coordinate group {message.group}"
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)
         else:
@@ -82,7 +82,7 @@ class GroupProtocol:
             handler.observe(state.map.level, state.clocks.agreed_us(state.now_us))
             self._dispatch(client, message, replica, handler)
 
-    def _partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:
+    def _allowed_partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:
         """Return the partitions that a request may go to."""
         assert self._state.map is not None
         if context.partition is not None:
@@ -96,7 +96,7 @@ class GroupProtocol:
     ) -> None:
         match message:
             case AttendGroup():
-                handler.attend(client, message, self._shared(message.context))
+                handler.attend(client, message, self._context_partitions(message.context))
             case ClaimGroup():
                 handler.claim(client, message)
             case SettleGroup():
@@ -112,7 +112,7 @@ class GroupProtocol:
             case ListParked():
                 self._read(client, message, replica, lambda: handler.list_parked(client, message))
 
-    def _shared(self, number: int) -> Collection[int]:
+    def _context_partitions(self, number: int) -> Collection[int]:
         """Return the partitions that the members of a context's groups share."""
         assert self._state.map is not None
         partition = self._state.map.contexts[number].partition
@@ -123,8 +123,8 @@ class GroupProtocol:
     ) -> None:
         """Delay an operator's read until this replica has confirmed that it still leads."""
 
-        def fail(why: str) -> None:
-            self._fail(client, message.request, Code.NOT_READY, why, message.partition)
+        def fail(reason: str) -> None:
+            self._fail(client, message.request, Code.NOT_READY, reason, message.partition)
 
         if not replica.add_read(PendingRead(0, message.deadline_us, lambda: True, serve, fail), fresh=True):
             text = "too many reads are waiting; retry later"

@@ -18,7 +18,7 @@ from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.controller import current_situation
 from rewind_node.state import State
 
-PACE_ASSUMED = 50_000_000  # bytes a second of a catch-up in a busy cluster, until one has been measured
+TRANSFER_RATE_ASSUMED = 50_000_000  # the catch-up rate in bytes a second of a busy cluster; used until one is measured
 
 Fail = Callable[[Code, str], None]
 
@@ -26,14 +26,14 @@ Fail = Callable[[Code, str], None]
 def operate(state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
     """Run an operator's command, or only forecast it in a dry run, and reply; `fail` sends an error."""
     try:
-        operating = _Operating(state, control, client, message, fail)
+        command = _Command(state, control, client, message, fail)
     except InvalidArgumentError as error:
         fail(Code.INVALID, str(error))
     else:
-        operating.take_turn()
+        command.queue_step()
 
 
-class _Operating:
+class _Command:
     """An operator command in progress."""
 
     def __init__(self, state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
@@ -43,17 +43,17 @@ class _Operating:
         self._message = message
         self._fail = fail
         situation = current_situation(state)
-        situation = replace(situation, pace=situation.pace or PACE_ASSUMED)
+        situation = replace(situation, pace=situation.pace or TRANSFER_RATE_ASSUMED)
         changes = changes_for(message.verb, message.arguments, situation)
         self._forecast = Forecast(situation, changes)
         self._remarks = remarks_on(message.verb, message.arguments, changes, situation)
         if message.verb in ("node remove", "node replace"):
             self._remarks += UserFiles(state).stale_server_lines(changes)
-        self._foreseen = False
+        self._forecast_done = False
 
-    def take_turn(self) -> None:
+    def queue_step(self) -> None:
         """Queue the next step."""
-        self._control.change(self._step, self._stepped)
+        self._control.change(self._step, self._step_done)
 
     @property
     def _is_late(self) -> bool:
@@ -63,16 +63,16 @@ class _Operating:
         """Advance the forecast, or return the changes, recomputed because the map may have changed meanwhile."""
         if self._forecast.advance():
             return ()
-        self._foreseen = True
+        self._forecast_done = True
         if self._message.dry_run or self._is_late:
             return ()
         return changes_for(self._message.verb, self._message.arguments, current_situation(self._state))
 
-    def _stepped(self, code: Code, text: str) -> None:
+    def _step_done(self, code: Code, text: str) -> None:
         if code is not Code.OK:
             self._fail(code, text)
-        elif not self._foreseen:
-            self.take_turn()
+        elif not self._forecast_done:
+            self.queue_step()
         else:
             assert self._state.map is not None
             result = {**self._forecast.result(), "map_index": self._state.map.index}

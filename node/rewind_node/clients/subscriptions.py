@@ -36,22 +36,21 @@ from rewind_node.state import State
 
 MESSAGE_COST_BYTES = 512  # window overhead charged per message, which bounds the number of small messages
 
-SUBSCRIPTIONS_MAX = 16_384  # at one node: each costs a heartbeat a second
-CLIENT_SUBSCRIPTIONS_MAX = 4096  # on one connection: four for each partition of the largest cluster
-PUSH_BYTES_MAX = (
-    128 * 1024
-)  # of rows in one message, unless its first row is larger; then the next subscriber is served
-PUSH_COST_MAX = 256 * 1024  # of reading and sending one message
+SUBSCRIPTIONS_MAX = 16_384  # per node; each subscription costs a heartbeat a second
+CLIENT_SUBSCRIPTIONS_MAX = 4096  # per connection: four for each partition of the largest cluster
+# The rows of one message, unless its first row is larger; then the next subscriber is served.
+PUSH_BYTES_MAX = 128 * 1024
+PUSH_COST_MAX = 256 * 1024  # the cost of reading and sending one message, in the bytes of `Range.cost`
 LIVE_COST_MAX = 1024 * 1024  # per turn for caught-up subscriptions: about 2 ms, because they share entries
 PAST_COST_MAX = 512 * 1024  # per turn for those that are catching up: about 2 ms, at 3 to 6 ms per MiB
-SIGN_INTERVAL_US = 100_000  # between messages that only report a filter's progress
-LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another may do better
+PROGRESS_INTERVAL_US = 100_000  # the minimum time between messages that only report a filter's progress
+LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is isolated and another node may serve better
 
 
 class Subscription:
     """A subscription as this node serves it.
 
-    `through`: the position read so far. `told`: the position reported to the client, so `told <= through`.
+    `through`: the position read so far. `reported`: the position reported to the client, so `told <= through`.
     """
 
     __slots__ = (
@@ -61,15 +60,15 @@ class Subscription:
         "client",
         "context",
         "ended",
+        "heartbeat_us",
         "last_timestamp",
         "number",
         "partition",
         "queued",
+        "reported",
         "selection",
         "sent_us",
-        "sign_us",
         "through",
-        "told",
     )
 
     def __init__(self, client: Client, message: Subscribe, selection: Selection) -> None:
@@ -78,18 +77,18 @@ class Subscription:
         self.partition = message.partition
         self.context = message.context
         self.selection = selection
-        self.through = self.told = message.after
+        self.through = self.reported = message.after
         self.last_timestamp = 0  # of the event at `through`, if that has not been reported yet
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
-        self.sign_us: int | None = None  # when the last heartbeat (a message without rows) was sent
+        self.heartbeat_us: int | None = None  # when the last heartbeat (a message without rows) was sent
         self._window_bytes = max(1, min(message.window_bytes, WINDOW_BYTES_MAX))
-        self._sent: deque[tuple[int, int]] = deque()  # not consumed: (through, bytes)
+        self._sent: deque[tuple[int, int]] = deque()  # (through, bytes) of each message that is not consumed yet
         self._unconsumed_bytes = 0
 
-    def room(self, sharing: int) -> int:
-        """Return the bytes of rows that may be sent now; `sharing`: how many subscriptions its connection has."""
+    def credit(self, sharing: int) -> int:
+        """Return the bytes of rows that may be sent now. `sharing` is the number of subscriptions on the connection."""
         window_bytes = min(self._window_bytes, CLIENT_WINDOWS_BYTES_MAX // sharing)
         return window_bytes - self._unconsumed_bytes - MESSAGE_COST_BYTES
 
@@ -98,17 +97,17 @@ class Subscription:
         """Whether everything sent has been consumed. Then one row is sent, however large it is."""
         return not self._sent
 
-    def tell(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
-        """Return the header of the message that is sent now, and count it."""
-        message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
-        self.told, self.last_timestamp = self.through, 0
+    def next_header(self, position: int, rows_bytes: int, now_us: int, clock: int) -> EventsAre:
+        """Return the header of the next message, and charge the message to the window."""
+        message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
+        self.reported, self.last_timestamp = self.through, 0
         self.sent_us = now_us
         if rows_bytes:
             size = rows_bytes + MESSAGE_COST_BYTES
             self._sent.append((self.through, size))
             self._unconsumed_bytes += size
         else:
-            self.sign_us = now_us
+            self.heartbeat_us = now_us
         return message
 
     def consumed(self, through: int) -> None:
@@ -125,9 +124,9 @@ class Subscriptions:
         self._by_client: dict[bytes, dict[int, Subscription]] = {}
         self._by_partition: dict[int, dict[Subscription, None]] = {}
         self._count = 0
-        self._new: list[Subscription] = []  # waiting for their replica to learn the leader's commit index
-        self._live: deque[Subscription] = deque()  # caught up, with new events
-        self._past: deque[Subscription] = deque()
+        self._new: list[Subscription] = []  # these wait for their replica to learn the leader's commit index
+        self._live: deque[Subscription] = deque()  # these are caught up and have new events
+        self._catching_up: deque[Subscription] = deque()
         self._applied: dict[int, int] = {}  # the applied index of each partition at the last check
         self._leaderless_us: dict[int, int] = {}  # since when a partition has had no leader
 
@@ -137,7 +136,7 @@ class Subscriptions:
     @property
     def waiting(self) -> bool:
         """Whether any subscription can be served in the next turn."""
-        return bool(self._live or self._past)
+        return bool(self._live or self._catching_up)
 
     # Client requests.
 
@@ -150,11 +149,11 @@ class Subscriptions:
             subscription = Subscription(client, message, Selection.check(message.types, message.prefix))
         except InvalidArgumentError as error:
             code = Code.TOO_LARGE if isinstance(error, TooLargeError) else Code.INVALID
-            self._say_ended(client, message.subscription, code, str(error))
+            self._send_ended(client, message.subscription, code, str(error))
             return
         refusal = self._refusal(message, len(own))
         if refusal is not None:
-            self._say_ended(client, message.subscription, *refusal)
+            self._send_ended(client, message.subscription, *refusal)
             return
         self._by_client.setdefault(client.route, {})[message.subscription] = subscription
         self._by_partition.setdefault(message.partition, {})[subscription] = None
@@ -186,7 +185,7 @@ class Subscriptions:
         if subscription is not None:
             subscription.consumed(message.through)
             if subscription.through < self._position(subscription):
-                self._queue(self._past, subscription)
+                self._queue(self._catching_up, subscription)
 
     def unsubscribe(self, client: Client, message: Unsubscribe) -> None:
         """End a subscription because its client asks for it."""
@@ -205,12 +204,12 @@ class Subscriptions:
         """End all subscriptions of a partition and notify their clients, which resume at another node."""
         for subscription in list(self._by_partition.get(partition, ())):
             self._remove(subscription)
-            self._say_ended(subscription.client, subscription.number, code, text)
+            self._send_ended(subscription.client, subscription.number, code, text)
 
     def deny(self, client: Client, text: str) -> None:
         """Send `ACCESS_DENIED` for a client's subscriptions, so that it does not resume them at another node."""
         for number in self._by_client.get(client.route, ()):
-            self._say_ended(client, number, Code.ACCESS_DENIED, text)
+            self._send_ended(client, number, Code.ACCESS_DENIED, text)
 
     def end_all(self, text: str) -> None:
         """End all subscriptions, because this node is shutting down."""
@@ -218,7 +217,7 @@ class Subscriptions:
             self.end_partition(partition, Code.NOT_READY, text)
 
     def _remove(self, subscription: Subscription) -> None:
-        subscription.ended = True  # it may still be queued
+        subscription.ended = True  # a queue may still hold it
         self._count -= 1
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
@@ -230,7 +229,7 @@ class Subscriptions:
             del self._by_partition[subscription.partition]
             self._applied.pop(subscription.partition, None)
 
-    def _say_ended(self, client: Client, number: int, code: Code, text: str) -> None:
+    def _send_ended(self, client: Client, number: int, code: Code, text: str) -> None:
         self._state.metrics.refusals[code.name.lower()] += 1
         self._state.outbox.send(client, SubscriptionEnded(number, code, text))
 
@@ -238,21 +237,21 @@ class Subscriptions:
 
     def push(self) -> None:
         """Send newly applied events and a bounded amount of older ones, as far as credit allows."""
-        if self._by_partition or self._live or self._past:
-            self._begin()
-            self._gather_news()
-            self._work_off(self._live, LIVE_COST_MAX)
-            self._work_off(self._past, PAST_COST_MAX)
+        if self._by_partition or self._live or self._catching_up:
+            self._start_new()
+            self._queue_live()
+            self._serve_queue(self._live, LIVE_COST_MAX)
+            self._serve_queue(self._catching_up, PAST_COST_MAX)
 
-    def _begin(self) -> None:
+    def _start_new(self) -> None:
         """Queue new subscriptions for catch-up, once their replicas know the commit index at their start."""
         new, self._new = self._new, []
         for subscription in new:
             replica = self._replica(subscription)
-            is_early = replica is not None and replica.raft.awaits_commit_index
-            (self._new if is_early else self._past).append(subscription)
+            awaits_commit_index = replica is not None and replica.raft.awaits_commit_index
+            (self._new if awaits_commit_index else self._catching_up).append(subscription)
 
-    def _gather_news(self) -> None:
+    def _queue_live(self) -> None:
         for partition, subscriptions in self._by_partition.items():
             replica = self._state.replicas.get(partition)
             if replica is not None and self._applied.get(partition) != replica.applied:
@@ -264,27 +263,27 @@ class Subscriptions:
                     if subscription.through < positions[subscription.context]:
                         self._queue(self._live, subscription)
 
-    def _queue(self, line: deque[Subscription], subscription: Subscription) -> None:
+    def _queue(self, queue: deque[Subscription], subscription: Subscription) -> None:
         if not subscription.queued:
             subscription.queued = True
-            line.append(subscription)
+            queue.append(subscription)
 
-    def _work_off(self, line: deque[Subscription], cost_max: int) -> None:
+    def _serve_queue(self, queue: deque[Subscription], cost_max: int) -> None:
         cost = 0
-        while line and cost < cost_max:
-            subscription = line.popleft()
+        while queue and cost < cost_max:
+            subscription = queue.popleft()
             subscription.queued = False
             if not subscription.ended:
                 cost += self._serve(subscription)
 
     def _serve(self, subscription: Subscription) -> int:
-        """Send one message's worth, and return what it cost to read."""
+        """Read and send one message of events, and return the cost of reading it."""
         replica = self._replica(subscription)
-        room = subscription.room(len(self._by_client[subscription.client.route]))
-        if replica is None or (room <= 0 and not subscription.idle):
-            return 0  # it ends in this turn; or `Consumed` brings it back
-        first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else room
-        limits = Limits(APPEND_EVENTS_MAX, min(room, PUSH_BYTES_MAX), PUSH_COST_MAX, first_bytes_max)
+        credit = subscription.credit(len(self._by_client[subscription.client.route]))
+        if replica is None or (credit <= 0 and not subscription.idle):
+            return 0  # the subscription ends in this turn, or `consumed` queues it again
+        first_bytes_max = MESSAGE_BYTES_MAX if subscription.idle else credit
+        limits = Limits(APPEND_EVENTS_MAX, min(credit, PUSH_BYTES_MAX), PUSH_COST_MAX, first_bytes_max)
         try:
             found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
         except DamagedError as error:
@@ -292,7 +291,7 @@ class Subscriptions:
             return PUSH_COST_MAX
         self._send(subscription, found)
         if subscription.through < self._position(subscription) and not found.stuck:
-            self._queue(self._past, subscription)
+            self._queue(self._catching_up, subscription)
         return found.cost
 
     def _send(self, subscription: Subscription, found: Range) -> None:
@@ -302,14 +301,16 @@ class Subscriptions:
         if found.rows:
             rows = pack_rows(found.rows)
             state.metrics.events_pushed += found.events
-            message = subscription.tell(self._position(subscription), len(rows), state.now_us, state.clock.latest)
+            message = subscription.next_header(
+                self._position(subscription), len(rows), state.now_us, state.clock.latest
+            )
             state.outbox.send(subscription.client, message, rows)
-        elif subscription.sign_us is None or state.now_us - subscription.sign_us >= SIGN_INTERVAL_US:
-            self._send_sign(subscription)
+        elif subscription.heartbeat_us is None or state.now_us - subscription.heartbeat_us >= PROGRESS_INTERVAL_US:
+            self._send_heartbeat(subscription)
 
-    def _send_sign(self, subscription: Subscription) -> None:
+    def _send_heartbeat(self, subscription: Subscription) -> None:
         state = self._state
-        message = subscription.tell(self._position(subscription), 0, state.now_us, state.clock.latest)
+        message = subscription.next_header(self._position(subscription), 0, state.now_us, state.clock.latest)
         state.outbox.send(subscription.client, message, pack_rows(()))
 
     def _replica(self, subscription: Subscription) -> DataPartition | None:
@@ -337,20 +338,20 @@ class Subscriptions:
         for subscription in [each for own in self._by_partition.values() for each in own]:
             if self._state.map is not None and self._state.map.is_deleted(subscription.context):
                 self._remove(subscription)
-                self._say_ended(subscription.client, subscription.number, *DELETED)
-            elif self._needs_sign(subscription):
-                self._send_sign(subscription)
+                self._send_ended(subscription.client, subscription.number, *DELETED)
+            elif self._needs_heartbeat(subscription):
+                self._send_heartbeat(subscription)
 
     def _listen(self, partition: int) -> None:
         replica = self._state.replicas.get(partition)
         if isinstance(replica, DataPartition):
             replica.listen()
 
-    def _needs_sign(self, subscription: Subscription) -> bool:
+    def _needs_heartbeat(self, subscription: Subscription) -> bool:
         if subscription.sent_us is None:
             return False  # its first message is still queued
         silence_us = self._state.now_us - subscription.sent_us
-        return subscription.told < subscription.through or silence_us >= SIGN_OF_LIFE_INTERVAL_US
+        return subscription.reported < subscription.through or silence_us >= SIGN_OF_LIFE_INTERVAL_US
 
     def _watch_leaders(self) -> None:
         now_us = self._state.now_us

@@ -15,15 +15,17 @@ from rewind_node.connections.frames import ANONYMOUS, Frames
 if TYPE_CHECKING:
     from rewind_cluster.access.users import LoadedFile, User
 
-Answer = list[Any]  # what stands in `AppendsDone`, its sequence number first
+Answer = list[Any]  # the reply to an append as `AppendsDone` holds it: sequence number, code, details
 
 
 class Client:
     """One client's connection: its state from `Hello` until it ends.
 
-    `refused` holds, by partition, the newest epoch of which an append was refused for routing or load: the rest of that
-    epoch is refused as well, so that appends that were pipelined in order are taken in order or not at all. `id` is
-    what the client's sessions are known by, "" where it does not say.
+    A client numbers its attempts to send a partition's appends with an *epoch*, which it increases before it resends.
+    `refused` holds, by partition, the newest epoch in which an append was refused for routing or load. The rest of that
+    epoch is refused as well, so that pipelined appends are accepted in order or not at all.
+
+    `id` identifies the owner of the client's sessions, and is "" if the client sent no ID.
     """
 
     __slots__ = (
@@ -47,20 +49,20 @@ class Client:
         self.id = client_id
         self.program = program
         self.caller = ANONYMOUS
-        self.user: User | None = None  # None at an open port, where everybody may do everything
+        self.user: User | None = None  # None on an unencrypted port, where every request is allowed
         self.file: LoadedFile | None = None
-        self.contexts: set[int] = set()  # that its user has used
-        self.ended = False  # the state of a user's connection is over: what it has waited for is not sent
+        self.contexts: set[int] = set()  # the contexts that it has used, each of which is audited once
+        self.ended = False  # set when a user's connection state is dropped; pending replies are then discarded
         self.connected_us = self.heard_us = self.probed_us = now_us
         self.refused: dict[int, int] = {}
-        self._send_epochs: dict[int, SendEpoch] = {}  # the newest of each partition
+        self._send_epochs: dict[int, SendEpoch] = {}  # the newest send epoch of each partition
 
     def may_use(self, owner: str) -> bool:
-        """Return whether a session is this client's. Those of clients without an ID are anybody's, at an open port."""
+        """Return whether this client may use a session of `owner`. Ownerless ones are open on an unencrypted port."""
         return owner == self.id or (not owner and self.user is None)
 
     def send_epoch(self, partition: int, session: int, epoch: int) -> "SendEpoch":
-        """Return the burst that a batch belongs to, so that its answers go out with those of the batches before."""
+        """Return a batch's send epoch, so that its answers are sent together with those of earlier batches."""
         send_epoch = self._send_epochs.get(partition)
         if send_epoch is None or send_epoch.session != session or send_epoch.epoch != epoch:
             send_epoch = self._send_epochs[partition] = SendEpoch(self, partition, session, epoch)
@@ -81,13 +83,16 @@ class SendEpoch:
 
 
 class Outbox:
-    """Messages to clients, in order, and the answers of appends gathered by batch. `refusals` counts them by reason."""
+    """The queue of messages to clients, with append answers grouped by send epoch.
+
+    `refusals` counts the error replies by code.
+    """
 
     def __init__(self, refusals: dict[str, int]) -> None:
         self._refusals = refusals
         self._messages: list[tuple[bytes, Frames]] = []
         self._answered: list[SendEpoch] = []
-        self.bytes = 0  # of the opaque frames that are queued, and of what was opened to make them
+        self.bytes = 0  # the size of the queued payload frames, plus the bytes read to build them
 
     def send(self, client: Client, message: object, *frames: Frame) -> None:
         """Queue one message."""
@@ -99,7 +104,7 @@ class Outbox:
         self._messages.append((client.route, [CLIENT_CODEC.encode(message), *frames]))
 
     def charge(self, size: int) -> None:
-        """Count bytes that were read to build replies, even if unused, like the bytes of the replies."""
+        """Add bytes that were read to build replies, even if they are not sent, to this turn's `bytes`."""
         self.bytes += size
 
     def send_to_route(self, route: bytes, message: object) -> None:
@@ -124,7 +129,7 @@ class Outbox:
                 refusal = others
 
     def drain(self, clock: int) -> list[tuple[bytes, Frames]]:
-        """Return all that is queued, as (routing ID, frames)."""
+        """Remove and return all queued messages, as (routing ID, frames)."""
         if not self._messages and not self._answered:
             return []
         self.bytes = 0

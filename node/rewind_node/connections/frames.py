@@ -6,9 +6,9 @@ from typing import NamedTuple, Protocol
 from rewind_cluster.wire import Frame
 
 Frames = list[Frame]
-OnMessage = Callable[[bytes, Frames], None]  # takes the route that a message came by, and its frames
+OnMessage = Callable[[bytes, Frames], None]  # called with a message's routing ID and its frames
 GENERATED_ROUTE_PREFIX = b"\0"  # marks a generated routing ID; a client-chosen ID could impersonate another client
-BULK_SUFFIX = "#bulk"  # appended to an address to name its second connection, where one message can take minutes
+BULK_SUFFIX = "#bulk"  # appended to an address to name its bulk link, a second connection for large transfers
 
 
 class Caller(NamedTuple):

@@ -5,8 +5,8 @@ in which both sides check cluster ID and protocol version and refuse a mismatch 
 addressed by node ID, never to whichever node answers at an address.
 
 Several links can lead to one node, because it is dialled as a seed and as a member, possibly under different spellings.
-The first to complete its handshake carries the messages; when it drops, another takes over. A node counts as
-disconnected when its last link has dropped.
+The first to complete its handshake is the *primary link* and carries the messages; when it drops, another takes over. A
+node counts as disconnected when its last link has dropped.
 
 Several processes can claim to be the same node. Only the current incarnation is accepted, and all of the
 node's routes belong to it; `rewind_node.peers.clone_detection` decides which process that is.
@@ -47,15 +47,16 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, check_shape
 from rewind_node.config.options import Plan
 from rewind_node.connections.frames import BULK_SUFFIX, Frames
 
-REASONS_REPORTED_MAX = 8  # of a node that may have one for each of a thousand partitions
+REASONS_REPORTED_MAX = 8  # a node may have a reason not to be ready for each of a thousand partitions
 REASON_SHOWN_MAX = 500  # characters
-REPORT_AGE_MAX_US = 5_000_000  # five reports missed: what they said is no longer known
-LOOKUPS_MAX = 256  # that wait: all that the dashboards of eight nodes ask at once; beyond it the oldest is dropped
-FOUND_MAX = 32  # answers that wait: as many as this node's dashboard asks for at once
-ROUTES_MAX = 6 * NODES_MAX  # a node that dials us as a seed, as a member and with a bulk link has three, six once back
+REPORT_AGE_MAX_US = 5_000_000  # after five missed reports, a node's last report is stale
+LOOKUPS_MAX = 256  # queued lookups: enough for the dashboards of eight nodes at once; beyond it the oldest is dropped
+LOOKUP_ANSWERS_MAX = 32  # queued answers: as many as this node's dashboard requests at once
+ROUTES_MAX = 6 * NODES_MAX  # a node has up to three routes (seed, member, bulk), and six just after it reconnects
 
-BULK_BYTES = 256 * 1024  # in flight to one follower: 0.2 s at 10 Mbit/s; a busy leader reaches it too
-BULK_TIMEOUT_US = 2_000_000  # for a bulk link to come up: then the other link has to do
+# With this much in flight, a follower gets a bulk link: 0.2 s at 10 Mbit/s; a busy leader reaches it too.
+BULK_BYTES = 256 * 1024
+BULK_TIMEOUT_US = 2_000_000  # if a bulk link is not up by then, the main link is used instead
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +79,12 @@ class Link:
     address: str
     up: bool = False
     node: NodeInfo | None = None
-    nonce: bytes = b""  # of the process that welcomed us
+    nonce: bytes = b""  # identifies the process that welcomed us
     seed: Seed | None = None
     self_link: bool = False
-    foreign_cluster: str = ""  # the ID of the other cluster that answers there
-    last_node_id: str = ""  # the ID of the node that welcomed us last, also once the link has dropped
-    hellos: int = 0  # sent since it is up
+    foreign_cluster: str = ""  # the ID of another cluster, if one answers at this address
+    last_node_id: str = ""  # the node that welcomed us last; kept after the link drops
+    hellos: int = 0  # the hellos sent since the link came up
     welcomes: int = 0
     probes: list["PendingHello"] = field(default_factory=list)
     bulk: "BulkLink | None" = None
@@ -91,20 +92,20 @@ class Link:
 
 @dataclass(slots=True, eq=False)
 class BulkLink(Link):
-    """A second connection beside a link. `node` is set once it may be used; until then messages wait."""
+    """A second connection to the address of a `main` link. Messages wait until `node` is set by its handshake."""
 
     main: Link | None = None
-    partitions: set[int] = field(default_factory=set)  # whose entries pass here
+    partitions: set[int] = field(default_factory=set)  # the partitions whose entries use this link
     waiting: list[Frames] = field(default_factory=list)
     waits_since_us: int | None = None
 
 
 @dataclass(slots=True)
 class PendingHello:
-    """A callback for the reply to a link's hello of this number. It gets None if the connection drops first."""
+    """A liveness probe: `callback` gets the reply to hello number `hello`, or None if the link drops first."""
 
     hello: int
-    then: Callable[[PeerWelcome | None], None]
+    callback: Callable[[PeerWelcome | None], None]
 
 
 @dataclass(slots=True)
@@ -113,23 +114,23 @@ class Incarnation:
 
     nonce: bytes
     node: NodeInfo
-    member_us: int | None  # see `PeerHello`; as it was at `heard_us`
+    member_us: int | None  # how long it had been a member at `heard_us`; see `PeerHello`
     heard_us: int
-    reported_us: int = NEVER_US  # when it last reported its status, while it is not in the map
+    reported_us: int = NEVER_US  # the time of its last report, recorded only while it is not in the map
 
 
 @dataclass(slots=True)
 class PeerReport:
     """A node's latest report about itself; see `PeerStatus`."""
 
-    nonce: bytes  # of the process that sent it
+    nonce: bytes  # identifies the process that sent the report
     heard_us: int
     pid: int
     state: str
     replicas: list[ReplicaReport]
     reasons: list[str]
     warnings: list[str]
-    moved: dict[str, str]  # addresses, by node ID
+    moved: dict[str, str]  # the addresses that differ from the map's, by node ID
     room: int | None
     appended: int | None
     groups: list[GroupReport]
@@ -140,7 +141,7 @@ class PeerReport:
 
     @property
     def supports_lookups(self) -> bool:
-        """Whether the node knows `PeerLookup`: an older one would refuse it, and the connection with it."""
+        """Whether the node supports `PeerLookup`. An older node would refuse it and drop the connection's state."""
         return self.appended is not None
 
 
@@ -149,13 +150,14 @@ class Peers:
 
     def __init__(self) -> None:
         self.links: dict[str, Link] = {}
-        self.dialled: set[str] = set()  # the addresses of those that should be connected: all but links to ourselves
+        self.dialled: set[str] = set()  # the addresses to connect to: those of all links except self links
         self.routes: dict[bytes, str] = {}  # routing ID → node ID
-        self.incarnations: dict[str, Incarnation] = {}  # by node ID, of those that have dialled us
-        self.reports: dict[str, PeerReport] = {}  # by node ID, of nodes in the map
+        self.incarnations: dict[str, Incarnation] = {}  # node ID → incarnation, for the nodes that have dialled us
+        self.reports: dict[str, PeerReport] = {}  # node ID → latest report, for the nodes in the map
         self.full: set[str] = set()  # nodes in the map whose disk space is below their reserve
-        self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)  # with their routes; None: our own
-        self.lookup_answers: deque[bytes] = deque(maxlen=FOUND_MAX)  # what others have answered to ours
+        # Dashboard lookups to run here, each with the route to answer on, or None if it is this node's own.
+        self.lookups: deque[tuple[bytes | None, bytes]] = deque(maxlen=LOOKUPS_MAX)
+        self.lookup_answers: deque[bytes] = deque(maxlen=LOOKUP_ANSWERS_MAX)  # other nodes' answers to our lookups
         self.to_links: list[tuple[str, Frames]] = []
         self.to_routes: list[tuple[bytes, Frames]] = []
         self._primary_links: dict[str, Link] = {}  # node ID → the link that carries what is sent to it
@@ -194,7 +196,7 @@ class Peers:
             self._bulk_welcomed(link, node, nonce)
             return
         if link.node is not None and link.node.id != node.id:
-            self._forget(link)  # what is meant for the node that was behind it is not for this one
+            self._forget(link)  # messages for the previous node at this address must not reach the new one
         link.node, link.nonce, link.seed, link.foreign_cluster = node, nonce, seed, ""
         link.last_node_id = node.id
         self._choose_primary_link(node.id)
@@ -231,13 +233,13 @@ class Peers:
         return node.id
 
     def link_answered_by(self, nonce: bytes) -> Link | None:
-        """Return a link that is up and was welcomed by a process, or None."""
+        """Return a link that is up and was welcomed by the process with this nonce, or None."""
         return next((link for link in self.links.values() if link.up and link.nonce == nonce), None)
 
     # Bulk links.
 
     def open_bulk(self, link: Link) -> BulkLink:
-        """Dial a second connection beside a link."""
+        """Dial a bulk link to a link's address."""
         address = link.address + BULK_SUFFIX
         link.bulk = self.links[address] = BulkLink(address, main=link)
         self.dialled.add(address)
@@ -253,7 +255,7 @@ class Peers:
         return {link.bulk.address for link in self.links.values() if link.bulk is not None}
 
     def _bulk_welcomed(self, bulk: BulkLink, node: NodeInfo, nonce: bytes) -> None:
-        """Send what waits, if the same process is behind both connections."""
+        """Send the waiting messages, if the bulk link and its main link lead to the same process."""
         assert bulk.main is not None
         if bulk.main.nonce != nonce:
             return
@@ -288,7 +290,7 @@ class Peers:
         return frozenset(link.address for link in self.links.values() if link.self_link)
 
     def seeds(self) -> dict[str, Seed]:
-        """Return what the nodes behind the links answered, by address."""
+        """Return the handshake replies of the dialled nodes, by address."""
         return {link.address: link.seed for link in self.links.values() if link.seed is not None}
 
     def admit(self, route: bytes, incarnation: Incarnation) -> None:
@@ -324,7 +326,7 @@ class Peers:
         self.full.discard(node_id)
         for route in [route for route, other in self.routes.items() if other == node_id]:
             del self.routes[route]
-        for link in list(self.links.values()):  # its bulk link goes with it
+        for link in list(self.links.values()):  # copied, because forgetting a link deletes its bulk link
             if link.node is not None and link.node.id == node_id and not isinstance(link, BulkLink):
                 self._forget(link)
 
@@ -337,7 +339,7 @@ class Peers:
         self.to_routes.append((route, [PEER_CODEC.encode(message), *frames]))
 
     def drain(self) -> tuple[list[tuple[str, Frames]], list[tuple[bytes, Frames]]]:
-        """Return what is queued for links and for routes."""
+        """Remove and return the queued messages for links and for routes."""
         queued = self.to_links, self.to_routes
         self.to_links, self.to_routes = [], []
         return queued
@@ -351,7 +353,7 @@ def plan_of(message: PeerHello | PeerWelcome) -> Plan:
 
 
 def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
-    """Return what is kept of a node's report, or raise `ProtocolError`."""
+    """Convert a node's status message into the report that is stored, or raise `ProtocolError`."""
     return PeerReport(
         nonce,
         now_us,
@@ -392,7 +394,7 @@ def check_versions(message: PeerHello, cluster_id: str) -> PeerRefused | None:
 
 
 def choose_link(peers: Peers, link: Link, raft: Raft, envelope: Envelope) -> Link:
-    """Return the link on which an `Append` to the node behind `link` passes: that one, or the bulk link beside it."""
+    """Return the link for a Raft `Append`: `link` itself, or its bulk link."""
     progress = raft.progress(envelope.to)
     if progress is None or progress.state is PROBE:
         return link
@@ -409,8 +411,8 @@ def choose_link(peers: Peers, link: Link, raft: Raft, envelope: Envelope) -> Lin
 def send_bulk(peers: Peers, bulk: BulkLink, frames: Frames, now_us: int) -> None:
     """Queue a message for a bulk link, or keep it until that is up.
 
-    Where that takes too long, all goes to the link beside it. No timer is needed: a leader that waits for an answer
-    asks again with each heartbeat, and its empty append comes by here.
+    If that takes too long, the messages go to the main link. No timer is needed, because a leader that waits for an
+    answer sends an empty append with each heartbeat, which calls this function again.
     """
     if bulk.node is not None:
         peers.to_links.append((bulk.address, frames))

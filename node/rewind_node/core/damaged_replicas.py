@@ -19,10 +19,10 @@ from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
 FETCH_REPEAT_US = 500_000
-REPAIRS_MAX = 5  # consecutive repairs without `SERVED_US` of service in between: another would fail too
+REPAIRS_MAX = 5  # after this many repairs without `SERVED_US` of service between, another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
-SCRUB_BYTES = 64 * 1024  # verified per call, ten times a second: about 50 GB a day
-SCRUB_PAUSE_US = 3600 * 1_000_000  # between the end of one round over all logs and the next
+SCRUB_BYTES = 64 * 1024  # the scrub verifies this much ten times a second: about 50 GB a day
+SCRUB_PAUSE_US = 3600 * 1_000_000  # the pause between two passes over all logs
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Scrub:
 
 
 @dataclass(slots=True)
-class History:
+class RepairHistory:
     """The number of consecutive repairs of a replica, and when the last one finished."""
 
     repairs: int = 0
@@ -47,9 +47,9 @@ class DamagedReplicas:
     def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
         self._state = state
         self._load_replica = load_replica
-        self._asked_us: dict[int, int] = {}
+        self._fetched_us: dict[int, int] = {}
         self._given_up: set[int] = set()  # unrepairable replicas that have been logged
-        self._histories: dict[int, History] = {}
+        self._histories: dict[int, RepairHistory] = {}
         self._scrub: Scrub | None = None
         self._scrubbed: set[int] = set()
         self._scrub_us = state.now_us + SCRUB_PAUSE_US
@@ -57,7 +57,7 @@ class DamagedReplicas:
     def start_repair(self, partition: int, reason: str) -> None:
         """Start to repair a replica that is already out of service."""
         repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason)
-        history = self._histories.setdefault(partition, History())
+        history = self._histories.setdefault(partition, RepairHistory())
         if self._state.now_us - history.ended_us >= SERVED_US:
             history.repairs = 0
         history.repairs += 1
@@ -70,7 +70,7 @@ class DamagedReplicas:
     def cancel_repair(self, partition: int) -> None:
         """Abandon the repair of a replica whose data is no longer needed."""
         del self._state.repairs[partition], self._histories[partition]
-        self._asked_us.pop(partition, None)
+        self._fetched_us.pop(partition, None)
         self._given_up.discard(partition)
 
     def work(self) -> None:
@@ -81,22 +81,23 @@ class DamagedReplicas:
                 self._given_up.add(partition)
                 self._state.log.error("a replica cannot be repaired", partition=partition, reason=repair.description)
             if repair.wanted is not None:
-                self._ask(repair, repair.wanted)
+                self._fetch_entries(repair, repair.wanted)
             elif repair.unrepairable and partition == CONTROL:
                 assert self._state.map is not None
-                self._ask(repair, self._state.map.index + 1)
+                self._fetch_entries(repair, self._state.map.index + 1)
             if repair.done:
-                self._discharge(partition, repair)
+                self._finish_repair(partition, repair)
         self._scrub_slice()
 
-    def _ask(self, repair: Repair, first: int) -> None:
+    def _fetch_entries(self, repair: Repair, first: int) -> None:
         state = self._state
         partition = repair.partition
-        if state.now_us - self._asked_us.get(partition, -FETCH_REPEAT_US) < FETCH_REPEAT_US:
+        if state.now_us - self._fetched_us.get(partition, -FETCH_REPEAT_US) < FETCH_REPEAT_US:
             return
-        self._asked_us[partition] = state.now_us
+        self._fetched_us[partition] = state.now_us
         message = FetchEntries(state.cluster_id, partition, repair.replica, first, first + FETCH_ENTRIES - 1)
-        for link in state.peers.primary_links:  # to all: the leader may be newer than the last membership known here
+        # All nodes are asked, because the leader may be newer than the membership known here.
+        for link in state.peers.primary_links:
             state.peers.send(link, message)
 
     def received(self, message: EntriesAre, frames: Sequence[bytes]) -> None:
@@ -107,9 +108,9 @@ class DamagedReplicas:
         if not repair.unrepairable:
             repair.received(message.first, frames)
         elif message.partition == CONTROL:
-            self._read_map(message.first, frames)
+            self._apply_to_map(message.first, frames)
 
-    def _read_map(self, first: int, frames: Sequence[bytes]) -> None:
+    def _apply_to_map(self, first: int, frames: Sequence[bytes]) -> None:
         cluster_map = self._state.map
         assert cluster_map is not None
         if first != cluster_map.index + 1:
@@ -119,14 +120,14 @@ class DamagedReplicas:
             if entry.index != cluster_map.index + 1:
                 raise ProtocolError(f"entry {entry.index} of partition 0 came after {cluster_map.index}")
             apply_to_map(cluster_map, entry)
-            self._asked_us.pop(CONTROL, None)  # there may be more: the next call asks at once
+            self._fetched_us.pop(CONTROL, None)  # there may be more: the next call asks at once
 
-    def _discharge(self, partition: int, repair: Repair) -> None:
+    def _finish_repair(self, partition: int, repair: Repair) -> None:
         state = self._state
         state.store.commit()
         del self._state.repairs[partition]
         self._histories[partition].ended_us = state.now_us
-        self._asked_us.pop(partition, None)
+        self._fetched_us.pop(partition, None)
         state.log.warning("a replica has been repaired", partition=partition, entries=repair.repaired)
         self._load_replica(partition)
 
@@ -142,7 +143,8 @@ class DamagedReplicas:
             self._scrub_us = state.now_us + SCRUB_PAUSE_US
             return
         replica = state.replicas[partition]
-        if self._scrub is None or self._scrub.replica is not replica:  # it may have left since the last slice
+        # The replica may have left service since the last slice.
+        if self._scrub is None or self._scrub.replica is not replica:
             self._scrub = Scrub(replica, LogCheck(state.store, partition))
         try:
             if self._scrub.check.walk(replica.applied, SCRUB_BYTES):

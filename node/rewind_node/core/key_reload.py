@@ -1,4 +1,8 @@
-"""Key reload: a node follows its key file and the map, reports key usage, and marks the cluster as secure."""
+"""Key reload: the node applies changes of its key file and of the users in the map to its open connections.
+
+It also reports its key usage to the other nodes. The leader of partition 0 marks the cluster as secure once all nodes
+encrypt their ports.
+"""
 
 import msgspec
 
@@ -21,7 +25,7 @@ class KeyReloader:
     def __init__(self, state: State, clients: ClientProtocol) -> None:
         self._state = state
         self._clients = clients
-        self._index = 0
+        self._access_index = 0
         self._keys = state.keyring.keys
         self._report_us = 0
         self._handshake_failures: list[str] = []
@@ -44,7 +48,7 @@ class KeyReloader:
         """Apply changes of users and keys, before any further message is handled."""
         state, keyring = self._state, self._state.keyring
         access = keyring.access
-        if access is None or (access.index, keyring.keys) == (self._index, self._keys):
+        if access is None or (access.index, keyring.keys) == (self._access_index, self._keys):
             return
         if keyring.keys != self._keys:
             state.log.info("the key file has changed", secrets=len(keyring.keys), audit=True)
@@ -52,7 +56,7 @@ class KeyReloader:
             keyring.set_stage(state.store, Stage.SECURE if access.secure else Stage.OPEN)
         self._clients.administration.answer_self_revocation()
         self._clients.reauthorize(keys_changed=keyring.keys != self._keys)
-        self._index, self._keys, self._report_us = access.index, keyring.keys, 0
+        self._access_index, self._keys, self._report_us = access.index, keyring.keys, 0
 
     def work(self) -> None:
         """Do the periodic work; called ten times a second."""
@@ -63,14 +67,14 @@ class KeyReloader:
             for line in self._handshake_failures:
                 if line not in before:
                     state.log.warning("the handshake with another node failed", reason=line)
-        if state.map is None or not (self._keys or self._index or state.keyring.certificate_expires_s):
+        if state.map is None or not (self._keys or self._access_index or state.keyring.certificate_expires_s):
             return
         self.apply_changes()
         if state.now_us >= self._report_us:
             self._report_us = state.now_us + REPORT_INTERVAL_US
             self._report()
         self._clients.administration.answer_applied()
-        if state.control is not None and state.control.idle and (changes := self._secured()):
+        if state.control is not None and state.control.idle and (changes := self._secure_change()):
             state.control.change(lambda: changes, lambda *_: None)  # a failed change is proposed again later
 
     def _report(self) -> None:
@@ -81,7 +85,7 @@ class KeyReloader:
             if link.node is not None and link.node.level >= feature_levels.KEYS:
                 state.peers.send(link, message)
 
-    def _secured(self) -> list[Change]:
+    def _secure_change(self) -> list[Change]:
         """Return the change that marks the cluster as secure, once all its nodes listen with the key."""
         state = self._state
         assert state.map is not None

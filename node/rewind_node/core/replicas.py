@@ -35,21 +35,21 @@ def create_replica(store: Store, partition: int, replica: ReplicaId, membership:
     """Put a replica without a log into the store; the caller commits."""
     store.create_partition(partition)
     keep_id(store, partition, replica)
-    store.put_replica_state(partition, _first_state(replica, membership))
+    store.put_replica_state(partition, _initial_state(replica, membership))
 
 
 def pass_on_log(store: Store, partition: int, replica: ReplicaId) -> None:
     """Reuse the data of a replica that has left its group for one with a new ID; the caller commits.
 
     The new replica is like a follower of earlier leaders: it keeps their term, its commit index is no higher than the
-    old one's, and its leader truncates what differs. No membership in this log names it, so it has no vote.
+    old replica's, and its leader truncates conflicting entries. No membership in this log names it, so it has no vote.
     """
     keep_id(store, partition, replica)
     with suppress(DamagedError):  # loading finds the corruption too, and has the replica replaced
         store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
 
 
-def _first_state(replica: int, membership: Membership) -> ReplicaState:
+def _initial_state(replica: int, membership: Membership) -> ReplicaState:
     """Return the state of a replica that has no log yet."""
     return ReplicaState(
         replica=replica,
@@ -67,12 +67,12 @@ class Replicas:
     """The owner of a node's replicas."""
 
     def __init__(self, state: State, subscriptions: Subscriptions) -> None:
-        self.deadlines: dict[int, int] = {}  # of each replica, as its last turn left it: only a turn changes it
+        self.deadlines: dict[int, int] = {}  # each replica's next deadline, by partition; only a turn changes it
         self.damaged = DamagedReplicas(state, self.load)
         self._state = state
         self._subscriptions = subscriptions
 
-    # In service and out of it.
+    # Creating, loading and removing replicas.
 
     def create_initial(self, bootstrap_record: BootstrapRecord) -> None:
         """Create the replicas that a bootstrap record assigns to this node; the caller commits."""
@@ -83,7 +83,7 @@ class Replicas:
                     create_replica(self._state.store, partition, replica, placement)
 
     def adopt(self, partition: int, replica: ReplicaId) -> None:
-        """Become a learner of a partition: its leader has given this node a replica."""
+        """Create and load a learner replica of a partition, because its leader has assigned one to this node."""
         store = self._state.store
         has_log = partition in (*store.partitions(), *store.stateless_partitions())
         if has_log:
@@ -96,7 +96,7 @@ class Replicas:
 
     def withdraw(self, partition: int) -> None:
         """Take a replica out of service permanently, because other nodes have its data."""
-        state, why = self._state, "this node has no replica of it any more; ask another"
+        state, reason = self._state, "this node has no replica of it any more; ask another"
         if partition in state.repairs:
             self.damaged.cancel_repair(partition)
             return
@@ -104,8 +104,8 @@ class Replicas:
         del self.deadlines[partition]
         state.touched.pop(partition, None)
         state.backlogs.pop(partition, None)
-        replica.close(why)
-        self._subscriptions.end_partition(partition, Code.NOT_READY, f"partition {partition}: {why}")
+        replica.close(reason)
+        self._subscriptions.end_partition(partition, Code.NOT_READY, f"partition {partition}: {reason}")
 
     def load_all(self) -> None:
         """Bring all stored replicas into service."""
@@ -155,9 +155,9 @@ class Replicas:
 
     def _members_on(self, node_id: str) -> Iterable[tuple[Replica, ReplicaId]]:
         for replica in self._state.replicas.values():
-            for member, place in replica.raft.membership.members.items():
-                if place.node == node_id:
-                    yield replica, member
+            for replica_id, member in replica.raft.membership.members.items():
+                if member.node == node_id:
+                    yield replica, replica_id
 
     # Leadership.
 
@@ -187,7 +187,7 @@ def _load(state: State, partition: int) -> Replica:
     stored = state.store.replica_state(partition)
     if stored is not None and stored.applied == 0:
         while not state.store.drop_indexes(partition, DROP_ROWS):
-            pass  # rows that an unfinished repair has left: a replica that has applied nothing has none
+            pass  # a replica that has applied nothing has index rows only if a repair was interrupted
     replica: Replica
     if partition == CONTROL:
         replica = ControlPartition(

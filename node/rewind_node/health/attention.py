@@ -22,7 +22,7 @@ from rewind_cluster.formatting import listed, partition_list, shown_age
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
-from rewind_node.peers.bootstrap import claimed_twice
+from rewind_node.peers.bootstrap import duplicate_address_message
 
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one
 
@@ -166,7 +166,7 @@ def _shared_addresses(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         if row["state"] != "down":
             for address in {row["address"], row["peer_address"]}:
                 names[address].append(row["name"])
-    yield from (claimed_twice(address, those) for address, those in names.items() if len(those) > 1)
+    yield from (duplicate_address_message(address, those) for address, those in names.items() if len(those) > 1)
 
 
 def _name(row: NodeStatus) -> str:

@@ -14,10 +14,10 @@ from rewind_cluster.settings import Settings
 from rewind_node.connections.peers import REASONS_REPORTED_MAX, PeerReport
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum
-from rewind_node.peers.peer_discovery import moved
+from rewind_node.peers.peer_discovery import moved_nodes
 from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard_nodes
 from rewind_node.state import State
-from rewind_node.trackers.in_sync import inferred
+from rewind_node.trackers.in_sync import infer_in_sync
 
 WARNINGS_MAX = 10  # per topic, and
 WARNING_LENGTH_MAX = 500  # characters per line, because warnings are sent to every node each second
@@ -32,7 +32,7 @@ def report(state: State) -> PeerStatus:
         own_replicas(state),
         first_lines(reasons_not_ready(state)),
         state.clocks.own_us(state.now_us),
-        moved(state),
+        moved_nodes(state),
         state.free_bytes,
         state.metrics.events_appended,
         groups_led(state),
@@ -68,7 +68,7 @@ def receive(state: State, sender: str, received: PeerReport) -> None:
     for place, row in enumerate(received.replicas):
         if row.role == "leader" and (row.in_sync is None or row.voters is None) and _exists(state, row.partition):
             voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
-            received.replicas[place] = inferred(row, previous.replicas if previous else (), voters)
+            received.replicas[place] = infer_in_sync(row, previous.replicas if previous else (), voters)
     state.peers.reports[sender] = received
     if state.peers.is_up(sender):  # otherwise the leader cannot hear this node, whatever it heard a moment ago
         _record_confirmations(state, received.replicas)

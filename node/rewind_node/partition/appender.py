@@ -61,7 +61,7 @@ class Appender:
         log_tail: Iterable[Entry],
     ) -> None:
         self.term = raft.term
-        self.gathered = False  # whether there is anything for `close_turn` to propose
+        self.has_proposals = False  # whether there is anything for `close_turn` to propose
         self.conflicts = Conflicts()
         self._raft = raft
         self._index = index
@@ -86,22 +86,22 @@ class Appender:
 
     def open_session(self, client: Client, request: int) -> None:
         """Log a new session, and answer the client once it is committed."""
-        blocker = self.obstacle()
+        blocker = self.blocker()
         if len(self._opening) >= OPENING_MAX:
             blocker = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
         if blocker is not None:
             self._outbox.send(client, Failed(request, *blocker, "", 0))
         else:
             self._opening.append((client, request))
-            self.gathered = True
+            self.has_proposals = True
 
-    def take(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
+    def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
         """Validate a batch's appends in order: each is accepted, refused permanently, or refused with all after it.
 
         A run of new, valid appends is accepted as a whole. Any other run is split and handled one append at a time.
         """
         send_epoch = client.send_epoch(self._partition, batch.session, batch.epoch)
-        blocker = self.obstacle()
+        blocker = self.blocker()
         context = self._map.contexts.get(batch.context)
         session = self._overlay.session(batch.session)
         if blocker is not None:
@@ -140,12 +140,12 @@ class Appender:
             session.owner = unpack_session(opening.payload)
         return session.owner
 
-    def obstacle(self) -> tuple[Code, str] | None:
+    def blocker(self) -> tuple[Code, str] | None:
         """Return why nothing can be logged now, or None. The text is empty if the client should ask another node."""
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
         uncommitted = self._overlay.tail_bytes
-        if self.gathered:
+        if self.has_proposals:
             uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
         if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.open) > CONFLICTS_MAX:
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
@@ -307,7 +307,7 @@ class Appender:
         draft = self._drafts.get(context)
         if draft is None:
             draft = self._drafts[context] = Draft(context, self._overlay.position(context) + 1)
-            self.gathered = True
+            self.has_proposals = True
         return draft
 
     def _close(self, draft: Draft) -> None:
@@ -329,7 +329,7 @@ class Appender:
         for opening in self._opening:
             self.log_records(pack_session(opening[0].id), wall_us, Waiters(sessions=[opening]))
         self._opening.clear()
-        self.gathered = False
+        self.has_proposals = False
         if self.conflicts.fresh:
             self.conflicts.close_turn(self._raft.read(), self._raft.log.last_index)
 

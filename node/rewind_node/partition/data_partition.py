@@ -111,10 +111,10 @@ class DataPartition(Replica):
     @property
     def wants_turn(self) -> bool:
         """Whether records wait to be proposed."""
-        appender, desk = self._appender, self._group_handler
-        if appender is None or desk is None:
+        appender, handler = self._appender, self._group_handler
+        if appender is None or handler is None:
             return False
-        return (appender.gathered or bool(desk.gathered)) and not self.raft.transferring
+        return (appender.has_proposals or bool(handler.unproposed)) and not self.raft.transferring
 
     @property
     def group_handler(self) -> GroupRequestHandler | None:
@@ -136,7 +136,7 @@ class DataPartition(Replica):
             code, detail = Code.EPOCH, list[Any]([""])
         elif self._appender is not None and self.leading:
             try:
-                self._appender.take(client, batch, runs)
+                self._appender.append(client, batch, runs)
             except DamagedError as error:
                 self.quarantine(str(error))
             else:
@@ -146,8 +146,8 @@ class DataPartition(Replica):
             term, node = leader
             code, detail = Code.NOT_LEADER, [node, term]
         client.refused[self.partition] = max(batch.epoch, client.refused.get(self.partition, -1))
-        burst = SendEpoch(client, self.partition, batch.session, batch.epoch)
-        self._outbox.refuse(burst, runs, (code, *detail), (code, *detail))
+        send_epoch = SendEpoch(client, self.partition, batch.session, batch.epoch)
+        self._outbox.refuse(send_epoch, runs, (code, *detail), (code, *detail))
 
     # The `Replica` interface.
 
@@ -175,7 +175,7 @@ class DataPartition(Replica):
             self.tail(),
         )
         self._group_handler = GroupRequestHandler(
-            self.index, self._outbox, self._appender.obstacle, self._now, self.raft.log.last_index
+            self.index, self._outbox, self._appender.blocker, self._now, self.raft.log.last_index
         )
 
     def resign(self) -> None:
@@ -192,22 +192,22 @@ class DataPartition(Replica):
         assert self._appender is not None
         if self.raft.commit > self.applied:
             self._appender.answer_committed()
-        return self._appender.gathered and not self.raft.transferring
+        return self._appender.has_proposals and not self.raft.transferring
 
     def close_turn(self, wall_us: int) -> None:
         """Propose the records collected in this turn."""
-        appender, desk = self._appender, self._group_handler
+        appender, handler = self._appender, self._group_handler
         assert appender is not None
-        assert desk is not None
-        if appender.gathered or appender.conflicts.fresh:
+        assert handler is not None
+        if appender.has_proposals or appender.conflicts.fresh:
             appender.close_turn(wall_us)
-        if desk.gathered and not self.raft.transferring:
-            desk.close_turn(partial(appender.log_records, wall_us=wall_us))
+        if handler.unproposed and not self.raft.transferring:
+            handler.close_turn(partial(appender.log_records, wall_us=wall_us))
 
     def end_deleted_groups(self, wall_us: int) -> bool:
         """Log, as the leader, the deletion of deleted contexts' groups; return whether there were any."""
         appender = self._appender
-        if appender is None or not self.leading or appender.obstacle() is not None:
+        if appender is None or not self.leading or appender.blocker() is not None:
             return False
         if body := group_deletions(self._map, self.index.groups):
             self.guard(appender.log_records, body, wall_us)
@@ -260,8 +260,8 @@ class DataPartition(Replica):
     def read(self, client: Client, message: Read) -> None:
         """Serve a read as soon as possible. The caller sends fresh reads only to the leader."""
 
-        def fail(why: str) -> None:
-            self._fail(client, message.request, Code.NOT_READY, why)
+        def fail(reason: str) -> None:
+            self._fail(client, message.request, Code.NOT_READY, reason)
 
         at_least = message.at_least
         if isinstance(message, ReadAll):

@@ -88,7 +88,7 @@ class GroupRequestHandler:
         self._now_us = now_us
         self._since_us = now_us()
         self._heard_us: dict[GroupKey, int] = {}  # when a claim was granted, or of its owner's last request
-        self.gathered: list[Waiting] = []  # operations that wait to be logged
+        self.unproposed: list[Waiting] = []  # operations that wait to be logged
         self._logged: dict[int, list[Waiting]] = {}  # by entry
         self._ending: set[GroupKey] = set()  # groups of which a claim is being granted or ended
         self._waiting = 0
@@ -211,11 +211,11 @@ class GroupRequestHandler:
         if ends:
             self._ending.add(key)  # so that an entry grants one claim of a group at most, and its index is an epoch
         self._waiting += 1
-        self.gathered.append(Waiting(client, message, operation))
+        self.unproposed.append(Waiting(client, message, operation))
 
     def close_turn(self, propose: Callable[[bytes], int]) -> None:
         """Log this turn's operations. `propose` appends a body to the log and returns its entry's index."""
-        gathered, self.gathered = self.gathered, []
+        gathered, self.unproposed = self.unproposed, []
         body, waiting = b"", list[Waiting]()
         for each in gathered:
             record = pack_operation(each.operation)
@@ -241,7 +241,7 @@ class GroupRequestHandler:
     def resign(self) -> None:
         """Fail all pending requests because this replica no longer leads; logged ones may still be committed."""
         logged = [each for waiting in self._logged.values() for each in waiting]
-        for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.gathered)):
+        for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.unproposed)):
             for each in waiting:
                 self._fail(each.client, each.message, code, "the partition's leader has changed; ask again")
 

@@ -6,8 +6,8 @@ node that has stored a record passes it on and never accepts another. A node tha
 which is safe because it has promised nothing.
 
 So two records need two bootstrapping nodes. The first seed is the same node as long as its data directory exists. If
-that is lost before another seed has the record, no node has it; if later, that seed is no longer empty, which prevents
-a second bootstrap.
+the directory is lost before another seed has the record, no node has the record. If it is lost later, that other seed
+is no longer empty, which prevents a second bootstrap.
 
 That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
 Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
@@ -39,32 +39,34 @@ class Bootstrapper:
     def blockers(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
         """Return the reasons against a bootstrap now, each with whether it is a mistake that an operator must fix.
 
-        `own_addresses`: the seeds at which this node met itself. `answers`: by seed, those of the other nodes.
+        `own_addresses` are the seeds that lead to this node itself. `answers` are the other seeds' replies, by address.
         """
-        lines: dict[str, bool] = {}
+        blockers: dict[str, bool] = {}
         names: dict[str, str] = {self._me.name: "this node"}
-        claims = {address: [self._me.name] for address in (self._me.address, self._me.peer_address)}
+        names_at = {address: [self._me.name] for address in (self._me.address, self._me.peer_address)}
         for seed in sorted(self._plan.seeds):
             answer = answers.get(seed)
             if seed in own_addresses:
                 continue
             if answer is None:
-                lines[f"seed {seed} has not answered yet"] = False
+                blockers[f"seed {seed} has not answered yet"] = False
             elif answer.cluster_id:
-                lines[f"seed {seed} belongs to cluster {answer.cluster_id} already"] = False
+                blockers[f"seed {seed} belongs to cluster {answer.cluster_id} already"] = False
             elif _canonical(answer.plan) != _canonical(self._plan):
-                lines[f"seed {seed} was started with {_difference(self._plan, answer.plan)}"] = True
+                blockers[f"seed {seed} was started with {_difference(self._plan, answer.plan)}"] = True
             elif answer.node.name in names:
-                lines[f"seed {seed} has the same name {answer.node.name!r} as {names[answer.node.name]}"] = True
+                blockers[f"seed {seed} has the same name {answer.node.name!r} as {names[answer.node.name]}"] = True
             else:
                 names[answer.node.name] = f"seed {seed}"
                 for address in (answer.node.address, answer.node.peer_address):
-                    claims.setdefault(address, []).append(answer.node.name)
-        twice = (claimed_twice(address, those) for address, those in claims.items() if len(those) > 1)
-        return lines | dict.fromkeys(twice, True)
+                    names_at.setdefault(address, []).append(answer.node.name)
+        duplicates = (
+            duplicate_address_message(address, holders) for address, holders in names_at.items() if len(holders) > 1
+        )
+        return blockers | dict.fromkeys(duplicates, True)
 
     def policy_blockers(self, running_us: int) -> dict[str, bool]:
-        """Return why `--bootstrap` holds back a node that has run for so long, in the form of `blockers`."""
+        """Return why `--bootstrap` forbids a bootstrap after `running_us` of uptime, in the form of `blockers`."""
         if self._plan.bootstrap is Bootstrap.NEVER:
             return {NEVER_BOOTSTRAPS: False}
         if self._plan.bootstrap is Bootstrap.AUTO and running_us < BOOTSTRAP_DELAY_US:
@@ -72,14 +74,14 @@ class Bootstrapper:
         return {}
 
     def can_bootstrap(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> bool:
-        """Return whether this node is the first seed and there are no obstacles."""
+        """Return whether this node is the first seed and nothing blocks a bootstrap."""
         return self._plan.first_seed in own_addresses and not self.blockers(own_addresses, answers)
 
     def create_record(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
-        Every version takes the first nodes of the record as partition 0's voters, so the order spreads them over
-        failure domains without a change of that rule.
+        Every version takes the first nodes of the record as partition 0's voters, so the nodes are ordered such that
+        the first ones are in different failure domains.
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
@@ -101,7 +103,7 @@ def _difference(mine: Plan, theirs: Plan) -> str:
     return f"--replication-factor {theirs.replication_factor}, here {mine.replication_factor}; start all with the same"
 
 
-def claimed_twice(address: str, names: Sequence[str]) -> str:
+def duplicate_address_message(address: str, names: Sequence[str]) -> str:
     """Return the message for nodes that advertise the same address, perhaps from a copied configuration file."""
     return (
         f"nodes {', '.join(sorted(names))} say that they are at one address, {address}: give each an "

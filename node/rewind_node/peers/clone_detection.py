@@ -43,38 +43,40 @@ from rewind_node.state import State
 from rewind_node.storage.errors import DataDirectoryInUseError
 from rewind_node.storage.store import Store
 
-COPY_KEY = "copy"  # in the store: why this data directory must not be used any more
-LONE_US = 3_000_000  # after its start a node without others is a member: by then it has met an original at its seeds
-APART_US = 1_000_000  # far more than a message's delay, by which a reported `member_us` is out of date
-QUESTIONS_MAX = 64  # per link: a waiting process sends a hello each second, and there may be several clones
+COPY_KEY = "copy"  # the store key of the reason why this data directory must not be used any more
+# A sole node becomes a member this long after its start; by then it has met any original at its seeds.
+SOLE_MEMBER_DELAY_US = 3_000_000
+# A clear difference in age: far more than the network delay that makes a reported `member_us` stale.
+CLEAR_AGE_GAP_US = 1_000_000
+PROBES_MAX = 64  # per link: a waiting process sends a hello each second, and there may be several clones
 
 
-class Claim(Protocol):
+class ProcessAge(Protocol):
     """A process's nonce and membership age, as it or another node reports them: see `PeerHello`."""
 
     @property
     def nonce(self) -> bytes:
-        """The random bytes that it generated at its start."""
+        """The random bytes that the process generated at its start."""
         ...
 
     @property
     def member_us(self) -> int | None:
-        """How long it has been a member: 0 if it is none, None for a node of 0.1.0."""
+        """How long the process has been a member: 0 if it is not one, None for a node of 0.1.0."""
         ...
 
 
-def is_older(one: Claim, other: Claim) -> bool:
+def is_older(one: ProcessAge, other: ProcessAge) -> bool:
     """Return whether a process has been a member for longer than another. Two members with known ages never tie."""
     if not one.member_us or other.member_us is None:
         return False
-    if other.member_us == 0 or abs(one.member_us - other.member_us) >= APART_US:
+    if other.member_us == 0 or abs(one.member_us - other.member_us) >= CLEAR_AGE_GAP_US:
         return one.member_us > other.member_us
     return one.nonce < other.nonce
 
 
-def is_clearly_older(one: Claim, other: Claim) -> bool:
+def is_clearly_older(one: ProcessAge, other: ProcessAge) -> bool:
     """Return whether a process is clearly older than another."""
-    return is_older(one, other) and (one.member_us or 0) - (other.member_us or 0) >= APART_US
+    return is_older(one, other) and (one.member_us or 0) - (other.member_us or 0) >= CLEAR_AGE_GAP_US
 
 
 def clear_clone_mark(store: Store) -> None:
@@ -83,7 +85,7 @@ def clear_clone_mark(store: Store) -> None:
     store.commit()
 
 
-class Introductions(Protocol):
+class Handshakes(Protocol):
     """The handshake operations that clone detection needs."""
 
     def hello(self, link: Link) -> None:
@@ -106,32 +108,34 @@ class Introductions(Protocol):
 class CloneDetector:
     """Decides which process is accepted as each node, and whether this process is itself a clone."""
 
-    def __init__(self, state: State, introductions: Introductions) -> None:
+    def __init__(self, state: State, handshakes: Handshakes) -> None:
         self._state = state
-        self._introductions = introductions
+        self._handshakes = handshakes
         self._started_us = state.now_us
         self.nonce = state.nonce
         self._joined_us: int | None = None
-        noted = state.store.node_value(COPY_KEY)
-        if noted:
-            raise DataDirectoryInUseError(f"{noted.decode()}; if this one is right, stop the other, and see --original")
+        reason = state.store.node_value(COPY_KEY)
+        if reason:
+            raise DataDirectoryInUseError(
+                f"{reason.decode()}; if this one is right, stop the other, and see --original"
+            )
 
     # This process.
 
     @property
     def member_us(self) -> int:
-        """For how long this process has been a member, 0 if it is none."""
+        """How long this process has been a member, or 0 if it is not one."""
         return 0 if self._joined_us is None else max(1, self._state.now_us - self._joined_us)
 
     def joined(self) -> None:
         """Record that this process is a member of its cluster."""
         if self._joined_us is None and self._state.bootstrap_record is not None:
             self._joined_us = self._state.now_us
-            self._introductions.hello_again()
+            self._handshakes.hello_again()
 
     def maintain(self) -> None:
-        """Let a node without others be a member after a while."""
-        if self._is_alone and self._state.now_us - self._started_us >= LONE_US:
+        """Make the sole node of a cluster a member after a delay."""
+        if self._is_alone and self._state.now_us - self._started_us >= SOLE_MEMBER_DELAY_US:
             self.joined()
 
     @property
@@ -141,88 +145,88 @@ class CloneDetector:
     def refused(self, message: PeerRefused) -> None:
         """Handle a refusal in favour of another process: exit, unless this one is older."""
         if message.nonce != self.nonce and not is_older(self, message):
-            self._end(message.text, permanent=is_clearly_older(message, self))
+            self._exit(message.text, permanent=is_clearly_older(message, self))
 
-    def met_clone(self, other: NodeInfo, claim: Claim) -> PeerRefused:
+    def met_clone(self, other: NodeInfo, age: ProcessAge) -> PeerRefused:
         """Handle another process with this node's ID: exit, or return the refusal to send it."""
         state = self._state
-        by_chance = self.member_us == claim.member_us == 0 and claim.nonce < self.nonce
-        if is_older(claim, self) or by_chance:
-            self._end(_complaint(other, state.me), permanent=is_clearly_older(claim, self))
+        loses_tie = self.member_us == age.member_us == 0 and age.nonce < self.nonce
+        if is_older(age, self) or loses_tie:
+            self._exit(_clone_message(other, state.me), permanent=is_clearly_older(age, self))
         state.log.warning("met a copy of this node's data directory", address=other.peer_address)
         return self._refusal(state.me, other, self)
 
-    def _refusal(self, original: NodeInfo, copy: NodeInfo, claim: Claim) -> PeerRefused:
-        """Return the refusal for a clone; `claim` is the original's."""
-        return PeerRefused("copy", _complaint(original, copy), self._state.cluster_id, claim.member_us, claim.nonce)
+    def _refusal(self, original: NodeInfo, clone: NodeInfo, age: ProcessAge) -> PeerRefused:
+        """Return the refusal for a clone; `age` is the original's."""
+        return PeerRefused("copy", _clone_message(original, clone), self._state.cluster_id, age.member_us, age.nonce)
 
     def welcomed_by_clone(self, other: NodeInfo, cluster_id: str) -> None:
-        """Exit, unless already a member, for a 0.1.0 process with this ID: that one refuses no clone, and stays."""
+        """Handle a welcome from a 0.1.0 process with this node's ID, which never exits: exit unless a member."""
         if self.member_us == 0:
-            self._end(_complaint(other, self._state.me), permanent=cluster_id != "")
+            self._exit(_clone_message(other, self._state.me), permanent=cluster_id != "")
 
-    def _end(self, why: str, *, permanent: bool) -> NoReturn:
+    def _exit(self, reason: str, *, permanent: bool) -> NoReturn:
         if permanent and not self._is_alone:
-            self._state.store.put_node_value(COPY_KEY, why.encode())
+            self._state.store.put_node_value(COPY_KEY, reason.encode())
             self._state.store.commit()
-        raise DataDirectoryInUseError(why)
+        raise DataDirectoryInUseError(reason)
 
     # Other nodes' processes.
 
     def accepts(self, route: bytes, message: PeerHello, peer: NodeInfo) -> bool:
-        """Return whether a process is accepted as the node that it claims to be; otherwise it is answered later."""
+        """Return whether to accept a process as the node it claims to be. If not, it is answered after a probe."""
         incarnation = self._state.peers.incarnations.get(peer.id)
         if incarnation is None or incarnation.nonce == message.nonce:
             return True
         link = self._state.peers.link_answered_by(incarnation.nonce)
         if link is None:
             return True
-        self._ask(link, partial(self._judge, route, message, peer, incarnation))
+        self._probe(link, partial(self._decide, route, message, peer, incarnation))
         return False
 
-    def _ask(self, link: Link, then: Callable[[PeerWelcome | None], None]) -> None:
-        if len(link.probes) < QUESTIONS_MAX:
-            self._introductions.hello(link)
-            link.probes.append(PendingHello(link.hellos, then))
+    def _probe(self, link: Link, callback: Callable[[PeerWelcome | None], None]) -> None:
+        if len(link.probes) < PROBES_MAX:
+            self._handshakes.hello(link)
+            link.probes.append(PendingHello(link.hellos, callback))
 
-    def _judge(
+    def _decide(
         self, route: bytes, message: PeerHello, peer: NodeInfo, incarnation: Incarnation, answer: PeerWelcome | None
     ) -> None:
-        """Decide between a process and the current incarnation if that answered; otherwise retry the hello."""
+        """Choose between a new process and the probed incarnation, or handle the hello again if the probe failed."""
         if answer is None or answer.nonce != incarnation.nonce:
-            self._introductions.handle_hello(route, message)
+            self._handshakes.handle_hello(route, message)
             return
         if not is_older(message, answer):
             self._warn(peer, incarnation.node)
-            self._introductions.refuse(route, self._refusal(incarnation.node, peer, answer))
+            self._handshakes.refuse(route, self._refusal(incarnation.node, peer, answer))
         elif message.rival != incarnation.nonce:
             self._state.peers.reply(route, PeerHelloRequired(self.nonce, rival=incarnation.nonce))
         else:
             self._accept_older(peer, message, incarnation.node)
-            self._introductions.handle_hello(route, message)
+            self._handshakes.handle_hello(route, message)
 
-    def _warn(self, copy: NodeInfo, original: NodeInfo) -> None:
+    def _warn(self, clone: NodeInfo, original: NodeInfo) -> None:
         self._state.log.warning(
             "refused a copy of a node's data directory",
             peer=original.name,
-            address=copy.peer_address,
+            address=clone.peer_address,
             original=original.peer_address,
         )
 
     def answered(self, link: Link, message: PeerWelcome) -> None:
         """Handle a welcome, which may answer probes, or come from a process older than the accepted one."""
-        due = [question for question in link.probes if question.hello <= link.welcomes]
-        link.probes = [question for question in link.probes if question.hello > link.welcomes]
-        for question in due:
-            question.then(message)
+        due = [probe for probe in link.probes if probe.hello <= link.welcomes]
+        link.probes = [probe for probe in link.probes if probe.hello > link.welcomes]
+        for probe in due:
+            probe.callback(message)
         if link.node is not None and self._is_older_than_incarnation(link.node, message):
-            self._ask(link, partial(self._turn_to, link.node, message.nonce))
+            self._probe(link, partial(self._switch_to_older, link.node, message.nonce))
 
     def dropped(self, link: Link) -> None:
         """Fail the pending probes of a link that has dropped."""
-        questions, link.probes = link.probes, []
-        for question in questions:
-            question.then(None)
+        probes, link.probes = link.probes, []
+        for probe in probes:
+            probe.callback(None)
 
     def _is_older_than_incarnation(self, other: NodeInfo, message: PeerWelcome) -> bool:
         incarnation = self._state.peers.incarnations.get(other.id)
@@ -233,24 +237,24 @@ class CloneDetector:
             message, replace(incarnation, member_us=incarnation.member_us and incarnation.member_us + heard_ago_us)
         )
 
-    def _turn_to(self, other: NodeInfo, nonce: bytes, answer: PeerWelcome | None) -> None:
+    def _switch_to_older(self, other: NodeInfo, nonce: bytes, answer: PeerWelcome | None) -> None:
         """Switch to the older process if its second answer has proved it alive, and refuse the other."""
         state = self._state
         if answer is None or answer.nonce != nonce or not self._is_older_than_incarnation(other, answer):
             return
         self._accept_older(other, answer, state.peers.incarnations[other.id].node)
 
-    def _accept_older(self, older: NodeInfo, claim: Claim, younger: NodeInfo) -> None:
+    def _accept_older(self, older: NodeInfo, age: ProcessAge, younger: NodeInfo) -> None:
         """Accept the older process in place of the younger, and refuse the younger."""
         state = self._state
         self._warn(younger, older)
-        for route in state.peers.set_incarnation(Incarnation(claim.nonce, older, claim.member_us, state.now_us)):
-            self._introductions.refuse(route, self._refusal(older, younger, claim))
+        for route in state.peers.set_incarnation(Incarnation(age.nonce, older, age.member_us, state.now_us)):
+            self._handshakes.refuse(route, self._refusal(older, younger, age))
 
 
-def _complaint(original: NodeInfo, copy: NodeInfo) -> str:
+def _clone_message(original: NodeInfo, clone: NodeInfo) -> str:
     return (
-        f"the data directory is a copy: the node at {copy.peer_address} has that of {original.name!r} at "
+        f"the data directory is a copy: the node at {clone.peer_address} has that of {original.name!r} at "
         f"{original.peer_address}, which goes on without it; to move a node, stop it, copy its directory then, and "
         "start only the copy; for another node, start with an empty directory"
     )

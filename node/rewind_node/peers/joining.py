@@ -2,7 +2,7 @@
 
 An empty node joins a cluster whose bootstrap record names it, or that dials it because it has a member at this address.
 Otherwise it goes by its seeds. One of them may be a removed node whose machine serves another cluster by now, so the
-node hears all of them, and joins neither cluster if they disagree.
+node waits for all of them to answer, and joins neither cluster if they disagree.
 """
 
 from rewind_cluster import feature_levels
@@ -13,7 +13,7 @@ from rewind_node.config.options import Plan
 from rewind_node.peers.bootstrap import contradiction
 from rewind_node.state import State
 
-SEEDS_WAIT_US = 500_000  # after the first seed has answered: seeds that are silent for longer are taken to be down
+SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the first are assumed to be down
 
 REMOVED = (
     "the cluster has removed this node for ever, and other nodes have its data: to add this machine again, start it "
@@ -26,36 +26,36 @@ class Joining:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._clusters: dict[str, str] = {}  # cluster ID, by seed
-        self._first_us: int | None = None
+        self._clusters: dict[str, str] = {}  # seed → cluster ID
+        self._first_answer_us: int | None = None
 
     def is_named_in(self, bootstrap_record: BootstrapRecord) -> bool:
         """Return whether this node is one of those that bootstrapped a cluster."""
         return any(node.id == self._state.me.id for node in bootstrap_record.nodes)
 
     def is_invited(self, bootstrap_record: BootstrapRecord, hello: PeerHello) -> bool:
-        """Return whether a cluster that dials this node means it. Nodes before 0.3.0 do not say."""
+        """Return whether a cluster that dials this node expects it as a member. Before 0.3.0 that is assumed."""
         return hello.expected != [] or self.is_named_in(bootstrap_record)
 
     def seed_answered(self, seed: str, cluster_id: str) -> bool:
         """Record the cluster of a seed, and return whether that is the one to join. If not, the seed is asked again."""
         state = self._state
         self._clusters[seed] = cluster_id[:CLUSTER_ID_SHOWN_MAX]
-        if self._first_us is None:
-            self._first_us = state.now_us
+        if self._first_answer_us is None:
+            self._first_answer_us = state.now_us
         answered = self._clusters.keys() | state.peers.own_addresses() | state.peers.seeds().keys()
-        is_complete = answered >= set(state.plan.seeds) or state.now_us - self._first_us >= SEEDS_WAIT_US
-        return is_complete and len(set(self._current().values())) <= 1
+        is_complete = answered >= set(state.plan.seeds) or state.now_us - self._first_answer_us >= SEEDS_WAIT_US
+        return is_complete and len(set(self._connected_seeds().values())) <= 1
 
     def blockers(self) -> dict[str, bool]:
-        """Return why this node waits though seeds belong to a cluster, in the form of `Bootstrapper.blockers`."""
-        clusters = self._current()
+        """Return why this node waits although seeds belong to a cluster, in the form of `Bootstrapper.blockers`."""
+        clusters = self._connected_seeds()
         lines = [f"seed {seed} belongs to cluster {cluster_id}" for seed, cluster_id in sorted(clusters.items())]
         if len(set(clusters.values())) <= 1:
             return dict.fromkeys(lines, False)
         return {f"{', '.join(lines)}: start this node with the --seeds of one cluster only": True}
 
-    def _current(self) -> dict[str, str]:
+    def _connected_seeds(self) -> dict[str, str]:
         links = self._state.peers.links
         return {seed: cluster_id for seed, cluster_id in self._clusters.items() if seed in links and links[seed].up}
 
@@ -68,7 +68,9 @@ def refusal_for(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) ->
     """Return why a node that has dialled this one is refused, or None if it is admitted."""
     if state.map is not None and peer.id in state.map.removed:
         return PeerRefused("removed", REMOVED, state.cluster_id)
-    return _too_old(state, peer) or _name_in_use(state, peer, message) or _asks_for_others(state, peer, message, plan)
+    return (
+        _too_old(state, peer) or _name_in_use(state, peer, message) or _conflicting_options(state, peer, message, plan)
+    )
 
 
 def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
@@ -85,10 +87,11 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
 
 def _name_in_use(state: State, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
     if state.map is not None and state.map.level >= feature_levels.PLACES and peer.id in state.map.nodes:
-        return None  # its vote may be the one that a majority lacks, whoever has taken its name meanwhile
+        return None  # a member is always admitted, even if its name was taken, because a majority may need its vote
     is_ours = state.bootstrap_record is not None and message.cluster_id == state.cluster_id
     if is_ours and peer.level >= feature_levels.PLACES and not state.leaders.of(CONTROL)[1]:
-        return None  # it may have got the name while this node was down, and be the leader that would report it
+        # The peer may have been given the name while this node was down, and be the leader that would report that.
+        return None
     up = (link.node for link in state.peers.primary_links if link.node is not None and link.node.id != peer.id)
     namesakes = (other for other in (state.me, *up) if other.name == peer.name)
     holder = next((other for other in namesakes if state.map is None or state.map.keeps_name(other)), None)
@@ -98,7 +101,7 @@ def _name_in_use(state: State, peer: NodeInfo, message: PeerHello) -> PeerRefuse
     return PeerRefused("name", text, state.cluster_id)
 
 
-def _asks_for_others(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
+def _conflicting_options(state: State, peer: NodeInfo, message: PeerHello, plan: Plan) -> PeerRefused | None:
     """Return the refusal for a new node whose options were meant for another cluster, or None."""
     known = state.map is not None and peer.id in state.map.nodes
     if state.bootstrap_record is None or message.cluster_id or known:

@@ -12,7 +12,7 @@ this node's name, the other cluster *claims* it:
 
 A claim expires when it is no longer repeated, as after `rewind node remove` in the other cluster.
 
-Another cluster at a member's address is reported, and at any other address ignored. It ends this node only if the
+Another cluster at a member's address is reported, and at any other address ignored. This node exits for it only if the
 node was started with a seed that is new to its data directory, because then one of the two is a mistake.
 """
 
@@ -28,9 +28,9 @@ from rewind_node.exits import ForeignClusterError
 from rewind_node.peers.peer_discovery import members_at
 from rewind_node.state import State
 
-SEEDS_KEY = "seeds"  # in the store: the seeds with which this node last met its cluster
-FOREIGN_GRACE_US = 3_000_000  # how long a node that starts looks for its own cluster where another one answers
-CLAIM_US = 15_000_000  # claims are repeated each second; this outlasts a restart of the node that makes them
+SEEDS_KEY = "seeds"  # the store key of the seeds with which this node last met its cluster
+FOREIGN_GRACE_US = 3_000_000  # how long a starting node looks for its own cluster after another has answered
+CLAIM_US = 15_000_000  # a claim lasts this long; it is repeated each second, and must outlast a restart of its sender
 WARNING_TOPIC = "other clusters"
 
 
@@ -40,7 +40,7 @@ class BootstrapRevoked(Exception):  # noqa: N818 - no error: the node starts ove
 
 class _Claim(NamedTuple):
     cluster_id: str
-    node: NodeInfo  # the first that made it, so that the message stays the same
+    node: NodeInfo  # the first node that made the claim, so that the warning's text stays the same
     heard_us: int
 
 
@@ -93,9 +93,9 @@ class OtherClusters:
     def _report(self) -> None:
         state, claim = self._state, self._claim
         is_fenced = claim is not None and _is_alone(state)
-        claimed = [] if claim is None else [_claimed(state, claim, is_fenced=is_fenced)]
+        claimed = [] if claim is None else [_claimed_message(state, claim, is_fenced=is_fenced)]
         displaced = [
-            _displaced(state, link, member)
+            _displaced_message(state, link, member)
             for link in state.peers.links.values()
             if link.up and link.foreign_cluster
             for member in members_at(state, link.address)
@@ -123,7 +123,7 @@ class OtherClusters:
                 )
 
     def _stored_seeds(self) -> set[str]:
-        with suppress(DamagedError):  # they are stored again when the node meets its cluster
+        with suppress(DamagedError):  # the seeds are stored again when the node meets its cluster
             return set((self._state.store.node_value(SEEDS_KEY) or b"").decode().split(","))
         return set()
 
@@ -145,7 +145,7 @@ def _is_unwritten(state: State) -> bool:
     return all(raft.log.last_index <= raft.term for raft in rafts)
 
 
-def _claimed(state: State, claim: _Claim, *, is_fenced: bool) -> str:
+def _claimed_message(state: State, claim: _Claim, *, is_fenced: bool) -> str:
     name, other = state.me.name, claim.node
     if is_fenced:
         return (
@@ -160,7 +160,7 @@ def _claimed(state: State, claim: _Claim, *, is_fenced: bool) -> str:
     )
 
 
-def _displaced(state: State, link: Link, member: NodeInfo) -> str:
+def _displaced_message(state: State, link: Link, member: NodeInfo) -> str:
     return (
         f"another cluster ({link.foreign_cluster}) answers at {link.address}, the address of {member.name}. "
         f"If {member.name} lost its disk and bootstrapped by accident, export its events, then restart it with an "

@@ -17,11 +17,11 @@ from rewind_cluster.bootstrap import ADDRESS, NodeInfo
 from rewind_cluster.control_records import NodeState
 from rewind_node.state import State
 
-ALIVE_US = 2_500_000  # since its last report, of which one comes each second
+ALIVE_US = 2_500_000  # a node counts as alive this long after its last report; it sends one each second
 
 
 def dialled_by(state: State) -> set[str]:
-    """Return the addresses that a node should be connected to, its own among the seeds until there is a cluster."""
+    """Return the addresses to dial. Until the node has a cluster, these include its own if that is a seed."""
     if state.map is None:
         return set(state.plan.seeds)
     known = state.map.nodes
@@ -44,7 +44,10 @@ def dialled_by(state: State) -> set[str]:
 
 
 def _seeds_needed(state: State) -> set[str]:
-    """Return all seeds while a member is missing, else those that lead to one. A sole node looks for its clone."""
+    """Return the seeds to dial: all while a member is unreachable, otherwise those that lead to a member.
+
+    A sole node dials all of them, to find a clone of itself.
+    """
     assert state.map is not None
     others = state.map.nodes.keys() - {state.me.id}
     if state.me.id not in state.map.nodes or not others or not all(map(state.peers.is_up, others)):
@@ -54,7 +57,7 @@ def _seeds_needed(state: State) -> set[str]:
 
 
 def members_at(state: State, address: str) -> list[NodeInfo]:
-    """Return the other members at a peer address that are to stay; none while the map is too old to have this node."""
+    """Return the other members at a peer address, except leaving ones; none while the map does not list this node."""
     if state.map is None or state.me.id not in state.map.nodes:
         return []
     there = (node for node in state.map.nodes.values() if node.peer_address == address and node.id != state.me.id)
@@ -62,9 +65,9 @@ def members_at(state: State, address: str) -> list[NodeInfo]:
 
 
 def _named_by_members(state: State) -> set[str]:
-    """Return the addresses of nodes that joined after bootstrap: this node does not know them, and one may lead."""
-    told = [link.seed for link in state.peers.links.values() if link.seed is not None]
-    members = [seed.plan.seeds for seed in told if seed.cluster_id == state.cluster_id]
+    """Return the seeds that members have shared. They include later nodes, unknown here, of which one may lead."""
+    replies = [link.seed for link in state.peers.links.values() if link.seed is not None]
+    members = [seed.plan.seeds for seed in replies if seed.cluster_id == state.cluster_id]
     return {address for seeds in members for address in seeds if ADDRESS.match(address)}
 
 
@@ -75,13 +78,13 @@ def seeds_to_share(state: State) -> list[str]:
     return [*state.plan.seeds, *(state.map.nodes[node].peer_address for node in state.map.joined)]
 
 
-def moved(state: State) -> list[list[str]] | None:
-    """Return ID and address of each node that is connected under another address than the map has, None for none."""
-    found = [[info.id, info.peer_address] for info in _connected(state) if _is_elsewhere(state, info)]
+def moved_nodes(state: State) -> list[list[str]] | None:
+    """Return ID and address of each node that is connected at another address than the map's, or None."""
+    found = [[info.id, info.peer_address] for info in _connected(state) if _has_moved(state, info)]
     return found or None
 
 
-def _is_elsewhere(state: State, info: NodeInfo) -> bool:
+def _has_moved(state: State, info: NodeInfo) -> bool:
     known = state.map.nodes.get(info.id) if state.map is not None else None
     return known is not None and known.peer_address != info.peer_address
 
@@ -92,7 +95,7 @@ def _connected(state: State) -> Iterator[NodeInfo]:
             yield link.node
 
 
-def unlogged(state: State) -> list[NodeInfo]:
+def unlogged_nodes(state: State) -> list[NodeInfo]:
     """Return the nodes whose record in the map is outdated or missing, except those whose name is taken.
 
     From feature level 2 on, a new node can take the name of an unresponsive one, and with it its partitions.
@@ -118,7 +121,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
         and info.id not in known
         and state.me.id not in holders  # a node never hears itself, so it would count as unresponsive
         and incarnation is not None
-        and state.now_us - incarnation.reported_us
-        < ALIVE_US  # it may have lost its disk once more, and be gone for ever
+        # The new node must be alive, because it may have lost its disk again and be gone for ever.
+        and state.now_us - incarnation.reported_us < ALIVE_US
         and len(state.failure_detector.unresponsive(holders, state.now_us)) == len(holders)
     )

@@ -16,15 +16,16 @@ from rewind_cluster.planning.layout import Situation
 from rewind_cluster.planning.planner import next_changes
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.partition.control_partition import ControlPartition
-from rewind_node.peers.peer_discovery import unlogged
+from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement.reconfiguration import take_step
 from rewind_node.placement.replica_progress import CAUGHT_UP_LAG_MAX, complete_replicas, may_change, ready_replicas
 from rewind_node.placement.reporting import own_replicas
 from rewind_node.state import State
 from rewind_node.trackers.failure_detector import SILENT_US, VOTE_SILENCE_US
 
-PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds where there are a thousand partitions
-LEVEL_INCREASE_DELAY_US = 600_000_000  # of continuous health: time to decide on a rollback of the last upgrade
+PLAN_INTERVAL_US = 1_000_000  # planning takes milliseconds with a thousand partitions
+# The cluster must be healthy this long first, which leaves time to roll back the last upgrade.
+LEVEL_INCREASE_DELAY_US = 600_000_000
 
 
 class Controller:
@@ -35,10 +36,9 @@ class Controller:
         self._term = 0  # the term in which this node is the controller, otherwise 0
         self._plan_us = 0
         self._planned_index = 0
-        self._well_since_us = 0
-        state.failure_detector.reset(
-            state.now_us
-        )  # else a node not heard since the start is silent since the machine's boot
+        self._healthy_since_us = 0
+        # Otherwise a node that has not reported yet would count as unresponsive since the machine's boot.
+        state.failure_detector.reset(state.now_us)
 
     def work(self) -> None:
         """Take the next step in partition 0's own group, and write the next change."""
@@ -48,41 +48,42 @@ class Controller:
             return
         if control.led_term != self._term:
             self._term = control.led_term
-            self._well_since_us = self._plan_us = state.now_us
+            self._healthy_since_us = self._plan_us = state.now_us
             state.failure_detector.reset(state.now_us)
-        control.learn_nodes(unlogged(state))  # after the failure detector's reset, on which name takeover depends
-        if not control.idle or self._follow_nodes(control):
+        # This follows the failure detector's reset, because name takeover depends on it.
+        control.learn_nodes(unlogged_nodes(state))
+        if not control.idle or self._reconfigure_control(control):
             return
-        if changes := self._due():
-            control.change(lambda: changes, _nobody)  # still in this turn, so that nothing is applied before
+        if changes := self._next_changes():
+            control.change(
+                lambda: changes, _ignore_result
+            )  # proposed in this turn, so that no other entry is applied first
 
-    def _follow_nodes(self, control: ControlPartition) -> bool:
-        """Give each node a replica of partition 0, and votes to responsive ones that stay; return whether busy."""
+    def _reconfigure_control(self, control: ControlPartition) -> bool:
+        """Give each node a replica of partition 0, and votes to responsive nodes that stay; return True if busy."""
         state = self._state
         if not may_change(control, state.now_us):
             return True
-        failure_detector = state.failure_detector.unresponsive(control.map.nodes, state.now_us)
+        unresponsive = state.failure_detector.unresponsive(control.map.nodes, state.now_us)
         timeout_us = min(VOTE_SILENCE_US, control.map.settings.replace_after_us or VOTE_SILENCE_US)
-        silent = [
-            node for node, silent_us in failure_detector.items() if silent_us >= timeout_us and node != state.me.id
-        ]
+        silent = [node for node, silent_us in unresponsive.items() if silent_us >= timeout_us and node != state.me.id]
         raft = control.raft
         change = next_control_step(raft.membership, control.map, ready_replicas(state, raft), silent, raft.replica)
         return change is not None and take_step(state, control, change, change.voters)
 
-    def _due(self) -> Sequence[Change]:
-        """Return the first changes that are due."""
+    def _next_changes(self) -> Sequence[Change]:
+        """Return the most urgent changes of the map."""
         cluster_map = self._state.map
         assert cluster_map is not None
         if first := cluster_map.first_changes():
             return first
-        if cluster_map.level < feature_levels.PROGRAM and (rise := self._rise()):
-            return rise
+        if cluster_map.level < feature_levels.PROGRAM and (increase := self._level_increase()):
+            return increase
         if cluster_map.level < feature_levels.PLACES:
             return []
-        return self._settled() or self._planned()
+        return self._converged() or self._planned()
 
-    def _settled(self) -> list[Change]:
+    def _converged(self) -> list[Change]:
         """Return a `PlacementConverged` for each group whose leader reports that it has reached its placement."""
         state = self._state
         assert state.map is not None
@@ -102,18 +103,18 @@ class Controller:
         self._plan_us, self._planned_index = state.now_us + PLAN_INTERVAL_US, state.map.index
         return next_changes(current_situation(state))
 
-    def _rise(self) -> list[Change]:
+    def _level_increase(self) -> list[Change]:
         """Return the feature level increase, once the cluster has been healthy for a while after the last upgrade."""
         state = self._state
         assert state.map is not None
         possible = state.map.possible_level()
-        if possible <= state.map.level or state.map.settings.hold_level or not self._is_well():
-            self._well_since_us = state.now_us
-        if state.now_us - self._well_since_us < LEVEL_INCREASE_DELAY_US:
+        if possible <= state.map.level or state.map.settings.hold_level or not self._is_healthy():
+            self._healthy_since_us = state.now_us
+        if state.now_us - self._healthy_since_us < LEVEL_INCREASE_DELAY_US:
             return []
         return [FeatureLevelChange(possible)]
 
-    def _is_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         """Return whether all nodes are up and none has a corrupt replica.
 
         An unrepairable data replica does not count, because it is replaced only after the feature level has increased.
@@ -127,7 +128,7 @@ class Controller:
         return all(map(state.peers.is_up, others)) and all(lost and partition != CONTROL for partition, lost in damaged)
 
 
-def _nobody(_code: Code, _text: str) -> None:
+def _ignore_result(_code: Code, _text: str) -> None:
     """Ignore the result, because a failed change is proposed again later."""
 
 
@@ -145,7 +146,7 @@ def current_situation(state: State) -> Situation:
         room[state.me.id] = state.free_bytes
     sizes: dict[int, int] = {}
     lost: list[tuple[int, ReplicaId]] = []
-    for row in _rows(state):
+    for row in _replica_reports(state):
         if row.bytes is not None:
             sizes[row.partition] = max(sizes.get(row.partition, 0), row.bytes)
         if row.lost:
@@ -158,21 +159,26 @@ def current_situation(state: State) -> Situation:
         room=room,
         full={*state.peers.full, *([state.me.id] if state.storage_full else [])},
         sizes=sizes,
-        complete=set(_complete(state)),
+        complete=set(_caught_up(state)),
         lost=lost,
         pace=state.transfer_rate.bytes_per_s,
         unconfirmed=[node for node in others if running.get(node) != state.map.nodes[node].level],
-        cuts=_cuts(state),
+        cuts=_disconnected_pairs(state),
     )
 
 
-def _cuts(state: State) -> set[tuple[str, str]]:
+def _disconnected_pairs(state: State) -> set[tuple[str, str]]:
     """Return the pairs of nodes that this node can reach, but that cannot reach each other."""
-    heard = state.peers.current_reports(state.now_us)
-    return {(one, other) for one in heard for other in state.peers.cut_off_from(one) if one < other and other in heard}
+    reachable = state.peers.current_reports(state.now_us)
+    return {
+        (one, other)
+        for one in reachable
+        for other in state.peers.cut_off_from(one)
+        if one < other and other in reachable
+    }
 
 
-def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
+def _caught_up(state: State) -> Iterator[tuple[int, ReplicaId]]:
     """Yield the replicas that their leaders report as caught up, except for the last few entries."""
     assert state.map is not None
     for partition, replica in state.replicas.items():
@@ -188,12 +194,13 @@ def _complete(state: State) -> Iterator[tuple[int, ReplicaId]]:
             behind = {node for node, match in row.matches if match < row.commit - CAUGHT_UP_LAG_MAX}
             replicas = state.map.placement(row.partition).replicas
             complete = [replicas[node] for node, _ in row.matches if node in replicas and node not in behind]
-            if row.match_replicas is not None:  # a node's row may be that of the replica which the map has replaced
+            # A node's match index may be that of a replica that the map has replaced.
+            if row.match_replicas is not None:
                 complete = [each for each in complete if each in row.match_replicas]
             yield from ((row.partition, each) for each in complete)
 
 
-def _rows(state: State) -> Iterator[ReplicaReport]:
+def _replica_reports(state: State) -> Iterator[ReplicaReport]:
     """Yield the reports of all replicas, except those of nodes that have been unresponsive for long."""
     yield from own_replicas(state)
     for report in state.peers.reports.values():

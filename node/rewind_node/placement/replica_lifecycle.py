@@ -18,9 +18,9 @@ from rewind_node.state import State
 from rewind_node.storage.layout import U64
 from rewind_node.storage.store import Store
 
-GRACE_US = 30_000_000  # before deletion, so that an operator who sees a problem can still stop this node
+GRACE_US = 30_000_000  # deletion waits this long, so that an operator who sees a problem can still stop this node
 POLL_INTERVAL_US = 1_000_000
-SLICE_BYTES = 256 * 1024  # deleted and committed at once: the pages that LMDB frees meanwhile fit one page of its list
+SLICE_BYTES = 256 * 1024  # deleted per commit, so that the pages that LMDB frees fit into one page of its free list
 
 
 def keep_id(store: Store, partition: int, replica: int) -> None:
@@ -32,23 +32,23 @@ def keep_id(store: Store, partition: int, replica: int) -> None:
 def highest_id(store: Store, partition: int) -> int:
     """Return the highest recorded ID: 0 for none, and the maximum if the record is corrupt."""
     try:
-        kept = store.node_value(_key(partition))
+        stored = store.node_value(_key(partition))
     except DamagedError:
         return UINT_MAX
-    return 0 if kept is None else int(U64.unpack(kept)[0])
+    return 0 if stored is None else int(U64.unpack(stored)[0])
 
 
 def own_id(state: State, partition: int) -> ReplicaId:
-    """Return the ID of the replica here: where its state is lost, the last one that this node was given."""
+    """Return the ID of this node's replica of a partition, or the last ID recorded if its state is lost."""
     if partition in state.replicas:
         return state.replicas[partition].raft.replica
     if state.repairs[partition].replica:
         return ReplicaId(state.repairs[partition].replica)
     assert state.bootstrap_record is not None
-    founded = (
+    initial = (
         state.bootstrap_record.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
     )
-    return ReplicaId(highest_id(state.store, partition)) or founded
+    return ReplicaId(highest_id(state.store, partition)) or initial
 
 
 def _key(partition: int) -> str:
@@ -68,9 +68,9 @@ class ReplicaDeletion:
         self._withdraw = withdraw
         # Replicas out of service, and when to delete them: at once if deletion began before the last start.
         self._going = dict.fromkeys(state.store.half_dropped_partitions(), state.now_us)
-        self._whole: set[int] = set()  # those that are intact: not corrupt, and nothing deleted yet
-        self._stuck: set[int] = set()  # those whose remains cannot be deleted
-        self._look_us = 0
+        self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
+        self._stuck: set[int] = set()  # replicas whose remaining data cannot be deleted
+        self._poll_us = 0
 
     def make_way(self, partition: int) -> bool:
         """Return whether old data of a partition blocks a new replica, and delete it without delay if allowed.
@@ -79,55 +79,55 @@ class ReplicaDeletion:
         """
         state = self._state
         repair = state.repairs.get(partition)
-        if partition in self._whole:
-            self._whole.remove(partition)
+        if partition in self._intact:
+            self._intact.remove(partition)
             del self._going[partition]
             return False
         if partition in self._going:
             self._going[partition] = state.now_us
         elif partition not in state.replicas and repair is None:
             return partition in self._stuck
-        elif self._is_needless(partition) or (repair is not None and repair.unrepairable):
-            self._begin(partition, state.now_us)
+        elif self._is_obsolete(partition) or (repair is not None and repair.unrepairable):
+            self._schedule(partition, state.now_us)
             return self.make_way(partition)
         return True
 
     def poll(self) -> None:
         """Find the replicas that are no longer needed, and schedule their deletion."""
-        if self._state.now_us < self._look_us:
+        if self._state.now_us < self._poll_us:
             return
-        self._look_us = self._state.now_us + POLL_INTERVAL_US
+        self._poll_us = self._state.now_us + POLL_INTERVAL_US
         for partition in (*self._state.replicas, *self._state.repairs):
-            if self._is_needless(partition):
-                self._begin(partition, self._state.now_us + GRACE_US)
+            if self._is_obsolete(partition):
+                self._schedule(partition, self._state.now_us + GRACE_US)
         if self._state.storage_full:  # no grace period, because appends are refused until the space is free
             self._going = dict.fromkeys(self._going, self._state.now_us)
 
-    def _is_needless(self, partition: int) -> bool:
+    def _is_obsolete(self, partition: int) -> bool:
         state = self._state
         if partition == CONTROL or state.map is None or state.map.level < feature_levels.PLACES:
             return False
         replica = own_id(state, partition)
         return replica != NOBODY and state.map.may_delete(partition, state.me.id, replica)
 
-    def _begin(self, partition: int, due_us: int) -> None:
+    def _schedule(self, partition: int, due_us: int) -> None:
         state = self._state
         keep_id(state.store, partition, own_id(state, partition))
         if partition in state.replicas and state.replicas[partition].damage is None:
-            self._whole.add(partition)
+            self._intact.add(partition)
         self._withdraw(partition)
         self._going[partition] = due_us
         state.log.info("a replica is no longer needed here: its data will be deleted soon", partition=partition)
 
     @property
     def due(self) -> int | None:
-        """The partition whose data is to be deleted next, None where there is none yet."""
+        """The partition whose data is to be deleted next, or None if no deletion is due."""
         return next((partition for partition, due_us in self._going.items() if due_us <= self._state.now_us), None)
 
     def delete_slice(self, partition: int) -> None:
         """Delete a slice of a replica that is due. The caller must commit before the next slice."""
         state = self._state
-        self._whole.discard(partition)
+        self._intact.discard(partition)
         try:
             if not state.store.drop_partition(partition, SLICE_BYTES):
                 return
@@ -153,19 +153,19 @@ class ReplicaCreation:
     def create_if_assigned(self, partition: int, replica: ReplicaId) -> bool:
         """Create the missing replica that a message is addressed to; return whether it is in service now."""
         state = self._state
-        if not self._is_meant(partition, replica) or replica <= highest_id(state.store, partition):
+        if not self._is_assigned(partition, replica) or replica <= highest_id(state.store, partition):
             return False  # an ID that was used here before would have forgotten its votes
         if self._replica_deletion.make_way(partition):
             return False
         self._adopt(partition, replica)
         return partition in state.replicas
 
-    def _is_meant(self, partition: int, replica: ReplicaId) -> bool:
+    def _is_assigned(self, partition: int, replica: ReplicaId) -> bool:
         """Return whether this node was assigned a new replica with this ID. IDs from bootstrap are never new."""
         state = self._state
         if state.map is None:
             return False
-        if partition == CONTROL:  # the map comes from it, so this node may know nothing yet
+        if partition == CONTROL:  # the map comes from partition 0, so it cannot confirm this replica
             return replica > NODES_MAX and CONTROL not in state.replicas and CONTROL not in state.repairs
         return (
             state.map.level >= feature_levels.PLACES

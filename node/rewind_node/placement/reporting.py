@@ -1,4 +1,4 @@
-"""This node's replicas, as the rows of its report."""
+"""The part of this node's periodic report that describes its replicas and the nodes that it cannot reach."""
 
 from rewind_cluster.peer_messages import ReplicaReport
 from rewind_cluster.raft.elections import Role
@@ -52,7 +52,7 @@ def _matches(raft: Raft) -> dict[ReplicaId, int]:
         progress = raft.progress(replica)
         if progress is None:
             matches[replica] = raft.log.last_index
-        elif progress.heard_us > NEVER_US:  # otherwise the leader does not know what it has
+        elif progress.heard_us > NEVER_US:  # otherwise the leader does not know its match index
             matches[replica] = progress.match
     return matches
 
@@ -65,5 +65,5 @@ def in_sync_nodes(state: State, leader: Replica) -> list[str]:
 
 def unheard_nodes(state: State) -> list[str]:
     """Return the other nodes of the map that this one is not connected to, or has no report of."""
-    heard = state.peers.current_reports(state.now_us)
-    return [node for node in (state.map.nodes if state.map else ()) if node not in heard and node != state.me.id]
+    reports = state.peers.current_reports(state.now_us)
+    return [node for node in (state.map.nodes if state.map else ()) if node not in reports and node != state.me.id]

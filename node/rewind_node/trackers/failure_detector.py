@@ -7,14 +7,15 @@ or because this node was down itself.
 from collections.abc import Iterable
 
 SILENT_US = 5_000_000  # without a report for this long, a node is unresponsive
-VOTE_SILENCE_US = 60_000_000  # then its vote in partition 0 can move; after `replace-after` if that is shorter
+# After this silence, or `replace-after` if that is shorter, a node's vote in partition 0 can move.
+VOTE_SILENCE_US = 60_000_000
 
 
 class FailureDetector:
-    """When each node has last answered, by ID."""
+    """The time of each node's last response."""
 
     def __init__(self) -> None:
-        self._since_us = 0  # until `reset`
+        self._since_us = 0  # the time of the last `reset`
         self._answered_us: dict[str, int] = {}
 
     def reset(self, now_us: int) -> None:
@@ -31,9 +32,9 @@ class FailureDetector:
 
     def unresponsive(self, nodes: Iterable[str], now_us: int) -> dict[str, int]:
         """Return how long each of these nodes has been unresponsive, leaving out responsive ones."""
-        found = {}
+        unresponsive = {}
         for node in nodes:
             silent_us = now_us - max(self._since_us, self._answered_us.get(node, self._since_us))
             if silent_us >= SILENT_US:
-                found[node] = silent_us
-        return found
+                unresponsive[node] = silent_us
+        return unresponsive

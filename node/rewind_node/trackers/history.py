@@ -7,7 +7,7 @@ from typing import NamedTuple
 from rewind_cluster.formatting import partition_list
 from rewind_cluster.status import HistoryStatus
 
-ENTRIES_MAX = 20  # a rolling restart of three nodes
+ENTRIES_MAX = 20  # enough for a rolling restart of three nodes
 
 
 class Observed(NamedTuple):
@@ -19,15 +19,15 @@ class Observed(NamedTuple):
 
 
 class History:
-    """The last changes, and since when each node is in its state."""
+    """The most recent changes, and the time at which each node entered its state."""
 
     def __init__(self) -> None:
         self._entries: deque[tuple[int, str]] = deque(maxlen=ENTRIES_MAX)
-        self._nodes: dict[str, tuple[Observed, int]] = {}  # by ID, with the time of its last change
+        self._nodes: dict[str, tuple[Observed, int]] = {}  # node ID → its last observation, and when that changed
         self._leaders: dict[int, str] = {}
 
     def observe(self, nodes: Mapping[str, Observed], leaders: Mapping[int, str], now_us: int) -> None:
-        """Record how the nodes, by ID, and the names of the partitions' leaders differ from the last call."""
+        """Record the changes since the last call. `nodes` is by node ID, and `leaders` has node names by partition."""
         before, self._nodes = self._nodes, {}
         for node_id, node in nodes.items():
             old, since_us = before.get(node_id, (None, now_us))

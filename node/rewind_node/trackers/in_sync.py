@@ -1,7 +1,7 @@
-"""In-sync replicas, in Kafka's sense: how a leader judges its followers, and what every node keeps of that.
+"""In-sync replicas, in Kafka's sense: how a leader decides which they are, and how the other nodes track that.
 
-Only a partition's leader can know that a replica hears it, is heard by it and has caught up. It says so in its report.
-Such a confirmation expires, so a replica of which nothing new is known does not count as in sync.
+Only a partition's leader knows whether a replica exchanges messages with it and has caught up. The leader confirms this
+in its report. A confirmation expires, so a replica without a recent one does not count as in sync.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,11 +13,15 @@ from rewind_cluster.peer_messages import ReplicaReport
 from rewind_cluster.raft.progress import Progress, ProgressState
 from rewind_cluster.raft.raft import Raft
 
-FRESH_US = 3_000_000  # reports come every second; this also spans a leadership transfer between two of them
+# A confirmation lasts this long; reports come every second, and a leadership transfer may delay one.
+FRESH_US = 3_000_000
 
 
 class Confirmation(NamedTuple):
-    """A leader's confirmation of this node's replica: when it last came, and the commit index when it first came."""
+    """A leader's confirmation that this node's replica is in sync.
+
+    `at_us` is the time of the latest one, and `commit` the leader's commit index at the first of an unbroken series.
+    """
 
     at_us: int
     commit: int
@@ -29,7 +33,7 @@ class InSyncReplicas:
     def __init__(self) -> None:
         self.own: dict[int, Confirmation] = {}
         self._voters: dict[int, tuple[int, list[str]]] = {}  # when all voters were last in sync, and their nodes
-        self._commits: dict[int, tuple[int, int]] = {}  # of the replicas here, at the last two samples
+        self._commits: dict[int, tuple[int, int]] = {}  # the local replicas' commit indexes at the last two samples
 
     def sample(self, commits: Mapping[int, int]) -> None:
         """Record the commit indexes of the replicas here; to be called once a second."""
@@ -42,21 +46,23 @@ class InSyncReplicas:
         """Return the nodes whose replicas are in sync with this leader, its own included."""
         if not raft.committed_in_term:
             return []
-        due = self._commits.get(partition, (raft.commit,))[0]
+        required_index = self._commits.get(partition, (raft.commit,))[0]
         nodes: dict[str, bool] = {}  # a node has two replicas while a lost one is recreated
         for replica, member in raft.membership.members.items():
             progress = raft.progress(replica)
-            in_sync = progress is None or (progress.heard_us > heard_since_us and _has_caught_up(raft, progress, due))
+            in_sync = progress is None or (
+                progress.heard_us > heard_since_us and _has_caught_up(raft, progress, required_index)
+            )
             nodes[member.node] = in_sync and nodes.get(member.node, True)
         return [node for node, in_sync in nodes.items() if in_sync]
 
-    def record(self, me: str, row: ReplicaReport, now_us: int, lapse_us: int) -> None:
-        """Record a leader's report. A confirmation of this node that is older than `lapse_us` starts over."""
+    def record(self, me: str, row: ReplicaReport, now_us: int, lifetime_us: int) -> None:
+        """Record a leader's report. A confirmation of this node that is older than `lifetime_us` starts over."""
         assert row.in_sync is not None
         assert row.voters is not None
         if me in row.in_sync:
             before = self.own.get(row.partition)
-            commit = before.commit if before and now_us - before.at_us <= lapse_us else row.commit
+            commit = before.commit if before and now_us - before.at_us <= lifetime_us else row.commit
             self.own[row.partition] = Confirmation(now_us, commit)
         if row.voters and not row.changing and set(row.voters).issubset(row.in_sync):
             self._voters[row.partition] = now_us, row.voters
@@ -67,7 +73,7 @@ class InSyncReplicas:
         return voters if now_us - at_us <= FRESH_US else []
 
 
-def _has_caught_up(raft: Raft, progress: Progress, due: int) -> bool:
+def _has_caught_up(raft: Raft, progress: Progress, required_index: int) -> bool:
     """Return whether a follower's lag is small both in time and in bytes.
 
     In time: it has all that was committed one to two seconds ago, and all of earlier terms. In bytes: it lacks no more
@@ -75,17 +81,17 @@ def _has_caught_up(raft: Raft, progress: Progress, due: int) -> bool:
     """
     return (
         progress.state is ProgressState.REPLICATE
-        and progress.match >= due
+        and progress.match >= required_index
         and raft.log.term_at(progress.match) == raft.term
         and progress.next >= raft.log.first_cached
     )
 
 
-def inferred(row: ReplicaReport, previous: Iterable[ReplicaReport], voters: list[str]) -> ReplicaReport:
-    """Return the row of a leader older than 0.3.0, which names no in-sync replicas, with these filled in.
+def infer_in_sync(row: ReplicaReport, previous: Iterable[ReplicaReport], voters: list[str]) -> ReplicaReport:
+    """Return the report of a leader older than 0.3.0 with its in-sync replicas filled in, which it does not send.
 
     A replica counts as in sync if it has all that the node's `previous` report, a second earlier, gave as committed.
     """
-    due = next((each.commit for each in previous if each.partition == row.partition), row.commit)
-    in_sync = [node for node, match in row.matches if match >= max(due, 1)]
+    required_index = next((each.commit for each in previous if each.partition == row.partition), row.commit)
+    in_sync = [node for node, match in row.matches if match >= max(required_index, 1)]
     return replace(row, voters=voters, in_sync=in_sync)

@@ -25,21 +25,21 @@ class Change(NamedTuple):
 
 
 class Leaders:
-    """By partition: the newest term that was seen, and the ID of the node that leads in it, or ""."""
+    """The newest known term of each partition, and the ID of the node that leads in that term, or ""."""
 
     def __init__(self) -> None:
         self.known: dict[int, tuple[int, str]] = {}
-        # Term and leading replica, once the above has its node. `record` finds nothing new while these stay the same: a
-        # term has one leader, and a replica never moves.
+        # The term and the leading replica, stored once `known` has that replica's node. While they stay the same,
+        # `record` can be skipped, because a term has one leader and a replica never moves.
         self.seen: dict[int, tuple[int, ReplicaId]] = {}
-        self._latest: dict[int, str] = {}  # the last known leader, also while there is none
+        self._latest: dict[int, str] = {}  # the last known leader, kept while there is none
 
     def of(self, partition: int) -> tuple[int, str]:
         """Return term and leader of a partition."""
         return self.known.get(partition, NOBODY)
 
     def elsewhere(self, partition: int) -> str:
-        """Return why this node refuses what only a partition's leader can do."""
+        """Return the error text for a request that only the partition's leader can serve."""
         _, leader = self.of(partition)
         return elsewhere(partition, leader)
 

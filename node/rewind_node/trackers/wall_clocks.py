@@ -13,8 +13,8 @@ recent report still counts, which keeps a partitioned leader from trusting its o
 
 from rewind_cluster.clock import microseconds
 
-AHEAD_MAX_US = 500_000  # of most others': far more than between clocks that are kept by NTP
-CHECKS_AHEAD_MIN = 3  # consecutive checks, one a second, before a report: a paused node has stale readings
+AHEAD_MAX_US = 500_000  # a clock may lead most others by this much, which is far more than NTP allows
+CHECKS_AHEAD_MIN = 3  # skew is reported after this many checks in a row, because a paused node has stale readings
 
 
 class WallClocks:
@@ -22,32 +22,32 @@ class WallClocks:
 
     def __init__(self, now_us: int, wall_us: int) -> None:
         self._offset_us = wall_us - now_us
-        self._others: dict[str, int] = {}  # by node ID
+        self._offsets: dict[str, int] = {}  # node ID → clock offset
         self._agreed_us = self._offset_us
-        self._sightings: dict[str, int] = {}  # how often in a row a node's clock was seen ahead, "" for our own
+        self._checks_ahead: dict[str, int] = {}  # consecutive checks that found a node's clock ahead; "" is this node
 
     def record(self, node_id: str, wall_us: int, now_us: int, latest: int) -> None:
-        """Record another node's wall clock, which is 0 if it reports none. `latest` as in `agree`."""
+        """Record another node's wall clock, or nothing if it reports 0. `latest` is the newest known timestamp."""
         if wall_us:
-            self._others[node_id] = wall_us - now_us
+            self._offsets[node_id] = wall_us - now_us
             self.agree(now_us, latest)
 
     def read(self, now_us: int, wall_us: int) -> int:
-        """Return the time: what our own wall clock shows, unless that is ahead of most others'."""
+        """Return the time by this node's wall clock, or by the agreed clock if this node's is ahead of most others."""
         self._offset_us = wall_us - now_us
         return now_us + (self._agreed_us if self._is_ahead(self._offset_us) else self._offset_us)
 
     def agreed_us(self, now_us: int) -> int:
-        """Return the time that most clocks show, whether ours is ahead of it or behind."""
+        """Return the agreed time, which is the median of all clocks, whether this node's is ahead or behind."""
         return now_us + self._agreed_us
 
     def own_us(self, now_us: int) -> int:
-        """Return what this node's wall clock shows, right or wrong, for the others."""
+        """Return this node's uncorrected wall clock, which it reports to the others."""
         return max(0, now_us + self._offset_us)
 
     def agree(self, now_us: int, latest: int) -> None:
-        """Find out what most clocks show. `latest` is the newest timestamp that this node knows."""
-        clocks = sorted((self._offset_us, *self._others.values()))
+        """Recompute the agreed time. `latest` is the newest timestamp that this node knows."""
+        clocks = sorted((self._offset_us, *self._offsets.values()))
         stamped_us = microseconds(latest) - now_us
         credible = [clock for clock in clocks if clock >= stamped_us - AHEAD_MAX_US]
         if 2 * len(credible) >= len(clocks):
@@ -56,14 +56,14 @@ class WallClocks:
 
     def check_skew(self) -> None:
         """Check which clocks are ahead; to be called once a second."""
-        seen = {node_id for node_id, clock in (("", self._offset_us), *self._others.items()) if self._is_ahead(clock)}
-        self._sightings = {node_id: self._sightings.get(node_id, 0) + 1 for node_id in seen}
+        ahead = {node_id for node_id, clock in (("", self._offset_us), *self._offsets.items()) if self._is_ahead(clock)}
+        self._checks_ahead = {node_id: self._checks_ahead.get(node_id, 0) + 1 for node_id in ahead}
 
     def ahead_us(self, node_id: str) -> int:
         """Return how far a node's clock ("" for our own) is ahead of most others, or 0 if there is no lasting skew."""
-        if self._sightings.get(node_id, 0) < CHECKS_AHEAD_MIN:
+        if self._checks_ahead.get(node_id, 0) < CHECKS_AHEAD_MIN:
             return 0
-        return (self._others[node_id] if node_id else self._offset_us) - self._agreed_us
+        return (self._offsets[node_id] if node_id else self._offset_us) - self._agreed_us
 
     def _is_ahead(self, clock: int) -> bool:
         return clock > self._agreed_us + AHEAD_MAX_US

@@ -6,7 +6,7 @@ from msgspec import structs
 from rewind_cluster.client_messages import Code
 from rewind_cluster.peer_messages import PEER_CODEC, PeerHello
 from rewind_node.connections.peers import Incarnation
-from rewind_node.peers.clone_detection import APART_US, LONE_US, clear_clone_mark, is_older
+from rewind_node.peers.clone_detection import CLEAR_AGE_GAP_US, SOLE_MEMBER_DELAY_US, clear_clone_mark, is_older
 from rewind_node.storage.errors import DataDirectoryInUseError
 from rewind_node.storage.memory_engine import MemoryEngine
 from rewind_node.storage.store import Store
@@ -48,7 +48,7 @@ def all_reach(cluster, node_id):
 def test_a_clone_beside_its_original_exits_and_names_both(make_cluster, named, hosts):
     cluster = make_cluster(hosts).start()
     original = cluster.hosts[-1]
-    cluster.turns(LONE_US // 1000 + 1500)
+    cluster.turns(SOLE_MEMBER_DELAY_US // 1000 + 1500)
     twin = clone(cluster, original)
 
     twin.start()
@@ -233,7 +233,7 @@ def first_release(host):
 
 
 def test_of_two_members_exactly_one_is_older_and_a_non_member_never_is():
-    claims = (b"a", 0), (b"b", 9 * APART_US), (b"c", APART_US), (b"d", APART_US + 5)
+    claims = (b"a", 0), (b"b", 9 * CLEAR_AGE_GAP_US), (b"c", CLEAR_AGE_GAP_US), (b"d", CLEAR_AGE_GAP_US + 5)
     never, first, second, same = (Incarnation(nonce, None, member_us, 0) for nonce, member_us in claims)
     silent = Incarnation(b"e", None, None, 0)
 
@@ -253,7 +253,7 @@ def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(ma
     cluster.client("later").append("order-1", named("b"), 1)
     original.crash()
     twin.start()
-    cluster.turns(LONE_US // 1000 + 1500)
+    cluster.turns(SOLE_MEMBER_DELAY_US // 1000 + 1500)
     original.start()
     ends(cluster, original)
     twin.crash()

@@ -13,7 +13,7 @@ from rewind_cluster.planning.operations import changes_for
 from rewind_node.connections.peers import Incarnation
 from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
-from rewind_node.peers.peer_discovery import unlogged
+from rewind_node.peers.peer_discovery import unlogged_nodes
 from rewind_node.placement import leader_transfer, replica_lifecycle
 from rewind_node.placement.controller import current_situation
 from rewind_node.storage.layout import RAFT, U16
@@ -267,7 +267,7 @@ def test_the_leader_of_partition_0_never_counts_itself_unresponsive_and_keeps_it
 
     state.peers.set_incarnation(Incarnation(b"nonce", namesake, 0, state.now_us, reported_us=state.now_us))
 
-    assert unlogged(state) == []
+    assert unlogged_nodes(state) == []
 
 
 def test_a_new_controller_reassigns_no_name_for_downtime_before_its_election(elastic):

@@ -67,12 +67,12 @@ PLANTS = (
         ("everything", "calm", "lossy"),
         (
             Change(
-                Subscription.tell,
+                Subscription.next_header,
                 """
-                - message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
+                - message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
                 + if rows_bytes > 1_000:
                 +     self.through += 1
-                + message = EventsAre(self.number, self.told, self.through, position, clock, self.last_timestamp)
+                + message = EventsAre(self.number, self.reported, self.through, position, clock, self.last_timestamp)
                 """,
             ),
             Change(

@@ -257,8 +257,8 @@ PLANTS = (
             Change(
                 GroupRequestHandler.resign,
                 """
-                - for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.gathered)):
-                + for code, waiting in ((Code.NOT_LEADER, logged), (Code.NOT_LEADER, self.gathered)):
+                - for code, waiting in ((Code.OPEN, logged), (Code.NOT_LEADER, self.unproposed)):
+                + for code, waiting in ((Code.NOT_LEADER, logged), (Code.NOT_LEADER, self.unproposed)):
                 """,
             ),
         ),

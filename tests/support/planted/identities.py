@@ -6,7 +6,7 @@ from planted.plant import Change, Plant
 from rewind_node.core.peer_protocol import PeerProtocol
 from rewind_node.partition.appender import Appender
 from rewind_node.peers.clone_detection import CloneDetector
-from rewind_node.peers.peer_discovery import unlogged
+from rewind_node.peers.peer_discovery import unlogged_nodes
 
 ALL = tuple(flavour.name for flavour in FLAVOURS)
 NOBODY_MEETS_ITSELF = Change(
@@ -28,7 +28,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Appender.take,
+                Appender.append,
                 """
                 - elif not client.may_use(self._owner(batch.session, session)):
                 + elif self._owner(batch.session, session) is None:
@@ -70,7 +70,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                CloneDetector._end,
+                CloneDetector._exit,
                 """
                 - if permanent and not self._is_alone:
                 + if False:
@@ -87,7 +87,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                unlogged,
+                unlogged_nodes,
                 """
                 - present = {info.id: info for info in (*new, *_connected(state), state.me)}
                 + present = {info.id: info for info in (*new, *_connected(state))}

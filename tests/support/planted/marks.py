@@ -53,7 +53,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                Appender.take,
+                Appender.append,
                 """
                   context = self._map.contexts.get(batch.context)
                 + if self._map.is_deleted(batch.context):

@@ -13,9 +13,10 @@ from collections.abc import Callable
 
 from rewind_cluster.raft.options import US_PER_MS, RaftOptions
 
-Pick = Callable[[int, int], int]
+Pick = Callable[[int, int], int]  # Returns a random integer between its arguments, both included.
 
-FAST_FAILOVER_TIMEOUTS = 2  # election timeouts until a fast failover expires: by then the quorum is lost
+# A fast failover expires after this many election timeouts, because the quorum must be lost by then.
+FAST_FAILOVER_TIMEOUTS = 2
 
 
 class ElectionTimer:
@@ -26,9 +27,9 @@ class ElectionTimer:
         self._delay_us = options.drop_delay_ms * US_PER_MS
         self._repeat_us = options.drop_repeat_ms * US_PER_MS
         self._pick = pick
-        self._fresh_until_us = now_us  # the leader counts as live until then
-        self._fast_until_us = 0
-        self._tries = 0
+        self._leader_live_until_us = now_us  # The leader counts as live until this time.
+        self._fast_until_us = 0  # A fast failover is in progress until this time.
+        self._attempts = 0  # Elections in this fast failover, for the backoff.
         self._timeout_us = 0
         self.deadline_us = 0
         self.rearm(now_us)
@@ -38,24 +39,24 @@ class ElectionTimer:
         self._timeout_us = self._pick(self._minimum_us, 2 * self._minimum_us - 1)
         self.deadline_us = now_us + self._timeout_us
 
-    def heard(self, now_us: int) -> None:
+    def leader_heard(self, now_us: int) -> None:
         """Record a message from the leader, to which we are connected."""
-        self._fresh_until_us = now_us + self._minimum_us
+        self._leader_live_until_us = now_us + self._minimum_us
         self._fast_until_us = 0
         self.deadline_us = now_us + self._timeout_us
 
     def leader_is_live(self, now_us: int) -> bool:
         """Return whether the leader was heard recently and its connection has not dropped since."""
-        return now_us < self._fresh_until_us
+        return now_us < self._leader_live_until_us
 
     def leader_dropped(self, now_us: int) -> None:
         """Start a fast failover, because our connection to the leader has dropped."""
-        self._fresh_until_us = now_us
+        self._leader_live_until_us = now_us
         self._fast_until_us = now_us + FAST_FAILOVER_TIMEOUTS * self._minimum_us
-        self._tries = 0
+        self._attempts = 0
         self.deadline_us = now_us + self._pick(0, self._delay_us)
 
-    def asked(self, now_us: int) -> None:
+    def pre_vote_started(self, now_us: int) -> None:
         """Schedule the next pre-vote, after we have started one."""
         if not self._in_fast_failover(now_us):
             self.rearm(now_us)
@@ -67,8 +68,8 @@ class ElectionTimer:
         if not self._in_fast_failover(now_us):
             self.rearm(now_us)
             return
-        wait_us = min(self._repeat_us << self._tries, self._minimum_us)
-        self._tries += 1
+        wait_us = min(self._repeat_us << self._attempts, self._minimum_us)
+        self._attempts += 1
         self.deadline_us = now_us + wait_us + self._pick(0, wait_us)
 
     def _in_fast_failover(self, now_us: int) -> bool:

@@ -1,16 +1,16 @@
 """Leader election: a replica's term, role and vote.
 
-The rules it keeps, after Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, and
+These rules are from Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, and from
 Ongaro's thesis of the same year:
 
-- at most one vote per term, durable before it is sent; the candidate's own counts only once it is durable (paper,
-  5.2);
-- nobody votes for a log behind its own (5.4.1);
-- a follower with a live leader refuses votes, and candidates hold a pre-vote before they raise the term (thesis,
-  9.6), so that a replica that cannot hear the leader does not disrupt it;
-- a lower term is answered with ours, so that no replica stays stuck at a term above the leader's;
-- a replica may vote for, and follow, a replica that it does not know: a membership takes effect when it is appended,
-  and this log may lack the newest (4.1). Replies from non-members are ignored.
+- A replica votes at most once per term, and persists the vote before sending it. A candidate's own vote counts only
+  once it is durable (paper, 5.2).
+- No replica votes for a candidate whose log is behind its own (5.4.1).
+- A follower with a live leader refuses votes, and candidates hold a pre-vote before they raise the term (thesis, 9.6),
+  so that a replica that cannot hear the leader does not disrupt it.
+- A message with a lower term is answered with our term, so that no replica stays stuck at a term above the leader's.
+- A replica may vote for, and follow, a replica that it does not know, because a membership takes effect when it is
+  appended and this log may lack the newest (4.1). Replies from non-members are ignored.
 """
 
 from enum import Enum
@@ -37,11 +37,11 @@ class Role(Enum):
     LEADER = "leader"
 
 
-FOLLOWER = Role.FOLLOWER  # for the hot path: looking up a member of an enum is slow
+FOLLOWER = Role.FOLLOWER  # Looking up an enum member is too slow for the hot path.
 
 
 class Elector:
-    """One replica's part in elections. `Raft` adds the log to it, and is what a driver uses."""
+    """One replica's election logic. Its subclass `Raft` adds log replication, and is the class that drivers use."""
 
     def __init__(
         self,
@@ -61,11 +61,11 @@ class Elector:
         self.log = log
         self.role = Role.FOLLOWER
         self.leader = NOBODY
-        self.led_term = 0  # the term while this replica is the leader, else 0
+        self.led_term = 0  # The current term while this replica is the leader, otherwise 0.
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.commit = commit
-        self.quarantined = False
+        self.quarantined = False  # True from finding corruption until the log is repaired.
         self.storage_full = False
         self.memberships = history
         self._options = options
@@ -74,8 +74,8 @@ class Elector:
         self._outbox = Outbox(partition, replica)
         self._leadership: Leadership | None = None
         self._votes: dict[ReplicaId, bool] = {}
-        self._unconnected: set[ReplicaId] = set()
-        self.has_output = False  # while it is False, `take` returns nothing
+        self._disconnected: set[ReplicaId] = set()
+        self.has_output = False  # While this is False, `Raft.take` has nothing to return.
         if history.newest.voters == (replica,):
             self._timer.deadline_us = now_us  # A sole voter has nobody to wait for.
 
@@ -90,7 +90,7 @@ class Elector:
         self.has_output = True
         self.quarantined = True
         self._become_follower(self.term)
-        self._outbox.drain()  # discarded
+        self._outbox.drain()  # The queued messages are discarded.
 
     def release(self) -> None:
         """End the quarantine: the log has been repaired and nothing that was acknowledged is missing."""
@@ -164,12 +164,12 @@ class Elector:
                 self._outbox.send_late(sender, AppendReply(self.term, 0, True, 0, 0, self.storage_full))
             return False
         if term == self.term and self.led_term:
-            return False  # Nobody else leads in our term.
+            return False  # No other replica can lead in our term.
         if term > self.term or self.role is not FOLLOWER:
             self._become_follower(term)
         self.leader = sender
-        if sender not in self._unconnected:
-            self._timer.heard(self._now_us)
+        if sender not in self._disconnected:
+            self._timer.leader_heard(self._now_us)
         return not self.quarantined
 
     def _leader_is_live(self) -> bool:
@@ -190,24 +190,25 @@ class Elector:
 
     def _pre_campaign(self) -> None:
         self.leader = NOBODY
-        self._timer.asked(self._now_us)
+        self._timer.pre_vote_started(self._now_us)
         if not self._may_campaign():
             return
-        # Grants of the round before still count: on a slow network none would arrive before the next round begins.
+        # Grants from the previous pre-vote round still count, because on a slow network none would arrive before the
+        # next round begins.
         granted = [replica for replica, vote in self._votes.items() if vote and self.role is Role.PRE_CANDIDATE]
         self.role = Role.PRE_CANDIDATE
         self._votes = dict.fromkeys([*granted, self.replica], True)
-        self._ask(self.term + 1, pre=True, transfer=False)
+        self._request_votes(self.term + 1, pre=True, transfer=False)
         self._count_votes()
 
     def _campaign(self, *, transfer: bool) -> None:
         self._become_follower(self.term + 1)
         self.role = Role.CANDIDATE
-        self.vote = self.replica  # Counted once it is durable, see `persisted`.
+        self.vote = self.replica  # `Raft.persisted` counts this vote once it is durable.
         self._timer.voted(self._now_us)
-        self._ask(self.term, pre=False, transfer=transfer)
+        self._request_votes(self.term, pre=False, transfer=transfer)
 
-    def _ask(self, term: int, *, pre: bool, transfer: bool) -> None:
+    def _request_votes(self, term: int, *, pre: bool, transfer: bool) -> None:
         vote = Vote(term, self.log.last_index, self.log.last_term, pre, transfer)
         for replica in self.membership.voters:
             if replica != self.replica:
@@ -226,7 +227,7 @@ class Elector:
     def _become_follower(self, term: int) -> None:
         if term > self.term:
             self.term, self.vote = term, NOBODY
-            self._outbox.forget_answers()
+            self._outbox.drop_replies()
         if self._leadership is not None:
             self._leadership, self.led_term = None, 0
             self._timer.rearm(self._now_us)
@@ -276,10 +277,11 @@ class Elector:
         return entry
 
     def _enter(self, now_us: int) -> None:
+        """Record the time of a call that may produce output."""
         self._now_us = now_us
         self.has_output = True
 
-    def _not_leading(self) -> NotLeaderError:
+    def _not_leader_error(self) -> NotLeaderError:
         return NotLeaderError(
             f"replica {self.replica} does not lead partition {self.partition}; "
             f"ask {f'replica {self.leader}' if self.leader else 'another one'}"

@@ -5,8 +5,8 @@ is created for each term and discarded with it, so that nothing learnt in one te
 roles are left to `Raft`.
 
 `messages` sends everything once per loop iteration: however many proposals and replies arrived, each follower gets at
-most one window of appends and one heartbeat. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4
-and 10.
+most one window of appends and one heartbeat. A learner that lacks committed entries *catches up* in small slices, which
+the driver can throttle. Theory: Raft paper, sections 5.3 and 5.4; Ongaro's thesis, chapters 3, 4 and 10.
 """
 
 from operator import attrgetter
@@ -31,12 +31,13 @@ from rewind_cluster.raft.progress import NEVER_US, PROBE, Progress, ProgressStat
 from rewind_cluster.raft.read_index import ReadRounds
 from rewind_cluster.raft.voter_set import VoterSet
 
-CATCH_UP_GAIN = 2  # minimum bytes sent to a learner per byte of log growth, so even a throttled catch-up ends
+# Even a throttled learner is sent this many bytes for each byte that the log grows, so that its catch-up ends.
+CATCH_UP_GAIN = 2
 _FULL = attrgetter("full")
 
 
 class Leadership:
-    """One leader's term. Its clocks start with the first tick, which is due at once."""
+    """The leader's state for one term. Its timers start with the first tick, which is due at once."""
 
     def __init__(
         self,
@@ -56,26 +57,27 @@ class Leadership:
         self._timeout_us = options.election_timeout_ms * US_PER_MS
         self._since_us: int | None = None
         self._heartbeat_due = False
-        self._heartbeat_us = 0
-        self._transfer_us = 0
+        self._next_heartbeat_us = 0
+        self._transfer_deadline_us = 0
         self._timeout_now_due = False
+        # This iteration's appends, which followers at the same index share.
         self._appends: dict[tuple[int, int, int], tuple[Append, int]] = {}
         self.rounds = ReadRounds()
         self._deferred = DeferredFollowers(log, self.rounds)
         self.transferee = NOBODY
         self.committed_in_term = False
-        self.catch_up_throttled = False  # set by the driver: throttle learners to the minimum, see `CATCH_UP_GAIN`
+        self.catch_up_throttled = False  # The driver sets this to limit learners to the minimum rate, `CATCH_UP_GAIN`.
         self.followers: dict[ReplicaId, Progress] = {}
         self.adopt(membership)
 
     def adopt(self, membership: Membership) -> None:
         """Switch to a new membership: drop removed replicas and probe new ones."""
-        kept = self.followers
+        previous = self.followers
         self.followers = {}
         for replica, member in membership.members.items():
             if replica == self._replica:
                 continue
-            progress = kept.get(replica) or Progress(replica, member.voter, next=self._log.last_index + 1)
+            progress = previous.get(replica) or Progress(replica, member.voter, next=self._log.last_index + 1)
             progress.voter = member.voter
             self.followers[replica] = progress
         self._voters = [progress for progress in self.followers.values() if progress.voter]
@@ -86,19 +88,19 @@ class Leadership:
     def deadline_us(self) -> int:
         """When `tick` is due."""
         due_us = self._deferred.deadline_us
-        if self._heartbeat_us < due_us:
-            due_us = self._heartbeat_us
-        return due_us if self.transferee == NOBODY else min(due_us, self._transfer_us)
+        if self._next_heartbeat_us < due_us:
+            due_us = self._next_heartbeat_us
+        return due_us if self.transferee == NOBODY else min(due_us, self._transfer_deadline_us)
 
     def tick(self, now_us: int) -> None:
         """Schedule heartbeats when due, detect lost messages, and abort a leadership transfer that has timed out."""
         if self._since_us is None:
             self._since_us = now_us
-        if self.transferee != NOBODY and now_us >= self._transfer_us:
+        if self.transferee != NOBODY and now_us >= self._transfer_deadline_us:
             self.transferee = NOBODY
-        if now_us < self._heartbeat_us:
+        if now_us < self._next_heartbeat_us:
             return
-        self._heartbeat_us = now_us + self._options.heartbeat_ms * US_PER_MS
+        self._next_heartbeat_us = now_us + self._options.heartbeat_ms * US_PER_MS
         self._heartbeat_due = True
         self._deferred.reset()
         for progress in self.followers.values():
@@ -117,7 +119,10 @@ class Leadership:
         return all(progress.heard_us > NEVER_US for progress in self._voters)
 
     def quorum_full(self, *, full: bool) -> bool:
-        """Return whether too many voters have full storage for a majority to accept events. `full`: ours is."""
+        """Return whether too many voters have full storage for a majority to accept events.
+
+        `full` says whether the leader's own storage is full.
+        """
         if not full and not any(map(_FULL, self._voters)):
             return False
         return True in [each.is_full(leader_full=full) for each in self._voter_sets]
@@ -127,7 +132,7 @@ class Leadership:
         progress = self.followers[sender]
         progress.heard_us = now_us
         if reply.index > self._log.last_index:
-            return False  # No replica of ours says so: we have never sent it.
+            return False  # The reply is invalid, because we have never sent that index.
         if reply.rejected:
             progress.refused(reply.index, self._log.last_index_of_terms_to(reply.hint_term, reply.hint_index))
             return False
@@ -143,11 +148,12 @@ class Leadership:
         progress.heard_us = now_us
         progress.round = max(progress.round, min(reply.round, self.rounds.current))
         if reply.listening and not (progress.listening and reply.round):
-            progress.commit_sent = 0  # it has just begun to listen, and needs a reply even if nothing is new
+            progress.commit_sent = 0  # The follower has just begun to listen, and needs a reply even if nothing is new.
         progress.listening = reply.listening
         progress.resume()
         if sender == self.transferee and progress.match == self._log.last_index:
-            self._timeout_now_due = True  # Repeated, in case it was lost; it means nothing in a later term.
+            # `TimeoutNow` may have been lost. A duplicate is harmless, because a later term ignores it.
+            self._timeout_now_due = True
 
     def dropped(self, replica: ReplicaId) -> None:
         """Handle a lost connection to a follower: messages in flight are lost too."""
@@ -183,15 +189,15 @@ class Leadership:
         if self.transferee != NOBODY:
             return False
         active = [progress for progress in self._voters if progress.heard_us > now_us - self._timeout_us]
-        able = [progress for progress in active if not progress.full]
+        eligible = [progress for progress in active if not progress.full]
         if to is not None:
-            able = [progress for progress in able if progress.replica == to]
-        if not able:
+            eligible = [progress for progress in eligible if progress.replica == to]
+        if not eligible:
             return False
         self._deferred.reset()
-        transfer_target = max(able, key=lambda progress: (progress.match, -progress.replica))
+        transfer_target = max(eligible, key=lambda progress: (progress.match, -progress.replica))
         self.transferee = transfer_target.replica
-        self._transfer_us = now_us + self._timeout_us
+        self._transfer_deadline_us = now_us + self._timeout_us
         self._timeout_now_due = transfer_target.match == self._log.last_index
         return True
 
@@ -203,26 +209,27 @@ class Leadership:
     def committed(self, index: int) -> None:
         """Record that an entry of our term is committed at `index`."""
         self.committed_in_term = True
-        if self._deferred.undecided and len(self._voter_sets) == 1:  # a joint membership is brief: all are asked
+        # Joint consensus is brief, so no follower is deferred during it.
+        if self._deferred.undecided and len(self._voter_sets) == 1:
             self._deferred.choose(index, self._voters, self._voter_sets[0].needed)
 
     def messages(self, commit: int, now_us: int, *, is_last: bool = False) -> None:
-        """Send each follower its messages for this iteration. With `is_last`, hold nothing back."""
+        """Send each follower its messages for this iteration. `is_last`: the leader steps down, so defer nothing."""
         log, deferred, rounds = self._log, self._deferred, self.rounds
         if is_last:
             deferred.reset()
         deferred.check_limits(commit, now_us)
         for progress in self.followers.values():
-            held_back = progress.replica in deferred.replicas and not progress.listening
-            last = log.first_cached - 1 if held_back else log.last_index  # a catch-up from disk is never held back
+            is_deferred = progress.replica in deferred.replicas and not progress.listening
+            last = log.first_cached - 1 if is_deferred else log.last_index  # A catch-up from disk is never deferred.
             appended = False
             if progress.state is PROBE:
                 appended = self._send_probe(progress, commit)
             elif progress.next <= last or progress.empty_append_due:
                 appended = self._send_appends(progress, last, commit)
-            is_waiting = progress.listening or is_last  # for the commit index
-            is_asked = rounds.pending and progress.voter and not held_back and progress.round_sent < rounds.current
-            if self._heartbeat_due or progress.heartbeat_due or is_asked:
+            is_waiting = progress.listening or is_last
+            needs_round = rounds.pending and progress.voter and not is_deferred and progress.round_sent < rounds.current
+            if self._heartbeat_due or progress.heartbeat_due or needs_round:
                 progress.heartbeat_due, progress.round_sent = False, rounds.current
                 self._send_heartbeat(progress, commit, rounds.current)
             elif is_waiting and not appended and progress.commit_sent < min(commit, progress.match):
@@ -232,13 +239,13 @@ class Leadership:
             self._outbox.send_late(self.transferee, TimeoutNow(self._term))
         self._heartbeat_due = self._timeout_now_due = False
 
-    def _send_heartbeat(self, progress: Progress, commit: int, number: int) -> None:
+    def _send_heartbeat(self, progress: Progress, commit: int, round_number: int) -> None:
         known = min(commit, progress.match)
         progress.commit_sent = max(progress.commit_sent, known)
-        self._outbox.send_early(progress.replica, Heartbeat(self._term, known, number))
+        self._outbox.send_early(progress.replica, Heartbeat(self._term, known, round_number))
 
     def _send_appends(self, progress: Progress, last: int, commit: int) -> bool:
-        """Send a follower entries while its window is open and it lacks some up to `last`; return whether any."""
+        """Send entries up to `last` while the follower's window is open, and return whether any were sent."""
         sent = False
         while progress.next <= last and progress.window_open(self._options):
             if not progress.voter and progress.next <= commit:
@@ -252,7 +259,7 @@ class Leadership:
             progress.sent(append.prev_index + len(append.entries), size)
             sent = True
             if from_disk:
-                break  # Catching up costs a turn one read per follower; its answer brings the next.
+                break  # Limit each follower to one disk read per iteration. Its reply triggers the next.
         if progress.empty_append_due and not sent:
             self._send(progress, self._append_from(progress.next, 0, commit)[0])
         progress.empty_append_due = False
@@ -263,48 +270,55 @@ class Leadership:
         return any(self._is_slice_due(progress, commit) for progress in self.followers.values())
 
     def _is_slice_due(self, progress: Progress, commit: int) -> bool:
-        copies = not progress.voter and progress.state is ProgressState.REPLICATE and progress.next <= commit
-        return copies and not self._options.fills_catch_up_window(len(progress.inflight), progress.inflight_bytes)
+        is_catching_up = not progress.voter and progress.state is ProgressState.REPLICATE and progress.next <= commit
+        return is_catching_up and not self._options.fills_catch_up_window(
+            len(progress.inflight), progress.inflight_bytes
+        )
 
     def _send_catch_up(self, progress: Progress, commit: int) -> bool:
         """Send a learner one slice unless throttled, and enough to outrun the log; return whether any was sent."""
         options, grown, first = self._options, self._log.appended_bytes, progress.next
-        progress.outrun_bytes = max(progress.outrun_bytes, grown - options.inflight_bytes_max)  # it may have been away
-        granted = not self.catch_up_throttled and self._is_slice_due(progress, commit)
+        # The learner may have been down for long, so limit how much growth it has to make up for.
+        progress.covered_growth_bytes = max(progress.covered_growth_bytes, grown - options.inflight_bytes_max)
+        is_slice_allowed = not self.catch_up_throttled and self._is_slice_due(progress, commit)
         while progress.next <= commit and progress.window_open(options):
-            if not granted and CATCH_UP_GAIN * (grown - progress.outrun_bytes) < options.catch_up_bytes_max:
+            if (
+                not is_slice_allowed
+                and CATCH_UP_GAIN * (grown - progress.covered_growth_bytes) < options.catch_up_bytes_max
+            ):
                 break
             append, size = self._append_from(
                 progress.next, options.catch_up_bytes_max, commit, options.catch_up_entries_max
             )
             self._send(progress, append)
             progress.sent(append.prev_index + len(append.entries), size)
-            progress.outrun_bytes = min(grown, progress.outrun_bytes + size // CATCH_UP_GAIN)
-            granted = False
+            progress.covered_growth_bytes = min(grown, progress.covered_growth_bytes + size // CATCH_UP_GAIN)
+            is_slice_allowed = False
         return progress.next > first
 
     def _send_probe(self, progress: Progress, commit: int) -> bool:
-        progress.outrun_bytes = self._log.appended_bytes
+        progress.covered_growth_bytes = self._log.appended_bytes
         if progress.paused:
             return False
         if progress.full:
             append = self._append_without_events(progress.next, commit)
         else:
             append, size = self._append_from(progress.next, self._options.probe_bytes_max, commit)
-            if size > self._options.probe_bytes_max:  # its first entry alone: not to be sent again and again
+            # The first entry alone is too large to be resent with every probe.
+            if size > self._options.probe_bytes_max:
                 append, _ = self._append_from(progress.next, 0, commit)
         self._send(progress, append)
         progress.paused = True
         return True
 
     def _send(self, progress: Progress, append: Append) -> None:
-        told = min(append.commit, append.prev_index + len(append.entries))
-        if told > progress.commit_sent:
-            progress.commit_sent = told
+        commit_sent = min(append.commit, append.prev_index + len(append.entries))
+        if commit_sent > progress.commit_sent:
+            progress.commit_sent = commit_sent
         self._outbox.send_early(progress.replica, append)
 
     def _append_without_events(self, first: int, commit: int) -> Append:
-        """Return an append that a follower accepts even with full storage: entries without events, or none."""
+        """Return an append that a follower accepts even with full storage: one entry without events, or no entry."""
         append, _ = self._append_from(first, 1, commit)
         if any(entry.kind is EntryKind.RECORDS for entry in append.entries):
             append, _ = self._append_from(first, 0, commit)
@@ -313,12 +327,12 @@ class Leadership:
     def _append_from(
         self, first: int, bytes_max: int, commit: int, count_max: int = APPEND_ENTRIES_MAX
     ) -> tuple[Append, int]:
-        """Return the append of the entries from `first` on, of none for 0 bytes, and the bytes of its entries.
+        """Return an append of the entries from `first` on, and their size. With `bytes_max` 0 it has no entries.
 
-        Followers at the same index share one.
+        The result is cached for this iteration, so that followers at the same index share it.
         """
-        made = self._appends.get((first, bytes_max, count_max))
-        if made is None:
+        cached = self._appends.get((first, bytes_max, count_max))
+        if cached is None:
             log, size = self._log, 0
             last = min(log.last_index, first + count_max - 1)
             entries = tuple(log.slice(first, last, bytes_max)) if bytes_max and first <= last else ()
@@ -327,5 +341,5 @@ class Leadership:
             prev_term = log.term_at(first - 1)
             assert prev_term is not None
             append = Append(self._term, first - 1, prev_term, commit, entries)
-            made = self._appends[first, bytes_max, count_max] = append, size
-        return made
+            cached = self._appends[first, bytes_max, count_max] = append, size
+        return cached

@@ -1,14 +1,13 @@
-"""A partition's log: its newest entries in memory, all of them on disk, the terms of all of them known.
+"""A partition's Raft log: all entries on disk, the newest cached in memory, and the terms of all in memory.
 
-The log starts at index 1 and is never compacted. It keeps three rules:
+The log starts at index 1 and is never compacted. Its invariants:
 
-- what is not yet durable, or not yet committed since this process has it, is in memory;
-- an entry joins only if index, digest chain and timestamp continue the entry before it;
-- what is committed is never truncated.
+- Entries appended by this process stay in memory until they are both durable and committed.
+- An entry is appended only if its index, digest chain and timestamp continue the previous entry.
+- Committed entries are never truncated.
 
-Terms are kept as runs (the first index of each term), because the terms along a log never fall. Two logs that agree
-on the term at an index agree on everything up to it (Raft paper, section 5.3), so runs suffice to find where two
-logs part.
+Terms never decrease along a log, so only the first index of each term is kept. Two logs that agree on the term at an
+index agree on everything up to it (Raft paper, section 5.3), so that is enough to find where two logs diverge.
 """
 
 from bisect import bisect_right
@@ -17,9 +16,8 @@ from typing import Protocol
 from rewind_cluster.entry import NO_DIGEST, Entry
 from rewind_cluster.errors import DamagedError
 
-CACHE_BYTES_MAX = (
-    4 * 1024 * 1024
-)  # several turns of a busy leader, so that followers that keep up never cost it a disk read
+# The cache holds several loop iterations of a busy leader, so that followers that keep up never cause a disk read.
+CACHE_BYTES_MAX = 4 * 1024 * 1024
 
 
 class LogStore(Protocol):
@@ -45,16 +43,17 @@ class RaftLog:
         self._store = store
         self._cache: dict[int, Entry] = {}
         self._cache_bytes = 0
-        self.appended_bytes = 0  # since the start, those truncated since included
+        self.appended_bytes = 0  # The total since this process started, including entries truncated later.
         self._cache_bytes_max = cache_bytes_max
         self._commit = 0
         self._truncated_from: int | None = None
-        self._unwritten: list[Entry] = []  # those after `_handed_out`
-        self.last_index = self.persisted = self._handed_out = store.last_index()
+        # The entries after `_last_taken`, which the driver has not taken for writing yet.
+        self._unwritten: list[Entry] = []
+        self.last_index = self.persisted = self._last_taken = store.last_index()
         self.first_cached = self.last_index + 1
-        self._terms, self._starts = self._find_runs()
+        self._terms, self._term_starts = self._find_term_starts()
         self.last_term = self._terms[-1] if self._terms else 0
-        self.last_digest, self.last_timestamp = self._tip(self.last_index)
+        self.last_digest, self.last_timestamp = self._chain_state(self.last_index)
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, 0 for index 0, None beyond the end."""
@@ -64,12 +63,12 @@ class RaftLog:
             return None
         if index == 0:
             return 0
-        return self._terms[bisect_right(self._starts, index) - 1]
+        return self._terms[bisect_right(self._term_starts, index) - 1]
 
     def last_index_of_terms_to(self, term: int, index: int) -> int:
         """Return the last index up to `index` whose term is at most `term`; 0 if there is none."""
         run = bisect_right(self._terms, term)
-        end = self._starts[run] - 1 if run < len(self._starts) else self.last_index
+        end = self._term_starts[run] - 1 if run < len(self._term_starts) else self.last_index
         return min(index, end)
 
     def entry(self, index: int) -> Entry:
@@ -80,7 +79,7 @@ class RaftLog:
     def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Return entries from `first` to at most `last`: at least one, at most `bytes_max` unless one is larger.
 
-        What is on disk and what is in memory never mix in one answer, so the answer may end early between them.
+        A result never mixes stored and cached entries, so it may end early where the cache begins.
         """
         assert 1 <= first <= last <= self.last_index
         if first < self.first_cached:
@@ -111,7 +110,7 @@ class RaftLog:
             raise DamagedError(f"entry {entry.index} has timestamp {entry.timestamp}, not after {self.last_timestamp}")
         if entry.term != self.last_term:
             self._terms.append(entry.term)
-            self._starts.append(index)
+            self._term_starts.append(index)
             self.last_term = entry.term
         self._cache[index] = entry
         self._unwritten.append(entry)
@@ -126,31 +125,31 @@ class RaftLog:
         if first <= self._commit:
             raise DamagedError(f"entry {first} is committed, yet a leader's log differs there")
         assert first <= self.last_index
-        self.last_digest, self.last_timestamp = self._tip(first - 1)
+        self.last_digest, self.last_timestamp = self._chain_state(first - 1)
         for index in range(max(first, self.first_cached), self.last_index + 1):
             self._cache_bytes -= len(self._cache.pop(index).data)
-        while self._starts and self._starts[-1] >= first:
-            self._starts.pop()
+        while self._term_starts and self._term_starts[-1] >= first:
+            self._term_starts.pop()
             self._terms.pop()
         self.last_term = self._terms[-1] if self._terms else 0
         self.last_index = first - 1
         self.first_cached = min(self.first_cached, first)
         self.persisted = min(self.persisted, first - 1)
-        if first <= self._handed_out:
-            self._handed_out = first - 1
+        if first <= self._last_taken:
+            self._last_taken = first - 1
             self._truncated_from = first
-        del self._unwritten[first - 1 - self._handed_out :]
+        del self._unwritten[first - 1 - self._last_taken :]
 
     def take_unwritten(self) -> tuple[int | None, list[Entry]]:
-        """Return from where the stored log is to be truncated, and the entries to be written after it; once."""
+        """Return the pending writes and forget them: the index to truncate from, if any, and the entries to append."""
         truncated_from, self._truncated_from = self._truncated_from, None
         entries, self._unwritten = self._unwritten, []
-        self._handed_out = self.last_index
+        self._last_taken = self.last_index
         return truncated_from, entries
 
     def mark_persisted(self, index: int) -> None:
         """Record that the entries up to `index` are durable."""
-        assert index <= self._handed_out
+        assert index <= self._last_taken
         if index > self.persisted:
             self.persisted = index
         if self._cache_bytes > self._cache_bytes_max:
@@ -165,18 +164,20 @@ class RaftLog:
             self._evict()
 
     def _evict(self) -> None:
-        settled = min(self._commit, self.persisted)
-        while self._cache_bytes > self._cache_bytes_max and self.first_cached <= settled:
+        evictable = min(self._commit, self.persisted)
+        while self._cache_bytes > self._cache_bytes_max and self.first_cached <= evictable:
             self._cache_bytes -= len(self._cache.pop(self.first_cached).data)
             self.first_cached += 1
 
-    def _tip(self, index: int) -> tuple[bytes, int]:
+    def _chain_state(self, index: int) -> tuple[bytes, int]:
+        """Return the digest and last timestamp of an entry, which the next entry must continue."""
         if index == 0:
             return NO_DIGEST, 0
         entry = self.entry(index)
         return entry.digest, entry.last_timestamp
 
-    def _find_runs(self) -> tuple[list[int], list[int]]:
+    def _find_term_starts(self) -> tuple[list[int], list[int]]:
+        """Return the stored log's terms and the first index of each, found by binary search."""
         terms: list[int] = []
         starts: list[int] = []
         last_term = self._load(self.last_index).term if self.last_index else 0

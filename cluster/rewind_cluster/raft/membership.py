@@ -22,10 +22,12 @@ from rewind_cluster.errors import DamagedError, InvalidArgumentError
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.wire import UINT_MAX
 
-MEMBERS_MAX = 1024  # partition 0 has a learner on every node; no cluster is meant to have more of them
-MEMBER_FIELDS = 3  # replica, node, voter; from level 2 on a 4th, the place; later versions may append more
-NODE_BYTES_MAX = 255  # a node's ID or name, as in the names of streams
-ONLY_OLD, ONLY_NEW = "old", "new"  # stored in place of `voter`: a program that knows no joint membership stops at them
+MEMBERS_MAX = 1024  # Partition 0 has a replica on every node, and no cluster is meant to have more nodes.
+# A stored member is replica, node, voter. Feature level 2 adds the placement index, and later versions may add more.
+MEMBER_FIELDS = 3
+NODE_BYTES_MAX = 255  # The limit for a node's ID or name, the same as for stream names.
+# These are stored in place of `voter`, so that a version without joint consensus stops instead of misreading them.
+ONLY_OLD, ONLY_NEW = "old", "new"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +42,9 @@ class Member:
 class Membership:
     """The replicas of a partition. `voters` is derived, in ascending order.
 
-    `place`: the index of the `PlacementChange` that it implements, 0 for the bootstrap placement.
-    `outgoing`, `incoming`: in a joint membership, the voters that are only among the old ones, and only among the new.
+    `placement_index` is the index in partition 0 of the `PlacementChange` that this membership implements, 0 for the
+    bootstrap placement. During joint consensus, `outgoing` are the voters of only the old set, and `incoming` those of
+    only the new set.
     """
 
     members: Mapping[ReplicaId, Member]
@@ -67,12 +70,12 @@ class Membership:
         return (voters - self.incoming, voters - self.outgoing) if self.joint else (voters,)
 
     def with_voters(self, voters: Collection[ReplicaId]) -> Self:
-        """Return the membership, not joint, in which these members vote and all others learn."""
+        """Return a non-joint membership in which these members are voters and all others are learners."""
         members = {replica: Member(member.node, replica in voters) for replica, member in self.members.items()}
         return type(self)(members, self.place)
 
     def joint_with(self, voters: Collection[ReplicaId]) -> Self:
-        """Return the joint membership of this one's voters and these members."""
+        """Return the joint membership whose old voters are the current ones and whose new voters are `voters`."""
         assert not self.joint
         old, new = frozenset(self.voters), frozenset(voters)
         return replace(self.with_voters(old | new), outgoing=old - new, incoming=new - old)
@@ -120,10 +123,10 @@ class Membership:
     def pack(self) -> bytes:
         """Return the body of this membership's entry. From feature level 2 on, rows also hold `place` if it is set."""
         place = [self.place] if self.place else []
-        only = dict.fromkeys(self.outgoing, ONLY_OLD) | dict.fromkeys(self.incoming, ONLY_NEW)
+        joint_roles = dict.fromkeys(self.outgoing, ONLY_OLD) | dict.fromkeys(self.incoming, ONLY_NEW)
         packed: bytes = msgpack.packb(
             [
-                [replica, member.node, only.get(replica, member.voter), *place]
+                [replica, member.node, joint_roles.get(replica, member.voter), *place]
                 for replica, member in self.members.items()
             ]
         )
@@ -145,7 +148,7 @@ class Membership:
         place = places.pop()
         if places or type(place) is not int or place < 0:
             raise DamagedError("a membership does not say which place it obeys")
-        outgoing, incoming = (frozenset(row[0] for row in rows if row[2] == only) for only in (ONLY_OLD, ONLY_NEW))
+        outgoing, incoming = (frozenset(row[0] for row in rows if row[2] == role) for role in (ONLY_OLD, ONLY_NEW))
         membership = cls(members, place, outgoing, incoming)
         if membership.joint and not all(membership.voter_sets):
             raise DamagedError("a joint membership lacks old voters or new ones")
@@ -158,8 +161,8 @@ def _unpack_member(row: Any) -> tuple[ReplicaId, Member]:
     replica, node, voter = row[:MEMBER_FIELDS]
     if type(replica) is not int or not NOBODY < replica <= UINT_MAX:
         raise DamagedError(f"a member's replica ID {replica!r} is no positive 64-bit number")
-    says_vote = type(voter) is bool or voter in (ONLY_OLD, ONLY_NEW)
-    if type(node) is not str or not 0 < len(node) <= NODE_BYTES_MAX or not says_vote:
+    is_voter_valid = type(voter) is bool or voter in (ONLY_OLD, ONLY_NEW)
+    if type(node) is not str or not 0 < len(node) <= NODE_BYTES_MAX or not is_voter_valid:
         raise DamagedError(f"the member {replica} has a malformed node or voter field")
     return ReplicaId(replica), Member(node, bool(voter))
 
@@ -174,7 +177,7 @@ class MembershipHistory:
         self.newest_index = newest_index
         self.previous = previous
         self.previous_index = previous_index
-        self.changed = False  # since the driver last wrote it
+        self.changed = False  # Whether it has changed since the driver last persisted it.
 
     def adopt(self, membership: Membership, index: int) -> None:
         """Make `membership`, whose entry was just appended at `index`, the newest."""

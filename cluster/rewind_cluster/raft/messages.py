@@ -22,10 +22,11 @@ from rewind_cluster.wire import UINT_MAX, Number
 
 ReplicaId = NewType("ReplicaId", int)
 NOBODY = ReplicaId(0)
-TERM_MAX = 1 << 62  # elections never get there, and a replica that receives this term can still increment it
-TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)  # likewise leaves room, because each entry's timestamp exceeds the last
+TERM_MAX = 1 << 62  # Elections never reach this term, and a replica that receives it can still increment it.
+# This leaves room above it too, because each entry's timestamp must exceed the previous one.
+TIMESTAMP_MAX = CLOCK_MAX + (1 << 59)
 Term = Annotated[int, Meta(ge=0, le=TERM_MAX)]
-APPEND_ENTRIES_MAX = 1024  # bounds the frames of one message; about 1 MiB of the smallest usual entries
+APPEND_ENTRIES_MAX = 1024  # This bounds the frames of one message. It is about 1 MiB of the smallest usual entries.
 
 
 class Vote(Struct, frozen=True, array_like=True):
@@ -39,7 +40,7 @@ class Vote(Struct, frozen=True, array_like=True):
 
 
 class VoteReply(Struct, frozen=True, array_like=True):
-    """A vote. `term` is the term asked for where a pre-vote is granted, else the voter's own."""
+    """A RequestVote reply. `term` is the requested term if a pre-vote is granted, otherwise the voter's own."""
 
     term: Term
     granted: bool
@@ -59,8 +60,8 @@ class Append(Struct, frozen=True):
 class AppendReply(Struct, frozen=True, array_like=True):
     """A follower's reply. `full`: its storage is full, so it accepts no events for now; that is no log mismatch.
 
-    `index` is the highest index known to match and durable; if `rejected`, the `prev_index` that did not match, with
-    the last entry before it that may match as a hint.
+    `index` is the highest index that is known to match and is durable. If `rejected`, it is the `prev_index` that did
+    not match, and `hint_index` and `hint_term` name the last earlier entry that may match.
     """
 
     term: Term
@@ -80,9 +81,10 @@ class Heartbeat(Struct, frozen=True, array_like=True):
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True):
-    """The sender follows the leader of `term`, and did so after that leader began `round`.
+    """A follower's confirmation that it followed the leader of `term` after that leader began `round`.
 
-    `listening`: a reader there is waiting for commits, so the leader sends each at once. Round 0 reports only that.
+    `listening`: a reader on the follower is waiting for commits, so the leader should send each new commit index at
+    once. A reply with round 0 only reports that.
     """
 
     term: Term
@@ -109,11 +111,11 @@ class Envelope(Struct, frozen=True):
 
 
 class _Address(Struct, frozen=True, array_like=True):
-    """What an envelope's array begins with."""
+    """The first fields of an envelope's array."""
 
     kind: Annotated[int, Meta(ge=1, le=7)]
     partition: Number
-    sender: Annotated[ReplicaId, Meta(ge=1)]  # replica 0 is nobody
+    sender: Annotated[ReplicaId, Meta(ge=1)]  # Replica 0 is `NOBODY`.
     to: Annotated[ReplicaId, Meta(ge=1)]
 
 

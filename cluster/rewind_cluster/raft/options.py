@@ -5,25 +5,33 @@ from dataclasses import dataclass
 from rewind_cluster.errors import InvalidArgumentError
 
 US_PER_MS = 1000
-FOREVER_US = 1 << 63  # a time that never comes
+FOREVER_US = 1 << 63  # A time that is never reached.
 
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
     """A replica's timeouts and pipelining limits. Safety depends on none of them."""
 
-    election_timeout_ms: int = 1000  # waits are drawn from one to two of it; over any usual pause of a disk or process
-    heartbeat_ms: int = 200  # five must be lost before a follower suspects its leader
-    drop_delay_ms: int = 30  # maximum random wait after losing the leader's connection, to avoid split votes
-    drop_repeat_ms: int = 50  # pre-vote retry interval after that: two attempts fit into a failover of 100 ms
-    append_bytes_max: int = 1024 * 1024  # of entries per message: about a millisecond to check and to write
-    probe_bytes_max: int = (
-        4 * 1024
-    )  # to a follower whose log is not known: heartbeats wait behind those of all partitions
-    catch_up_bytes_max: int = 192 * 1024  # to a learner that catches up: what a store takes without holding up others
-    catch_up_entries_max: int = 128  # in one such slice: small entries cost by their number, some 20 us each
-    inflight_appends_max: int = 64  # unanswered messages per follower: more than a turn of the loop ever sends
-    inflight_bytes_max: int = 4 * 1024 * 1024  # covers 20 ms of a 1.6 Gbit/s link, and is what the log keeps in memory
+    # The minimum; each timeout is random, up to twice this. It exceeds any usual pause of a disk or a process.
+    election_timeout_ms: int = 1000
+    # Five heartbeats must be lost before a follower suspects its leader.
+    heartbeat_ms: int = 200
+    # The longest random wait after losing the connection to the leader, which avoids split votes.
+    drop_delay_ms: int = 30
+    # The interval of pre-votes after that wait. Two attempts fit into a failover of 100 ms.
+    drop_repeat_ms: int = 50
+    # The entries of one append, which take about a millisecond to verify and write.
+    append_bytes_max: int = 1024 * 1024
+    # An append to a follower whose log is unknown. It is small, because heartbeats queue behind all partitions' probes.
+    probe_bytes_max: int = 4 * 1024
+    # One slice of a learner's catch-up: as much as its node can store without delaying other partitions.
+    catch_up_bytes_max: int = 192 * 1024
+    # Entries in such a slice are limited too, because even a small one costs some 20 us.
+    catch_up_entries_max: int = 128
+    # Unacknowledged appends per follower: more than one loop iteration ever sends.
+    inflight_appends_max: int = 64
+    # Unacknowledged bytes per follower. This covers 20 ms of a 1.6 Gbit/s link, and equals the log's cache.
+    inflight_bytes_max: int = 4 * 1024 * 1024
 
     def fills_catch_up_window(self, appends: int, size: int) -> bool:
         """Return whether this many appends and bytes in flight fill the window of a learner's regular catch-up.

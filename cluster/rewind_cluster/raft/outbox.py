@@ -33,7 +33,10 @@ NO_TOKEN = PersistenceToken(0, NOBODY, 0, 0)
 
 
 class Output(Struct):
-    """One turn's output. `reads`: (round, index) pairs; serve reads up to that round once the index is applied."""
+    """The output of one loop iteration.
+
+    `reads` holds ReadIndex results as (round, index): serve the reads up to that round once the index is applied.
+    """
 
     token: PersistenceToken = NO_TOKEN
     early: list[Envelope] = field(default_factory=list)
@@ -41,10 +44,10 @@ class Output(Struct):
     reads: list[tuple[int, int]] = field(default_factory=list)
     truncate_from: int | None = None
     entries: list[Entry] = field(default_factory=list)
-    writes: bool = False  # whether there is anything to make durable
+    writes: bool = False  # Whether there is anything to persist.
     hard_state: HardState | None = None
     membership_changed: bool = False
-    damage: DamagedError | None = None  # found in this replica, which has quarantined itself
+    damage: DamagedError | None = None  # Corruption that this replica has found. It has quarantined itself.
 
 
 class Outbox:
@@ -55,10 +58,10 @@ class Outbox:
         self._replica = replica
         self._early: list[Envelope] = []
         self._late: list[Envelope] = []
-        self._leader = NOBODY  # to whom the answers below are owed
+        self._leader = NOBODY  # The recipient of the three replies below.
         self._heartbeat_reply: HeartbeatReply | None = None
         self._acknowledgement: AppendReply | None = None
-        self._refusal: AppendReply | None = None
+        self._rejection: AppendReply | None = None
 
     def send_early(self, to: ReplicaId, message: Message) -> None:
         """Queue a message that does not depend on unsynced state."""
@@ -68,37 +71,37 @@ class Outbox:
         """Queue a message to be sent after the sync."""
         self._late.append(Envelope(self._partition, self._replica, to, message))
 
-    def answer_heartbeat(self, to: ReplicaId, reply: HeartbeatReply) -> None:
+    def queue_heartbeat_reply(self, to: ReplicaId, reply: HeartbeatReply) -> None:
         """Queue a heartbeat reply. It need not wait for the sync, because it only confirms that the term was known."""
         self._leader = to
-        owed = self._heartbeat_reply
-        if owed is not None and owed.round > reply.round:
-            reply = replace(reply, round=owed.round)
+        queued = self._heartbeat_reply
+        if queued is not None and queued.round > reply.round:
+            reply = replace(reply, round=queued.round)
         self._heartbeat_reply = reply
 
-    def answer_append(self, to: ReplicaId, reply: AppendReply) -> None:
+    def queue_append_reply(self, to: ReplicaId, reply: AppendReply) -> None:
         """Queue an append reply, to be sent after the sync."""
         self._leader = to
         if reply.rejected:
-            self._refusal = reply
+            self._rejection = reply
         elif self._acknowledgement is None or self._acknowledgement.index <= reply.index:
             self._acknowledgement = reply
 
-    def forget_answers(self) -> None:
-        """Drop the answers owed to a leader that is superseded: what they acknowledge may be truncated by now."""
-        self._heartbeat_reply = self._acknowledgement = self._refusal = None
+    def drop_replies(self) -> None:
+        """Drop the queued replies to a superseded leader, because the entries they acknowledge may be truncated."""
+        self._heartbeat_reply = self._acknowledgement = self._rejection = None
 
     def drain(self) -> tuple[list[Envelope], list[Envelope]]:
-        """Return the early and the late messages, once."""
+        """Remove and return the early and the late messages."""
         if self._heartbeat_reply is not None:
             self.send_early(self._leader, self._heartbeat_reply)
             self._heartbeat_reply = None
         if self._acknowledgement is not None:
             self.send_late(self._leader, self._acknowledgement)
             self._acknowledgement = None
-        if self._refusal is not None:
-            self.send_late(self._leader, self._refusal)
-            self._refusal = None
+        if self._rejection is not None:
+            self.send_late(self._leader, self._rejection)
+            self._rejection = None
         messages = self._early, self._late
         self._early, self._late = [], []
         return messages

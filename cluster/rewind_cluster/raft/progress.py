@@ -1,11 +1,11 @@
-"""A leader's view of one replica: what it has, what it was sent, and whether it answers.
+"""A leader's view of one replica: the entries that it has and was sent, and whether it responds.
 
-The invariant is `0 <= match < next`. `match` only grows: a replica never loses what it has acknowledged. The states
-are those of etcd's raft: after an election, a refusal or a lost connection a follower is probed, one message at a
-time; once it has acknowledged where the logs meet, it is sent a pipeline of messages up to a window.
+The invariant is `0 <= match < next`. `match` only grows, because a replica never loses what it has acknowledged. The
+states are those of etcd's raft. After an election, a rejection or a lost connection, a follower is probed with one
+message at a time. Once it has acknowledged where the logs match, it is sent a pipeline of messages up to a window.
 
-The last message sent can be lost unnoticed. So a follower that leaves something unanswered for a whole heartbeat
-interval counts as `stalled`, and is asked again after its next heartbeat reply.
+The last message sent can be lost unnoticed. So a follower that leaves a message unanswered for a whole heartbeat
+interval counts as `stalled`, and is retried after its next heartbeat reply.
 """
 
 from collections import deque
@@ -25,7 +25,7 @@ class ProgressState(Enum):
     REPLICATE = "replicate"
 
 
-PROBE = ProgressState.PROBE  # for the hot path: looking up a member of an enum is slow
+PROBE = ProgressState.PROBE  # Looking up an enum member is too slow for the hot path.
 
 
 @dataclass(slots=True)
@@ -34,25 +34,27 @@ class Progress:
 
     replica: ReplicaId
     voter: bool
-    next: int  # the index to be sent next
-    match: int = 0  # the highest index known to be durable there and equal to ours
+    next: int  # The next index to send.
+    match: int = 0  # The highest index that is known to be durable on the replica and to match our log.
     state: ProgressState = ProgressState.PROBE
-    paused: bool = False  # a probe is unanswered, or the connection is down: nothing is sent until it is resumed
-    full: bool = False  # its storage takes no events
-    heard_us: int = NEVER_US  # when it last sent us something in our term
-    round: int = 0  # the highest round of heartbeats it has answered
-    round_sent: int = 0  # the highest round it was asked to answer
-    commit_sent: int = 0  # the highest commit index it was sent
-    listening: bool = True  # it is sent each commit at once, else with the next entry or heartbeat
-    empty_append_due: bool = False  # owed an empty message that shows whether what was sent has arrived
-    heartbeat_due: bool = False  # owed a heartbeat at once, because its connection has just come up
+    paused: bool = False  # No append is sent, because a probe is unanswered or the connection is down.
+    full: bool = False  # The replica's storage is too full to accept events.
+    heard_us: int = NEVER_US  # The time of its last message in our term.
+    round: int = 0  # The highest heartbeat round that it has answered.
+    round_sent: int = 0  # The highest heartbeat round that it was sent.
+    commit_sent: int = 0  # The highest commit index that it was sent.
+    listening: bool = True  # It is sent each commit index at once, not just with the next append or heartbeat.
+    empty_append_due: bool = False  # Its reply to an empty append will show whether earlier ones have arrived.
+    heartbeat_due: bool = False  # It needs a heartbeat at once, because its connection has just come up.
     stalled: bool = False
-    waiting: bool = False  # something was unanswered at the last tick
-    answered: bool = False  # since the last tick
-    inflight: deque[tuple[int, int]] = field(default_factory=deque)  # last index and bytes of each unanswered message
+    waiting: bool = False  # An append was unanswered at the last tick.
+    answered: bool = False  # It has answered an append since the last tick.
+    inflight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes) of each unanswered append.
     inflight_bytes: int = 0
-    abandoned_through: int = 0  # the last index of a rejected pipeline, whose other messages may be rejected too
-    outrun_bytes: int = 0  # bytes of the log's growth that its catch-up has already covered
+    # The last index of a rejected pipeline. Further rejections of that pipeline are ignored.
+    abandoned_through: int = 0
+    # The value of `RaftLog.appended_bytes` up to which its catch-up has made up for the log's growth.
+    covered_growth_bytes: int = 0
 
     def window_open(self, options: RaftOptions) -> bool:
         """Return whether the in-flight window has room for another message."""
@@ -68,7 +70,7 @@ class Progress:
         """Record that the log matches and is durable up to `index`, and whether the replica's storage is full."""
         self.answered = True
         if index < self.match:
-            return  # An old answer, overtaken by a later one.
+            return  # A later reply has overtaken this one.
         self.match = index
         if index >= self.next:
             self.next = index + 1
@@ -96,7 +98,7 @@ class Progress:
                 self.probe()
             return
         if prev_index != self.next - 1:
-            return  # The answer to an older probe, or to a pipeline that is given up.
+            return  # This answers an older probe, or an abandoned pipeline.
         self.next = max(self.match + 1, min(prev_index, guess + 1))
         self.paused = False
 
@@ -125,4 +127,4 @@ class Progress:
             self.paused = False
         else:
             self.empty_append_due = True
-            self.abandoned_through = 0  # all rejections of that pipeline have arrived by now
+            self.abandoned_through = 0  # All rejections of the abandoned pipeline have arrived by now.

@@ -1,7 +1,7 @@
 """Quorum arithmetic: majorities, the agreed index and vote counting.
 
-Owns nothing and keeps no state. Any two majorities of one set of voters share a voter, and so do majorities of two
-sets that differ by one voter (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1).
+Any two majorities of one set of voters share a voter, and so do majorities of two sets that differ by one voter
+(Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1).
 """
 
 from collections.abc import Collection, Mapping
@@ -32,7 +32,7 @@ def agreed_index(indexes: Collection[int]) -> int:
 
 
 def count_votes(voters: Collection[Voter], votes: Mapping[Voter, bool]) -> VoteResult:
-    """Return the result of an election; votes of those who are no voters do not count."""
+    """Return the result of an election. Votes of non-voters do not count."""
     needed = majority(len(voters))
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     refused = sum(1 for voter in voters if votes.get(voter) is False)

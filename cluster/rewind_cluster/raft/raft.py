@@ -1,12 +1,13 @@
-"""One replica's state machine of Raft. Pure and deterministic, in the manner of etcd's raft.
+"""One replica's Raft state machine. It is pure and deterministic, like etcd's raft.
 
-Messages and the time go in by `step`, `tick` and the like; what is to be sent and written comes out of `take`, once
-per turn. Nothing is sent or written from inside. `Elector` decides who leads; this half keeps the log, after Ongaro
-and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014:
+Messages and the time go in through `step`, `tick` and similar methods. `take` returns what must be sent and persisted,
+once per loop iteration. The base class `Elector` handles elections. This module replicates the log, by these rules from
+Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014:
 
-- an entry counts as held by this replica only once it is durable, the leader's own entries included;
-- an acknowledgement leaves only after the disk; nothing of an older term is committed by counting (5.4.2);
-- a commit index is taken over only as far as this log is known to equal the leader's (5.3).
+- An entry counts towards a majority only once it is durable, also on the leader.
+- An acknowledgement is sent only after the sync.
+- Entries of older terms are never committed by counting replicas (5.4.2).
+- A follower adopts the leader's commit index only as far as its log is known to match the leader's (5.3).
 
 A corrupt entry quarantines the replica: it neither votes, campaigns nor acknowledges until it is released. The leader's
 state is in `Leadership`, and the follower's consistency check in `acceptance`.
@@ -42,16 +43,15 @@ from rewind_cluster.raft.progress import Progress
 Handler: TypeAlias = Callable[[ReplicaId, Any], None]
 
 
-_NOTHING = Output()  # what an untouched group puts out; never changed
+_NOTHING = Output()  # The shared output of an idle replica. It must never be changed.
 
 
 class Raft(Elector):
     """One replica of one partition.
 
-    `commit` is what is known to be committed at the start, that is, applied. `pick(a, b)` returns a random number
-    in [a, b].
-    The driver sets `storage_full`; while it is set, entries with events are refused.
-    Raises `DamagedError` if what it is given contradicts itself.
+    `commit` is the index that is known to be committed at the start: the applied index. `pick(a, b)` returns a random
+    integer in [a, b]. The driver sets `storage_full`; while it is set, entries with events are refused. Raises
+    `DamagedError` if the log and the stored state contradict each other.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class Raft(Elector):
             self._fail(error)
 
     def tick(self, now_us: int) -> None:
-        """Do what is due at `now_us`, if `deadline_us` has come. Messages that have arrived are to be stepped first."""
+        """Run the timers, if `deadline_us` has come. The driver must first `step` the messages that have arrived."""
         self._now_us = now_us
         leadership = self._leadership
         if leadership is None:
@@ -138,7 +138,7 @@ class Raft(Elector):
         """Handle the loss of our connection to another replica."""
         self._now_us = now_us
         if replica in self.membership.members or replica == self.leader:
-            self._unconnected.add(replica)
+            self._disconnected.add(replica)
         if self._leadership is not None:
             self._enter(now_us)
             self._leadership.dropped(replica)
@@ -147,14 +147,14 @@ class Raft(Elector):
 
     def peer_connected(self, replica: ReplicaId, now_us: int) -> None:
         """Handle a new connection to another replica."""
-        self._unconnected.discard(replica)
+        self._disconnected.discard(replica)
         if self._leadership is not None:
             self._enter(now_us)
             self._leadership.connected(replica)
 
     def forget_former_peers(self) -> None:
         """Forget lost connections to non-members: their reconnection is not reported, and they may rejoin."""
-        self._unconnected.intersection_update(self.membership.members)
+        self._disconnected.intersection_update(self.membership.members)
 
     def peer_rerouted(self, replica: ReplicaId, now_us: int) -> None:
         """Handle a connection that was replaced: messages in flight are lost, but the replica is reachable.
@@ -168,7 +168,7 @@ class Raft(Elector):
 
     def propose(self, *, context: int, first_position: int, event_count: int, timestamp: int, body: bytes) -> Entry:
         """Append an entry of records and return it, or raise `NotLeaderError`, also during a transfer."""
-        self._proposing()
+        self._require_leadership()
         return self._append(
             RECORDS,
             timestamp=timestamp,
@@ -181,11 +181,11 @@ class Raft(Elector):
     def propose_membership(self, change: Membership) -> Entry:
         """Append a change of membership and return its entry.
 
-        Raises `NotLeaderError`; `ChangeRefusedError` until an entry of this term is committed, because only then no
-        other leader can still commit another change (Ongaro, raft-dev, 2015), and until the change before is
-        committed; `InvalidArgumentError` if it may not follow the present one, see `Membership.check_change`.
+        Raises `NotLeaderError`, or `InvalidArgumentError` if `Membership.check_change` rejects the change. Raises
+        `ChangeRefusedError` until the previous change and an entry of this term are committed, because until then
+        another leader could still commit a different change (Ongaro, raft-dev, 2015).
         """
-        leadership = self._proposing()
+        leadership = self._require_leadership()
         if not leadership.committed_in_term:
             raise ChangeRefusedError("the leader has committed nothing in its term yet; retry")
         if self.memberships.newest_index > self.commit:
@@ -198,7 +198,7 @@ class Raft(Elector):
     def read(self) -> int:
         """Return the number of the read-index round that the next `take` begins, or raise `NotLeaderError`."""
         if self._leadership is None:
-            raise self._not_leading()
+            raise self._not_leader_error()
         self.has_output = True
         return self._leadership.rounds.request()
 
@@ -208,7 +208,7 @@ class Raft(Elector):
         return self._leadership is not None and self._leadership.transfer(to, now_us)
 
     def listen(self, until_us: int, now_us: int) -> None:
-        """Ask the leader to send each commit at once until `until_us`, instead of with the next message."""
+        """Ask the leader to send each new commit index at once until `until_us`, because a reader is waiting here."""
         begins = not self.listens(now_us) and now_us < until_us
         self._listen_until_us = until_us
         if begins and self.role is Role.FOLLOWER and self.leader != NOBODY and not self.quarantined:
@@ -290,7 +290,7 @@ class Raft(Elector):
         return self._leadership is not None and self._leadership.has_catch_up_due(self.commit)
 
     def throttle_catch_up(self, *, wait: bool) -> None:
-        """Let each `take` of this term send catching-up learners a slice; `wait` throttles them to the minimum."""
+        """Throttle learners' catch-up to the minimum if `wait`. Otherwise each `take` of this term sends a slice."""
         if self._leadership is not None:
             self._leadership.catch_up_throttled = wait
             self.has_output |= not wait
@@ -305,7 +305,7 @@ class Raft(Elector):
         reply = accept(self.log, self.memberships, append, full=self.storage_full)
         if not reply.rejected:
             self._commit_to(min(append.commit, reply.index))
-        self._outbox.answer_append(sender, reply)
+        self._outbox.queue_append_reply(sender, reply)
 
     def _on_heartbeat(self, sender: ReplicaId, heartbeat: Heartbeat) -> None:
         if not self._follow(sender, heartbeat.term):
@@ -316,23 +316,23 @@ class Raft(Elector):
         if heartbeat.round:
             self._answer_heartbeat(sender, heartbeat.round)
 
-    def _answer_heartbeat(self, leader: ReplicaId, number: int) -> None:
-        self._outbox.answer_heartbeat(leader, HeartbeatReply(self.term, number, self.listens(self._now_us)))
+    def _answer_heartbeat(self, leader: ReplicaId, round_number: int) -> None:
+        self._outbox.queue_heartbeat_reply(leader, HeartbeatReply(self.term, round_number, self.listens(self._now_us)))
 
     def _on_append_reply(self, sender: ReplicaId, reply: AppendReply) -> None:
-        leadership = self._answered(sender, reply.term)
+        leadership = self._leadership_for_reply(sender, reply.term)
         if leadership is not None and leadership.append_answered(sender, reply, self._now_us):
             self._advance_commit(leadership)
 
     def _on_heartbeat_reply(self, sender: ReplicaId, reply: HeartbeatReply) -> None:
-        leadership = self._answered(sender, reply.term)
+        leadership = self._leadership_for_reply(sender, reply.term)
         if leadership is not None:
             leadership.heartbeat_answered(sender, reply, self._now_us)
 
-    def _answered(self, sender: ReplicaId, term: int) -> Leadership | None:
+    def _leadership_for_reply(self, sender: ReplicaId, term: int) -> Leadership | None:
         """Return our leadership if a reply of `term` from `sender` belongs to it; a higher term ends it."""
         if sender not in self.memberships.newest.members:
-            return None  # Removed since; it is not to depose anybody.
+            return None  # The sender has been removed, and must not depose the leader.
         if term > self.term:
             self._become_follower(term)
         return self._leadership if term == self.term else None
@@ -357,9 +357,9 @@ class Raft(Elector):
         self._commit_to(agreed)
         leadership.committed(agreed)
         if self.memberships.newest_index <= agreed and self.replica not in self.memberships.newest.voters:
-            self._retire(leadership)
+            self._step_down_after_removal(leadership)
 
-    def _retire(self, leadership: Leadership) -> None:
+    def _step_down_after_removal(self, leadership: Leadership) -> None:
         """Step down and transfer leadership after committing our own demotion (Ongaro's thesis, section 4.2.2)."""
         leadership.messages(self.commit, self._now_us, is_last=True)
         transfer_target = leadership.transfer_target()
@@ -378,10 +378,11 @@ class Raft(Elector):
         self._damage = error
         self.quarantine()
 
-    def _proposing(self) -> Leadership:
+    def _require_leadership(self) -> Leadership:
+        """Return the leader's state, or raise `NotLeaderError` unless we may propose entries now."""
         leadership = self._leadership
         if leadership is None:
-            raise self._not_leading()
+            raise self._not_leader_error()
         if leadership.transferee != NOBODY:
             raise NotLeaderError(f"partition {self.partition} is being handed over to replica {leadership.transferee}")
         return leadership

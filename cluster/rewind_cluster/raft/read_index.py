@@ -1,12 +1,12 @@
-"""ReadIndex: a round of heartbeats proves that the leader still led after a read arrived.
+"""ReadIndex: linearizable reads, by a round of heartbeats that proves the leader still led after a read arrived.
 
-A read is answered from state that includes everything committed when it arrived, and only after a majority has
-answered a round of heartbeats begun since: none of them had a newer leader then, so nothing newer could have been
-committed (Ongaro's thesis, section 6.4). No clock is involved. All reads of one turn share a round. Rounds are
-numbered within a term, from 1.
+A read is answered from state that includes everything committed when it arrived, and only after a majority has answered
+a round of heartbeats begun since. None of that majority had a newer leader then, so nothing newer could have been
+committed (Ongaro's thesis, section 6.4). No clock is involved. All reads of one loop iteration share a round. Rounds
+are numbered within a term, from 1.
 """
 
-FIRST_ROUND = 1  # 0 in a heartbeat asks for no answer
+FIRST_ROUND = 1  # A heartbeat with round 0 asks for no reply.
 
 
 class ReadRounds:
@@ -14,12 +14,12 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.current = FIRST_ROUND
-        self.requested = False  # to be begun with the next messages
+        self.requested = False  # A read is waiting for the next round to begin.
         self.pending = False
         self.confirmed = FIRST_ROUND
 
     def request(self) -> int:
-        """Return the number of the next round to begin, which will be after this call."""
+        """Request a round that begins after this call, and return its number."""
         self.requested = True
         return self.current + 1
 

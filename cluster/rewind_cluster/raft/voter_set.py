@@ -14,7 +14,7 @@ _MATCH, _ROUND = attrgetter("match"), attrgetter("round")
 
 
 class VoterSet:
-    """Voters. `needed`: how many of them make a majority, the leader not counted."""
+    """One set of voters. `needed` is the number of followers that a majority requires, besides the leader."""
 
     def __init__(
         self, voters: Collection[ReplicaId], leader: ReplicaId, followers: Mapping[ReplicaId, Progress]
@@ -38,9 +38,9 @@ class VoterSet:
         return agreed_index(rounds)
 
     def is_heard(self, since_us: int) -> bool:
-        """Return whether a majority was heard after a time."""
+        """Return whether a majority has responded since `since_us`."""
         return sum(progress.heard_us > since_us for progress in self._others) >= self.needed
 
     def is_full(self, *, leader_full: bool) -> bool:
-        """Return whether no majority takes events."""
+        """Return whether so many voters have full storage that no majority accepts events."""
         return sum([not progress.full for progress in self._others]) < self.needed + (self._has_leader and leader_full)

@@ -9,7 +9,7 @@ from functools import partialmethod
 from types import ModuleType
 from unittest.mock import patch
 
-from rewind_cluster.raft import reserve
+from rewind_cluster.raft import deferred_followers
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
@@ -30,7 +30,7 @@ SMALL_RUN_OPTIONS = RaftOptions(probe_bytes_max=256, catch_up_bytes_max=256, inf
 SMALL_RUN_SIZES: tuple[tuple[object, str, object], ...] = (
     *((module, "CAUGHT_UP_LAG_MAX", SMALL_RUN_LAG_MAX) for module in (leader_transfer, replica_progress, controller)),
     (RaftLog, "__init__", partialmethod(RaftLog.__init__, cache_bytes_max=2048)),
-    (reserve, "HELD_BYTES_MAX", 512),
+    (deferred_followers, "HELD_BYTES_MAX", 512),
 )
 
 

@@ -1,12 +1,14 @@
 """The hybrid logical clock: timestamps that follow the wall clock and never go back.
 
 A timestamp is an unsigned 64-bit number: microseconds since the epoch in the high 52 bits, a counter in the low 12.
-Theory: Kulkarni et al., "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases", 2014. No
-safety depends on it.
+Theory: Kulkarni et al., "Logical Physical Clocks and Consistent Snapshots in Globally Distributed Databases", 2014.
+Wrong wall clocks break neither Raft nor resolved timestamps.
 """
 
 COUNTER_BITS = 12
 CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # a client's clock may push ours by a minute, not by a year
+SET_BACK_MIN = 1_000_000 << COUNTER_BITS  # beyond that minute: more than the nodes' limits differ by
+CLIENT_STEP_MAX = 1 << 20  # per message: more events than other nodes stamp between two heartbeats
 TIMESTAMP_MAX = (1 << 64) - 1
 CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)  # the year 2103: later clocks are ignored, so timestamps cannot overflow
 
@@ -28,9 +30,15 @@ class HybridClock:
             self.latest = timestamp
 
     def observe_client(self, timestamp: int, wall_us: int) -> None:
-        """Advance to a timestamp from a client, but at most `CLOCK_AHEAD_MAX_US` ahead of `wall_us`."""
-        if timestamp > self.latest:
-            self.latest = max(self.latest, min(timestamp, (wall_us + CLOCK_AHEAD_MAX_US) << COUNTER_BITS))
+        """Advance to a timestamp from a client, but at most `CLOCK_AHEAD_MAX_US` ahead of `wall_us`.
+
+        A clock that is well beyond that limit was not pushed there by a client: wall clocks have been set back. It
+        then follows clients in small steps, because effects must still be stamped after their causes.
+        """
+        limit = (wall_us + CLOCK_AHEAD_MAX_US) << COUNTER_BITS
+        if self.latest > limit + SET_BACK_MIN:
+            limit = self.latest + CLIENT_STEP_MAX
+        self.observe(min(timestamp, limit))
 
 
 def microseconds(timestamp: int) -> int:

@@ -24,6 +24,7 @@ from rewind_cluster.wire import Frame, Number, message
 WINDOW_BYTES_MAX = 1024 * 1024  # flow control: the most unconsumed bytes that a node sends to one subscription
 CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024  # of one connection's together: as much as a node keeps for a slow one
 SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # heartbeat interval of an idle subscription
+WHOLE_LOG = 0  # in place of a context in `Cut`
 
 
 @message(CLIENT_CODEC, 24)
@@ -205,8 +206,8 @@ class CutRow(msgspec.Struct, array_like=True, frozen=True):
 class Cut:
     """Asks a node for resolved timestamps of at least `clock`, for those of `partitions` that it leads.
 
-    `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With context
-    0 the rows are about whole logs: positions are log indexes, and partition 0 may be asked for too.
+    `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With the
+    context `WHOLE_LOG`, positions are log indexes, and partition 0 may be asked for too.
     """
 
     request: int

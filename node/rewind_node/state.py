@@ -22,6 +22,7 @@ from rewind_node.partition.range_reader import RangeReader
 from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
 from rewind_node.storage.store import Store
+from rewind_node.storage.stored_clock import StoredClock
 from rewind_node.trackers.catch_up import Backlog, Sizes, TransferRate
 from rewind_node.trackers.failure_detector import FailureDetector
 from rewind_node.trackers.history import History
@@ -52,6 +53,7 @@ class State:
     wall_us: int  # the wall clock at the same moment
     clocks: WallClocks
     clock: HybridClock
+    stored_clock: StoredClock
     metrics: Metrics
     outbox: Outbox
     ranges: RangeReader
@@ -95,6 +97,11 @@ class State:
         """Let a replica take part in this turn."""
         self.touched[replica.partition] = replica
         return replica
+
+    def observe_client(self, timestamp: int) -> None:
+        """Advance the clock to a client's, within a limit that counts from the agreed time if this node is behind."""
+        if timestamp > self.clock.latest:
+            self.clock.observe_client(timestamp, max(self.wall_us, self.clocks.agreed_us(self.now_us)))
 
     def node_of(self, replica: Replica, member: ReplicaId) -> str:
         """Return the ID of the node that a partition's member is on, or "" if that is not known."""

@@ -85,6 +85,11 @@ def _denied(user: User, what: str, flag: str) -> Denial:
     return Code.ACCESS_DENIED, f"{user.name} {what}: rewind user grant {user.name} {flag}"
 
 
+def _cut(user: User, cluster_map: ClusterMap, message: ranges.Cut) -> Denial | None:
+    check = _administrator if message.context == ranges.WHOLE_LOG else _READ
+    return check(user, cluster_map, message)
+
+
 _READ = partial(_by_number, (Permission.READ,))
 _APPEND = partial(_by_number, (Permission.APPEND,))
 _READ_OR_APPEND = partial(_by_number, (Permission.READ, Permission.APPEND))
@@ -108,6 +113,7 @@ CHECKS: dict[type[Any], Check] = {
     ranges.ReadAll: _READ,
     ranges.GetPosition: _READ,
     ranges.FindTime: _READ,
+    ranges.Cut: _cut,
     ranges.GetMarks: _READ_OR_APPEND,
     ranges.Subscribe: _READ,
     ranges.Consumed: _anybody,  # these two name a subscription of the same connection

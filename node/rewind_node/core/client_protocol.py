@@ -52,11 +52,12 @@ from rewind_cluster.names import (
     check_context_name,
     check_stream_name,
 )
-from rewind_cluster.ranges import Consumed, ReadAll, Subscribe, Unsubscribe
+from rewind_cluster.ranges import Consumed, Cut, ReadAll, Subscribe, Unsubscribe
 from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
 from rewind_node.access.administration import ACCESS_VERBS, Administration
 from rewind_node.access.authorization import UNKNOWN_KEY, Authorizer
 from rewind_node.access.overview import status_for
+from rewind_node.clients.cuts import Cuts
 from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.clients.operating import operate
 from rewind_node.clients.subscriptions import Subscriptions
@@ -81,7 +82,7 @@ Handler = Callable[[Client, Any, Frames], None]
 class ClientProtocol:
     """The dispatcher of client messages, and the state of each connection."""
 
-    def __init__(self, state: State, subscriptions: Subscriptions) -> None:
+    def __init__(self, state: State, subscriptions: Subscriptions, cuts: Cuts) -> None:
         self._state = state
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
@@ -101,6 +102,7 @@ class ClientProtocol:
             AppendBatch: self._append,
             **dict.fromkeys(get_args(Read), self._in_time(self._read)),
             **dict.fromkeys(get_args(GroupRequest), self._in_time(self._group)),
+            Cut: self._in_time(lambda client, message, _: cuts.handle(client, message)),
             Subscribe: lambda client, message, _: subscriptions.subscribe(client, message),
             Consumed: lambda client, message, _: subscriptions.consumed(client, message),
             Unsubscribe: lambda client, message, _: subscriptions.unsubscribe(client, message),
@@ -244,7 +246,7 @@ class ClientProtocol:
 
     def _welcome(self, route: bytes, message: Hello, caller: Caller) -> None:
         state = self._state
-        state.clock.observe_client(message.clock, state.wall_us)
+        state.observe_client(message.clock)
         self._forget(route)
         client = self._clients[route] = self._authorizer.admit(route, message, caller)
         welcome = Welcome(
@@ -282,7 +284,7 @@ class ClientProtocol:
 
     def _ping(self, client: Client, message: Ping, _frames: Frames) -> None:
         state = self._state
-        state.clock.observe_client(message.clock, state.wall_us)
+        state.observe_client(message.clock)
         state.outbox.send(client, Pong(state.clock.latest, state.now_us))
 
     def _get_map(self, client: Client, message: GetMap, _frames: Frames) -> None:
@@ -397,7 +399,7 @@ class ClientProtocol:
     def _append(self, client: Client, batch: AppendBatch, frames: Frames) -> None:
         state = self._state
         runs = unpack_runs(frames)
-        state.clock.observe_client(batch.clock, state.wall_us)
+        state.observe_client(batch.clock)
         for run in runs:
             state.metrics.append_requests += run.append_count
         replica = state.replicas.get(batch.partition)

@@ -13,13 +13,15 @@ from typing import TYPE_CHECKING, Any
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.client_messages import LeaderIs
-from rewind_cluster.clock import COUNTER_BITS, HybridClock
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, HybridClock
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.raft.elections import Role
+from rewind_cluster.raft.messages import Envelope, HeartbeatReply
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.metrics import Activity, Metrics
+from rewind_node.clients.cuts import Cuts
 from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.config.options import Plan
 from rewind_node.connections.clients import Outbox
@@ -40,20 +42,18 @@ from rewind_node.placement.reconfiguration import end_joint_memberships, follow_
 from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
 from rewind_node.placement.throttle import RebalanceThrottle
 from rewind_node.state import NO_SEED_YET, Pick, State
-from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS, U64
+from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
+from rewind_node.storage.stored_clock import StoredClock
 from rewind_node.trackers.wall_clocks import WallClocks
 
 if TYPE_CHECKING:
-    from rewind_cluster.raft.messages import Envelope
     from rewind_node.partition.replica import Replica
 
 MAINTENANCE_INTERVAL_US = 100_000
 REPORT_INTERVAL_US = 1_000_000
 SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
-CLOCK_KEY = "clock"
-CLOCK_KEPT_AHEAD = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart, and saves a write in most commits
 
 
 class Node:
@@ -76,7 +76,7 @@ class Node:
         keyring: Keyring | None = None,
         version: str = "",
     ) -> None:
-        self._kept_clock = _kept_clock(store)  # on disk: an upper bound of this node's timestamps
+        stored_clock = StoredClock(store)
         metrics = Metrics()
         self.state = State(
             me,
@@ -90,7 +90,8 @@ class Node:
             now_us,
             wall_us,
             clocks=WallClocks(now_us, wall_us),
-            clock=HybridClock(self._kept_clock),
+            clock=HybridClock(stored_clock.durable),
+            stored_clock=stored_clock,
             metrics=metrics,
             outbox=Outbox(metrics.refusals),
             ranges=RangeReader(store),
@@ -107,6 +108,8 @@ class Node:
         self._map_index = 0
         self._moving: dict[int, tuple[int, int]] = {}  # see `end_joint_memberships`
         self._blockers: dict[str, bool] = {}
+        self._held_replies: list[Envelope] = []  # to heartbeats, until the stored clock is durable
+        self.cuts = Cuts(self.state)
         self.subscriptions = Subscriptions(self.state)
         self.replicas = Replicas(self.state, self.subscriptions)
         self.replica_deletion = ReplicaDeletion(self.state, self.replicas.withdraw)
@@ -116,7 +119,7 @@ class Node:
         self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
         self._leader_balancer = LeaderBalancer(self.state)
-        self.client_protocol = ClientProtocol(self.state, self.subscriptions)
+        self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
         packed = store.node_value(BOOTSTRAP_RECORD_KEY)
         if packed is not None:
@@ -127,7 +130,16 @@ class Node:
                 log.warning(text, given=plan.partitions, partitions=self.state.bootstrap_record.partitions)
         elif store.partitions() or store.stateless_partitions():
             raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
+        if stored_clock.was_corrupt:
+            self._replace_stored_clock()
         self._want_links()
+
+    def _replace_stored_clock(self) -> None:
+        """Advance the clock as far as a client can have pushed it, because this node may have promised that much."""
+        state = self.state
+        state.clock.observe(state.clock.read(state.wall_us) + (CLOCK_AHEAD_MAX_US << COUNTER_BITS))
+        state.stored_clock.require(state.clock.latest)
+        state.log.warning("the stored clock is corrupt: timestamps resume a minute ahead, so that none repeats")
 
     # The cluster.
 
@@ -223,12 +235,14 @@ class Node:
             deadline = min(deadline, self._sync_us)
         if self.throttle.active:
             deadline = min(deadline, self.throttle.deadline_us)
-        return min((deadline, *self.replicas.deadlines.values()))
+        return min((deadline, self.cuts.deadline_us, *self.replicas.deadlines.values()))
 
     def tick(self) -> None:
         """Fire the timers that are due, after all received messages have been handled."""
         state = self.state
         now_us = state.now_us
+        if self.cuts.deadline_us <= now_us:
+            self.cuts.work()
         deadlines = self.replicas.deadlines
         if deadlines and min(deadlines.values()) <= now_us:
             for partition, deadline_us in deadlines.items():
@@ -323,13 +337,17 @@ class Node:
         envelopes: list[Envelope] = []
         for replica in self.state.touched.values():
             envelopes += replica.flush(self.state.wall_us)
+        if self.state.stored_clock.required > self.state.stored_clock.durable:
+            # A heartbeat reply confirms a resolved timestamp, which this node must remember after a crash.
+            self._held_replies = [each for each in envelopes if type(each.message) is HeartbeatReply]
+            envelopes = [each for each in envelopes if type(each.message) is not HeartbeatReply]
         if envelopes:
             self.peer_protocol.send(envelopes)
 
     def persist(self) -> bool:
         """Put the turn's writes into the store; return whether the store must commit before `committed`."""
         state = self.state
-        must_commit = False
+        must_commit = state.stored_clock.required > state.stored_clock.durable
         for replica in state.touched.values():
             must_commit = replica.persist(state.now_us) or must_commit
         self.subscriptions.push()
@@ -341,14 +359,13 @@ class Node:
             must_commit = self._sync_us <= state.now_us
         if must_commit:
             self._sync_us = None
-            if state.clock.latest > self._kept_clock:
-                self._kept_clock = state.clock.latest + CLOCK_KEPT_AHEAD
-                state.store.put_node_value(CLOCK_KEY, U64.pack(self._kept_clock))
+            state.stored_clock.renew(state.clock.latest)
         return must_commit
 
     def committed(self) -> bool:
         """Queue the messages that waited for the disk sync, and return whether there are any."""
-        envelopes: list[Envelope] = []
+        self.state.stored_clock.committed()
+        envelopes, self._held_replies = self._held_replies, []
         for replica in self.state.touched.values():
             if replica.awaiting_sync:
                 envelopes += replica.persisted()
@@ -426,12 +443,3 @@ class Node:
     def leads(self) -> int:
         """How many partitions this node leads."""
         return sum(replica.raft.role is Role.LEADER for replica in self.state.replicas.values())
-
-
-def _kept_clock(store: Store) -> int:
-    """Return the stored upper bound of the node's clock in its last run. New timestamps are above it."""
-    try:
-        kept = store.node_value(CLOCK_KEY)
-    except DamagedError:
-        return 0  # the logs give nearly the same bound, and the next commit rewrites it
-    return 0 if kept is None else int(U64.unpack(kept)[0])

@@ -391,6 +391,7 @@ class PeerProtocol:
         state = self._state
         self._check_cluster(message.cluster_id)
         state.clock.observe(message.clock)
+        state.stored_clock.require(state.clock.latest)
         sender = state.peers.routes[route]
         if message.full != (sender in state.peers.full) and self._is_in_map(sender):
             (state.peers.full.add if message.full else state.peers.full.discard)(sender)

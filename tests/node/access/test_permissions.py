@@ -45,7 +45,6 @@ NOT_FOR_NODES = {
     39,
     41,
     43,
-    48,
     49,
     50,
     61,
@@ -59,7 +58,17 @@ NOT_FOR_NODES = {
 }
 FREE = {"Hello", "Ping", "GetMap", "GetStatus", "ListContexts", "Consumed", "Unsubscribe"}
 KNOWING = {"FindContext", "GetVersion", "GetMarks"}
-READING = {"ReadStream", "ListStreams", "ReadAll", "GetPosition", "FindTime", "Subscribe", "ListGroups", "ListParked"}
+READING = {
+    "ReadStream",
+    "ListStreams",
+    "ReadAll",
+    "GetPosition",
+    "FindTime",
+    "Cut",
+    "Subscribe",
+    "ListGroups",
+    "ListParked",
+}
 APPENDING = {"OpenSession", "AppendBatch"}
 CONSUMING = {"AttendGroup", "ClaimGroup", "SettleGroup"}
 ADMINISTERING = {"CreateContext", "DeleteContext", "ResetGroup", "DeleteGroup", "ReplayParked"}

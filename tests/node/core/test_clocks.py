@@ -2,8 +2,8 @@
 
 import pytest
 
-from rewind_cluster.client_messages import ANY_VERSION, GetVersion, ListStreams, ReadStream
-from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, microseconds
+from rewind_cluster.client_messages import ANY_VERSION, GetVersion, ListStreams, Ping, Pong, ReadStream
+from rewind_cluster.clock import CLIENT_STEP_MAX, CLOCK_AHEAD_MAX_US, CLOCK_MAX, COUNTER_BITS, microseconds
 from rewind_cluster.ranges import GetPosition, ReadAll, Subscribe
 from rewind_node.health.status import status
 from rewind_node.trackers.wall_clocks import AHEAD_MAX_US
@@ -28,6 +28,44 @@ def lead(cluster, host, partition):
     if cluster.leader(partition) is not host:
         raft.transfer(host.state.replicas[partition].raft.replica, cluster.now_us)
     cluster.until(lambda: cluster.leader(partition) is host)
+
+
+def clock_after_ping(cluster, host, clock):
+    """Return a node's clock after a client has sent it this one."""
+    client = cluster.client("pinger")
+    client.hello(host)
+    client.send(host, Ping(clock))
+    return client.await_message(lambda message: isinstance(message, Pong))[0].clock
+
+
+def test_a_node_that_is_behind_follows_a_client_up_to_a_minute_beyond_the_others_time(make_cluster):
+    cluster = make_cluster(3)
+    for host in cluster.hosts[:2]:
+        host.wall_ahead_us = DAY_US
+    behind = cluster.start().hosts[2]
+    cause = (cluster.now_us + DAY_US + 30_000_000) << COUNTER_BITS
+
+    assert clock_after_ping(cluster, behind, cause) == cause
+    assert microseconds(clock_after_ping(cluster, behind, CLOCK_MAX)) == cluster.now_us + DAY_US + CLOCK_AHEAD_MAX_US
+
+
+def test_a_node_follows_a_client_in_small_steps_after_the_wall_clocks_were_set_back(make_cluster, named):
+    cluster = make_cluster(1, partitions=1)
+    (host,) = cluster.hosts
+    host.wall_ahead_us = DAY_US
+    cluster.start().client().append("order-1", named("a"))
+    host.wall_ahead_us = 0
+    cluster.turns(200)
+    cause = host.state.clock.latest + 1000
+
+    assert clock_after_ping(cluster, host, cause) == cause
+    assert clock_after_ping(cluster, host, CLOCK_MAX) == cause + CLIENT_STEP_MAX
+
+
+def test_no_number_of_messages_lets_a_client_push_a_clock_beyond_a_minute(cluster):
+    clocks = [clock_after_ping(cluster, host, CLOCK_MAX) for host in cluster.hosts * 20]
+
+    assert microseconds(max(clocks)) == cluster.now_us + CLOCK_AHEAD_MAX_US
 
 
 def test_a_leader_that_is_a_day_ahead_stamps_events_with_the_others_time_and_is_named(cluster, named):
@@ -132,3 +170,29 @@ def test_a_push_carries_a_clock_that_is_not_before_its_events(cluster, named):
     pushed, _ = reader.await_message(lambda message: getattr(message, "through", 0) > 0)
 
     assert pushed.clock >= timestamp_of(appended)
+
+
+@pytest.mark.parametrize(("reverse", "types"), [(False, None), (False, ["Other"]), (True, None), (True, ["Other"])])
+def test_a_range_has_the_timestamp_of_the_last_event_that_it_covers(cluster, named, reverse, types):
+    partition, client = cluster.partition_of("order-1"), cluster.client()
+    oldest = timestamp_of(client.append("order-1", named("a", "b"))) - 1
+    newest = timestamp_of(client.append("order-1", named("c", "d", "e")))
+
+    def read(after):
+        fields = (partition, DEFAULT, after, 10, 1000, types, "", reverse, True, 0, client.deadline_us)
+        return client.ask(cluster.leader(partition), ReadAll, *fields)[0]
+
+    assert read(None).last_timestamp == (oldest if reverse else newest)
+    assert read(0 if reverse else 5).last_timestamp == 0
+
+
+def test_a_subscription_reports_the_last_timestamp_of_filtered_events_once(cluster, named):
+    partition, client = cluster.partition_of("order-1"), cluster.client()
+    client.session(partition)
+    client.send(cluster.leader(partition), Subscribe(1, partition, DEFAULT, 0, ["Other"], "", 100_000))
+
+    appended = client.append("order-1", named("a", "b"))
+    pushed, _ = client.await_message(lambda message: getattr(message, "through", 0) == 2)
+    heartbeat, _ = client.await_message(lambda message: getattr(message, "after", 0) == 2)
+
+    assert (pushed.last_timestamp, heartbeat.last_timestamp) == (timestamp_of(appended), 0)

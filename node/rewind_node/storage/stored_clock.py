@@ -1,0 +1,51 @@
+"""The stored clock: an upper bound of a node's hybrid logical clock, from which the node resumes after a restart.
+
+The bound is renewed in commits that happen anyway. Only a resolved timestamp forces a commit, because that promise must
+survive a crash even if the node has nothing else to write.
+"""
+
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.errors import DamagedError
+from rewind_node.storage import layout
+from rewind_node.storage.store import Store
+
+CLOCK_KEY = "clock"
+MARGIN = 200_000 << COUNTER_BITS  # 0.2 s: less than any restart takes, and saves a write in most commits
+
+
+class StoredClock:
+    """The bound on disk, and the highest timestamp that it must reach."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        loaded = _load(store)
+        self.was_corrupt = loaded is None
+        self.durable = self._written = loaded or 0
+        self.required = 0  # the highest resolved timestamp that this node proposes, or confirms for another
+
+    def require(self, timestamp: int) -> None:
+        """Have this turn commit, unless the bound on disk reaches `timestamp` already."""
+        self.required = max(self.required, timestamp)
+
+    def renew(self, latest: int) -> None:
+        """Add a new bound to the next commit if `latest` has used half the margin, so that few commits are forced."""
+        if latest + MARGIN // 2 > self._written:
+            self._written = latest + MARGIN
+            self._store.put_node_value(CLOCK_KEY, layout.U64.pack(self._written))
+
+    def committed(self) -> None:
+        """Record that the bound written last is on disk."""
+        self.durable = self._written
+
+
+def _load(store: Store) -> int | None:
+    """Return the stored bound, 0 for a node that has never stored one, or None if it is corrupt."""
+    try:
+        stored = store.node_value(CLOCK_KEY)
+    except DamagedError:
+        return None
+    if stored is not None:
+        return int(layout.U64.unpack(stored)[0])
+    # A row whose key is corrupt looks missing, but fails its checksum under the new key.
+    rows = store.engine.scan(layout.NODE, b"", layout.CONTEXT_KEYS_END)
+    return 0 if all(layout.has_valid_checksum(key, value) for key, value in rows) else None

@@ -1,10 +1,31 @@
-"""Formatting of durations, sizes and lists, the same in the messages of nodes and in the tables of the command."""
+"""Formatting of times, durations, sizes and lists, the same in the messages of nodes and of the commands."""
 
+import re
 from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000
 DECIMALS_BELOW_GB = 100  # a larger size has three digits without them
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MICROSECOND = timedelta(microseconds=1)
+# The forms of ISO 8601 that commands accept. `datetime.fromisoformat` alone would misread some others.
+ISO_TIME = re.compile(
+    r"""
+    \d{4} (?: -\d\d-\d\d | \d{4} | -W\d\d(?:-\d)? | W\d\d\d? )
+    (?:
+        (?: [^-+.\d] | -(?=\d\d:\d\d:) )  # behind a date, "-02:00" is an offset
+        (?: [01]\d | 2[0-3] ) (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
+        (?: [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
+    )?
+    """,
+    re.ASCII | re.VERBOSE,
+)
+
+
+def shown_time(time_us: int) -> str:
+    """Return microseconds since 1970 as a time in UTC."""
+    return (EPOCH + time_us * MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def shown_age(seconds: int) -> str:

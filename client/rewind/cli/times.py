@@ -8,25 +8,15 @@ import re
 from datetime import UTC, datetime
 
 from rewind.errors import InvalidArgument
+from rewind_cluster.formatting import ISO_TIME
 from rewind_cluster.names import shown
 
-_ISO_TIME = re.compile(
-    r"""
-    \d{4} (?: -\d\d-\d\d | \d{4} | -W\d\d(?:-\d)? | W\d\d\d? )
-    (?:
-        (?: [^-+.\d] | -(?=\d\d:\d\d:) )  # behind a date, "-02:00" is an offset
-        (?: [01]\d | 2[0-3] ) (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
-        (?: [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
-    )?
-    """,
-    re.ASCII | re.VERBOSE,
-)
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 
 
 def parse_time(given: str) -> datetime:
     """Return the time that a text names, to the microsecond. Raises `InvalidArgument`."""
-    if not _ISO_TIME.fullmatch(given):
+    if not ISO_TIME.fullmatch(given):
         raise _no_time(given)
     time = _read(given)
     return time if time.tzinfo else time.replace(tzinfo=UTC)
@@ -39,7 +29,7 @@ def time_text(given: object) -> str:
     time = _read(given)
     if time.tzinfo is not None:
         return given
-    found = _ISO_TIME.fullmatch(given)
+    found = ISO_TIME.fullmatch(given)
     if not found:
         raise _no_time(given)
     digits = (found["below_microseconds"] or "").rstrip("0")
@@ -49,7 +39,7 @@ def time_text(given: object) -> str:
 def is_stored_unchanged(value: object) -> bool:
     """Return whether a value is a well-formed time that `time_text` returns as it is."""
     try:
-        return isinstance(value, str) and bool(_ISO_TIME.fullmatch(value)) and _read(value).tzinfo is not None
+        return isinstance(value, str) and bool(ISO_TIME.fullmatch(value)) and _read(value).tzinfo is not None
     except InvalidArgument:
         return False
 

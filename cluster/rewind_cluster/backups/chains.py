@@ -3,19 +3,21 @@
 A chain is a tree, because concurrent runs may continue the same file. Each path from a first file is a valid backup.
 """
 
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable
+from operator import attrgetter
 
 from rewind_cluster.backups.errors import MissingFileError
-from rewind_cluster.backups.names import NO_PARENT, FileName, chain_start_us, split_path
+from rewind_cluster.backups.names import FileName, chain_start_us, split_path
 from rewind_cluster.backups.repository import StoredFile
 
 
 class Chain:
     """One chain's folder.
 
-    `sizes` has its backup files in the order of their names, and `others` the remaining files. `reachable` has those
-    backup files whose ancestors are all listed, in the same order.
+    `sizes` has its backup files, and `others` the remaining files. `reachable` has those backup files whose ancestors
+    are all listed, sorted by name. `listed_until_us` is the newest recovery point in any name, also behind a hole.
     """
 
     def __init__(self, cluster_id: str, name: str, files: Iterable[StoredFile]) -> None:
@@ -23,20 +25,32 @@ class Chain:
         self.name = name
         self.sizes: dict[FileName, int] = {}
         self.others: list[StoredFile] = []
-        for file in sorted(files):
-            if file_name := FileName.parse(file.path):
-                self.sizes[file_name] = file.size
-            else:
-                self.others.append(file)
+        self.reachable: list[FileName] = []
+        self.listed_until_us: int | None = None
         self._by_id: dict[str, FileName] = {}
         self._orphans: list[FileName] = []
-        for file_name in self.sizes:  # a parent sorts before its children
-            parent = self._by_id.get(file_name.parent)
-            if file_name.parent == NO_PARENT or (parent and parent.number == file_name.number - 1):
-                self._by_id.setdefault(file_name.id, file_name)
+        self.add(files)
+
+    def add(self, files: Iterable[StoredFile]) -> None:
+        """Add the files of a later listing, at a cost that does not depend on the chain's length."""
+        new, self._orphans = self._orphans, []
+        for file in sorted(files):
+            name = FileName.parse(file.path)
+            if name is None and file not in self.others:
+                self.others.append(file)
+            elif name is not None and name not in self.sizes:
+                self.sizes[name] = file.size
+                self.listed_until_us = max(self.listed_until_us or 0, name.time_us) or None
+                new.append(name)
+        for name in sorted(new, key=attrgetter("number")):
+            parent = self._by_id.get(name.parent)
+            if name.number > 1 and (parent is None or parent.number != name.number - 1):
+                self._orphans.append(name)
+            elif name.id in self._by_id or (parent and parent.time_us > name.time_us):  # no writer makes such a name
+                self.others.append(StoredFile(name.path, self.sizes.pop(name)))
             else:
-                self._orphans.append(file_name)
-        self.reachable = list(self._by_id.values())
+                self._by_id[name.id] = name
+                insort(self.reachable, name)
 
     @property
     def folder(self) -> str:
@@ -69,11 +83,6 @@ class Chain:
         return next((file.time_us for file in self.reachable if file.time_us), None)
 
     @property
-    def listed_until_us(self) -> int | None:
-        """The newest recovery point in any name, also behind a hole."""
-        return max((file.time_us for file in self.sizes), default=0) or None
-
-    @property
     def holes(self) -> list[MissingFileError]:
         """An error for each file that is named as a parent but not listed, oldest first."""
         listed = {(file.id, file.number) for file in self._orphans}
@@ -93,11 +102,8 @@ class Chain:
 
     def points_covering(self, time_us: int) -> list[FileName]:
         """Return the first reachable recovery point at or after a time, for each branch that has one."""
-        return [
-            file
-            for file in self.reachable
-            if file.time_us >= time_us and ((parent := self.parent(file)) is None or parent.time_us < time_us)
-        ]
+        later = self.reachable[bisect_left(self.reachable, time_us, key=attrgetter("time_us")) :]
+        return [file for file in later if (parent := self.parent(file)) is None or parent.time_us < time_us]
 
 
 def chains_in(listing: Iterable[StoredFile]) -> list[Chain]:

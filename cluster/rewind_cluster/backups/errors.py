@@ -6,7 +6,8 @@ ClusterError
     ├── RepositoryError       the repository is unreachable or refuses a request
     ├── WrongKeyError         the file is intact, but the given key does not fit it
     ├── NewerFormatError      the file is intact, but a newer program wrote it
-    └── DamagedFileError      the file is corrupt, truncated or renamed
+    └── DamagedFileError      the file is corrupt or truncated
+        ├── RenamedFileError  the file was written under another name
         └── MissingFileError  the file does not exist
 """
 
@@ -40,6 +41,14 @@ class DamagedFileError(BackupError):
         super().__init__(f"{path} {text}")
         self.path = path
         self.text = text
+
+
+class RenamedFileError(DamagedFileError):
+    """A file is not at `written_path`, where it belongs."""
+
+    def __init__(self, path: str, written_path: str) -> None:
+        super().__init__(path, f"was renamed: it was written as {written_path}")
+        self.written_path = written_path
 
 
 class MissingFileError(DamagedFileError):

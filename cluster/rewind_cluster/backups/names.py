@@ -6,16 +6,16 @@ Each name contains its parent's ID, so a listing alone shows a chain, its branch
 import re
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import NamedTuple
+
+from rewind_cluster.formatting import EPOCH, MICROSECOND, shown_time
 
 RandomBytes = Callable[[int], bytes]  # such as `os.urandom`
 
 ID_BYTES = 8
 NO_PARENT = "00" * ID_BYTES
 NO_TIME = "00000000T000000.000000Z"  # in the names of a full backup's files, before its recovery point
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND = timedelta(microseconds=1)
 _TIME = r"\d{8}T\d{6}\.\d{6}Z"
 _CHAIN_FOLDER = re.compile(rf"([0-9A-Za-z_-]{{1,64}})/({_TIME}-[0-9a-f]{{8}})/([^/]+)", re.ASCII)
 _FILE = re.compile(rf"({_TIME})-(\d{{10}})-([0-9a-f]{{16}})-([0-9a-f]{{16}})", re.ASCII)
@@ -78,17 +78,12 @@ def chain_start_us(chain: str) -> int:
         return 0
 
 
-def shown_time(time_us: int) -> str:
-    """Return a timestamp in UTC with microseconds, as commands print it."""
-    return (_EPOCH + time_us * _MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-
-
 def _time_text(time_us: int) -> str:
     return shown_time(time_us).replace("-", "").replace(":", "") if time_us else NO_TIME
 
 
 def _parse_time(text: str) -> int:
-    time_us = 0 if text == NO_TIME else (datetime.fromisoformat(text) - _EPOCH) // _MICROSECOND
+    time_us = 0 if text == NO_TIME else (datetime.fromisoformat(text) - EPOCH) // MICROSECOND
     if time_us < 0:
         raise ValueError("a time before 1970")
     return time_us

@@ -4,8 +4,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from zstandard import ZstdDecompressor, ZstdError, frame_content_size
 
+from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.entries import split_entries
-from rewind_cluster.backups.errors import DamagedFileError, WrongKeyError
+from rewind_cluster.backups.errors import DamagedFileError, NewerFormatError, RenamedFileError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.layout import HEADER_BYTES_MAX, Block, Header, LogEnd, Table, unpack, unpack_header
 from rewind_cluster.backups.names import FileName
@@ -21,6 +22,20 @@ RANGE_BYTES_MAX = 8 * 1024 * 1024  # adjacent blocks share a request up to this 
 def read_header(repository: Repository, name: FileName, size: int | None = None) -> Header:
     """Return a file's header, which needs no key. `size`, from a listing, is compared with the header's."""
     return _checked_header(name.path, repository.read(name.path, 0, HEADER_BYTES_MAX), size)[0]
+
+
+def renamed_files(repository: Repository, chain: Chain) -> list[RenamedFileError]:
+    """Return an error for each renamed file that could hide the end of a chain, which leaves no hole in a listing."""
+    paths = [file.path for file in chain.others if file.size] + ([chain.head.path] if chain.head else [])
+    found = []
+    for path in paths:
+        try:
+            header, _ = unpack_header(path, repository.read(path, 0, HEADER_BYTES_MAX))
+        except (DamagedFileError, NewerFormatError):
+            continue
+        if header.path != path and FileName.parse(header.path) not in chain.sizes:  # a spare copy does no harm
+            found.append(RenamedFileError(path, header.path))
+    return found
 
 
 class BackupFile:
@@ -45,12 +60,19 @@ class BackupFile:
 
     def read_blocks(self, blocks: Iterable[Block]) -> Iterator[tuple[Block, list[Entry]]]:
         """Yield the entries of some of the table's blocks. Within a block, they are known to be consecutive."""
-        for adjacent in _adjacent_blocks(blocks):
-            start = self._blocks_start + adjacent[0].offset
-            data = self._read(start, self._blocks_start + adjacent[-1].offset + adjacent[-1].stored_bytes)
-            for block in adjacent:
-                place = block.offset - adjacent[0].offset
-                yield block, self._entries(block, data[place : place + block.stored_bytes])
+        for adjacent in adjacent_blocks(blocks):
+            yield from self.decode(adjacent, self.fetch(adjacent))
+
+    def fetch(self, adjacent: Sequence[Block]) -> bytes:
+        """Return the stored bytes of one group of `adjacent_blocks`. Several threads may call this."""
+        start, end = adjacent[0].offset, adjacent[-1].offset + adjacent[-1].stored_bytes
+        return self._read(self._blocks_start + start, self._blocks_start + end)
+
+    def decode(self, adjacent: Sequence[Block], data: bytes) -> Iterator[tuple[Block, list[Entry]]]:
+        """Yield the entries of the blocks that `fetch` has returned."""
+        for block in adjacent:
+            place = block.offset - adjacent[0].offset
+            yield block, self._entries(block, data[place : place + block.stored_bytes])
 
     def verify(self, parent_ends: Sequence[LogEnd] | None) -> tuple[LogEnd, ...]:
         """Read every byte, and check that the file continues its parent's logs. Return their new ends.
@@ -113,7 +135,7 @@ class BackupFile:
 def _checked_header(path: str, start: bytes, size: int | None) -> tuple[Header, bytes]:
     header, packed = unpack_header(path, start)
     if header.path != path:
-        raise DamagedFileError(path, f"was renamed: it was written as {header.path}")
+        raise RenamedFileError(path, header.path)
     written = len(packed) + header.table_bytes + header.blocks_bytes
     if size is not None and size != written:
         fault = "truncated" if size < written else "corrupt"
@@ -133,7 +155,7 @@ def _matching_key(header: Header, keys: Sequence[BackupKey]) -> BackupKey | None
     raise WrongKeyError(f"{header.path} is encrypted with the secret {header.key_id}: {remedy}")
 
 
-def _adjacent_blocks(blocks: Iterable[Block]) -> Iterator[list[Block]]:
+def adjacent_blocks(blocks: Iterable[Block]) -> Iterator[list[Block]]:
     """Group blocks into those that one range request fetches."""
     group: list[Block] = []
     for block in blocks:

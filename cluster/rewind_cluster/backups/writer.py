@@ -1,8 +1,10 @@
 """The writer of a chain: it collects entries in memory and turns them into files, which the caller stores."""
 
+from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 from zstandard import ZstdCompressor
 
 from rewind_cluster.backups.entries import split_entries
@@ -55,8 +57,7 @@ class ChainWriter:
         self.last: FileName | None = None
         self._random_bytes = random_bytes
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
-        self._blocks: list[Block] = []
-        self._compressed: list[bytes] = []
+        self._blocks: list[tuple[Block, bytes]] = []  # each with its compressed entries, and without an offset yet
         self._blocks_bytes = 0
 
     @classmethod
@@ -91,12 +92,8 @@ class ChainWriter:
         self.ends[partition] = self.ends[partition].after(entries)
         compressed = self._compressor.compress(data)
         first, stored_bytes = entries[0], len(compressed) + TAG_BYTES
-        self._blocks.append(
-            Block(
-                partition, first.index, entries[-1].index, first.timestamp, len(data), self._blocks_bytes, stored_bytes
-            )
-        )
-        self._compressed.append(compressed)
+        block = Block(partition, first.index, entries[-1].index, first.timestamp, len(data), 0, stored_bytes)
+        self._blocks.append((block, compressed))
         self._blocks_bytes += stored_bytes
         self.events += sum(entry.event_count for entry in entries)
         self.entry_bytes += len(data)
@@ -109,7 +106,8 @@ class ChainWriter:
         """
         name = self._next_name(until_us)
         ancestors = BootstrapRecord.unpack(bootstrap_record).ancestors
-        table = msgspec.msgpack.encode(Table(tuple(self._blocks), tuple(self.ends), bootstrap_record))
+        blocks, parts = self._take_blocks()
+        table = msgspec.msgpack.encode(Table(blocks, tuple(self.ends), bootstrap_record))
         header = Header(
             path=name.path,
             salt=self._random_bytes(SALT_BYTES),
@@ -124,13 +122,20 @@ class ChainWriter:
         )
         packed_header = header.pack()
         seal, offset = Seal(packed_header, header.salt, self.key), len(packed_header)
-        parts, self._compressed = [table, *self._compressed], []
+        parts.insert(0, table)
         for place, part in enumerate(parts):  # in place, so that the blocks are in memory only once
             parts[place] = seal.close(offset, part)
             offset += len(parts[place])
         assert offset <= FILE_BYTES_MAX
-        self.last, self._blocks, self._blocks_bytes = name, [], 0
+        self.last, self._blocks_bytes = name, 0
         return NewFile(name, header, b"".join([packed_header, *parts]))
+
+    def _take_blocks(self) -> tuple[tuple[Block, ...], list[bytes]]:
+        """Return the table's rows and the blocks, sorted by partition, so that a share needs few range requests."""
+        pairs, self._blocks = sorted(self._blocks, key=lambda pair: pair[0].partition), []
+        offsets = accumulate((block.stored_bytes for block, _ in pairs), initial=0)
+        rows = tuple(replace(block, offset=offset) for (block, _), offset in zip(pairs, offsets, strict=False))
+        return rows, [compressed for _, compressed in pairs]
 
     def _next_name(self, until_us: int | None) -> FileName:
         time_us, number, parent = (

@@ -264,6 +264,16 @@ CONFIG_VARIABLE = "REWIND_CONFIG"
 
 
 def resolve(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeOptions:
+    """Return the options of a node that is to run."""
+    values = given_values(flags, environment, REQUIRED)
+    options = NodeOptions(**values)
+    _check_together(options, values)
+    return options
+
+
+def given_values(
+    flags: Mapping[str, object], environment: Mapping[str, str], required: Sequence[str]
+) -> dict[str, Any]:
     """Return the options from flags by name (None or empty: not given), variables, and the file that `config` names."""
     config_path = flags.get("config") or _variable(CONFIG_VARIABLE, environment)
     config = _read_config(str(config_path)) if config_path else {}
@@ -279,14 +289,12 @@ def resolve(flags: Mapping[str, object], environment: Mapping[str, str]) -> Node
                 values[option.field] = _parse(option, source, given)
                 break
         else:
-            if option.name in REQUIRED:
+            if option.name in required:
                 raise UsageError(
                     f"{option.flag} is missing (or {option.variable}, or {_key(option.name)!r} in --config)"
                 )
     _advertise_name(values)
-    options = NodeOptions(**values)
-    _check_together(options, values)
-    return options
+    return values
 
 
 def config_file(flags: Mapping[str, object], environment: Mapping[str, str]) -> Path | None:
@@ -347,7 +355,7 @@ def _check_labels(path: str, values: Mapping[str, object], known: Sequence[str])
 
 def _advertise_name(values: dict[str, Any]) -> None:
     """Give a node that listens on all interfaces its name as its host, if the name is one that others can look up."""
-    if not addresses.has_domain(values["name"]):
+    if not addresses.has_domain(values.get("name", "")):
         return
     for listened, advertised in LISTENED_AND_ADVERTISED:
         host, port = addresses.split(values.get(listened, DEFAULTS[listened]))

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from xxhash import xxh3_128_digest
 
 from rewind_cluster.backups import extra, writer
+from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.errors import (
     DamagedFileError,
     MissingExtraError,
@@ -21,7 +22,7 @@ from rewind_cluster.backups.errors import (
 )
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.names import new_chain
-from rewind_cluster.backups.reader import BackupFile, read_header
+from rewind_cluster.backups.reader import BackupFile, read_header, renamed_files
 from rewind_cluster.backups.repository import MemoryRepository
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.backups.writer import ChainWriter
@@ -130,6 +131,24 @@ def test_a_renamed_file_is_reported_with_its_first_name():
         BackupFile(repository, later, [KEY])
     with pytest.raises(MissingFileError):
         BackupFile(repository, file.name, [KEY])
+
+
+@pytest.mark.parametrize("time_us", [None, NOW_US, NOW_US - 1], ids=["suffix", "parent's time", "earlier time"])
+def test_a_renamed_last_file_is_found_although_it_leaves_no_hole(time_us):
+    repository, first = small_file(None)
+    last = ChainWriter.after(BackupFile(repository, first.name, []), random.Random(2).randbytes).finish(
+        NOW_US + 9, RECORD
+    )
+    renamed = last.name._replace(time_us=time_us).path if time_us else f"{last.name.path}.old"
+    repository.write(renamed, last.data)
+    repository.write(f"{first.name.path}.copy", first.data)
+    repository.write(f"{first.name.path}.txt", b"a note")
+    (chain,) = chains_in(repository.list_files())
+
+    found = renamed_files(repository, chain)
+
+    assert (chain.holes, chain.until_us) == ([], NOW_US)
+    assert [(error.path, error.written_path) for error in found] == [(renamed, last.name.path)]
 
 
 def test_a_forged_header_with_a_correct_checksum_fails_authentication():

@@ -3,8 +3,9 @@
 import pytest
 
 from rewind_cluster.backups.chains import chains_in
-from rewind_cluster.backups.names import NO_PARENT, FileName, new_chain, shown_time
+from rewind_cluster.backups.names import NO_PARENT, FileName, new_chain
 from rewind_cluster.backups.repository import StoredFile
+from rewind_cluster.formatting import shown_time
 
 CHAIN = new_chain(5, bytes)
 
@@ -74,6 +75,14 @@ def test_a_hole_is_named_once_and_ends_the_usable_part():
 
     assert [str(hole) for hole in chain.holes] == [f"a/{CHAIN}/*-0000000003-{'3' * 16}-* is missing"]
     assert (chain.until_us, chain.listed_until_us, chain.points_covering(11)) == (10, 30, [])
+
+
+def test_a_later_listing_fills_a_hole():
+    chain = chain_of(*LINE[:2], *LINE[3:])
+
+    chain.add(StoredFile(each.path, 7) for each in LINE[1:4])
+
+    assert (chain.reachable, chain.holes, chain.others) == (LINE, [], [])
 
 
 def test_each_branch_covers_a_time_by_itself():

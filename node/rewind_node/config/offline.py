@@ -1,0 +1,45 @@
+"""The options of `restore` and `recover`, which prepare the data directory of a node that is not running."""
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from rewind_cluster.clock import CLOCK_MAX, microseconds
+from rewind_cluster.formatting import EPOCH, ISO_TIME, MICROSECOND
+from rewind_cluster.names import shown
+from rewind_node.config.options import NodeOptions, given_values
+from rewind_node.exits import UsageError
+
+
+def resolve_offline(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeOptions:
+    """Return the options of `rewind-node run`, of which only the data directory is required."""
+    return NodeOptions(**{"name": "", "seeds": (), **given_values(flags, environment, ("data_dir",))})
+
+
+def check_owner(directory: Path) -> None:
+    """Raise `UsageError` if a data directory is another user's, whose node could not open the files written there.
+
+    A directory of root does not count by itself, because that is how Kubernetes provides a volume to any user.
+    """
+    owners = {}
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if owner := directory.stat().st_uid:
+            owners[directory] = owner
+        with suppress(PermissionError):
+            owners |= {path: path.stat().st_uid for path in directory.glob("shard-*")}
+    for path, owner in owners.items():
+        if owner != os.geteuid():
+            raise UsageError(f"{path} belongs to the user with ID {owner}: run this command as that user")
+
+
+def parse_time_us(flag: str, text: str) -> int:
+    """Return an ISO 8601 time as microseconds since 1970, or raise `UsageError`. No offset means UTC."""
+    with suppress(ValueError):
+        if ISO_TIME.fullmatch(text):
+            time = datetime.fromisoformat(text)
+            time_us = ((time if time.tzinfo else time.replace(tzinfo=UTC)) - EPOCH) // MICROSECOND
+            if 0 < time_us < microseconds(CLOCK_MAX):
+                return time_us
+    raise UsageError(f"{flag}: {shown(text)} is no ISO time between 1970 and 2103, such as 2026-12-20T04:00:00Z")

@@ -157,6 +157,7 @@ class PeerStatus:
     `appended`: events that it has committed as a leader since its start; a node that sends it takes `PeerLookup`.
     `unheard`: IDs of the other nodes of its map that it is not connected to, or has no recent report from.
     `version`: of its program. `warnings`: the first lines about problems that do not stop it from serving.
+    `backup`: the timestamp of the newest recovery point that it knows of, 0 for none.
     """
 
     cluster_id: str
@@ -174,6 +175,7 @@ class PeerStatus:
     warnings: list[str] | None = None
     members: list[MembersReport] | None = None
     activity: ActivityReport | None = None
+    backup: int = 0
 
 
 @message(PEER_CODEC, 21)

@@ -38,6 +38,7 @@ class Settings:
     balance: bool = False
     key_age_us: int | None = None  # users' keys that are older need attention
     clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000  # by default, more than a client's wrong clock can cause
+    backup_max_age_us: int | None = None  # an older backup, or none, needs attention
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
@@ -56,6 +57,7 @@ class Settings:
             "hold-level": "yes" if self.hold_level else "no",
             "key-age": _duration_text(self.key_age_us),
             "clock-lead": _duration_text(self.clock_lead_us),
+            "backup-max-age": _duration_text(self.backup_max_age_us),
         }
 
 
@@ -117,5 +119,6 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "hold-level": ("hold_level", _yes),
     "key-age": ("key_age_us", _duration_us),
     "clock-lead": ("clock_lead_us", _duration_us),
+    "backup-max-age": ("backup_max_age_us", _duration_us),
     "balance": ("balance", _yes),
 }

@@ -66,6 +66,14 @@ groups:
         annotations:
           summary: "event timestamps are far ahead of the clock of {{ $labels.instance }}: check the time source"
 
+      - alert: RewindBackupOld
+        # The metric is absent before the first backup. The setting `backup-max-age` covers that case.
+        expr: min by (job) (rewind_backup_age_seconds) > 3600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last backup of {{ $labels.job }} is over an hour old: check the log of `rewind backup run`"
+
       - alert: RewindOverloaded
         expr: rate(rewind_refusals_total{reason="overloaded"}[2m]) > 0
         for: 10m

@@ -181,6 +181,20 @@ tests:
           - exp_labels: {severity: warning, job: rewind, instance: a}
             exp_annotations: {summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"}
 
+  - name: an old backup fires one alert for the cluster, and a node that missed a report fires none
+    interval: 1m
+    input_series:
+      - {series: 'rewind_backup_age_seconds{job="rewind", instance="a"}', values: "0+60x70 0+60x10"}
+      - {series: 'rewind_backup_age_seconds{job="rewind", instance="b"}', values: "3000+60x81"}
+    alert_rule_test:
+      - {alertname: RewindBackupOld, eval_time: 59m, exp_alerts: []}
+      - alertname: RewindBackupOld
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind}
+            exp_annotations: {summary: "the last backup of rewind is over an hour old: check the log of `rewind backup run`"}
+      - {alertname: RewindBackupOld, eval_time: 75m, exp_alerts: []}
+
   - name: leaders that never rest are told
     interval: 1m
     input_series:

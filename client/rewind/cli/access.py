@@ -20,7 +20,7 @@ from rewind.cli.output import escape_text, result_console, text_table
 from rewind.credentials import VARIABLE, file_text
 from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
 from rewind.urls import ADDRESSES_MAX
-from rewind_cluster.access.grants import Grant, Permission
+from rewind_cluster.access.grants import BACKUP, Grant, Permission
 from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.access.operations import KEYS_MAX
 from rewind_cluster.access.users import token_digest
@@ -50,11 +50,14 @@ def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
     @wraps(command)
     def with_grants(*given: Any, **named: Any) -> None:
         try:
-            grants = [Grant.parse(f"{right} {names}") for right in Permission for names in named.pop(right)]
+            grants = [Grant.parse(f"{right} {names}") for right in RIGHTS for names in named.pop(right)]
         except InvalidArgumentError as error:
             raise click.UsageError(str(error)) from None
+        if named.pop(Permission.BACKUP):
+            grants.append(BACKUP)
         command(*given, grants=",".join(map(str, grants)), **named)
 
+    click.option("--backup", is_flag=True, help="Run `rewind backup run`, which reads all contexts.")(with_grants)
     for right, (metavar, text) in reversed(RIGHTS.items()):
         click.option(f"--{right}", multiple=True, metavar=metavar, help=text)(with_grants)
     return with_grants

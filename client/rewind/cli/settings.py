@@ -22,6 +22,7 @@ hold-level     yes: keep the feature level after an upgrade,
 key-age        users' keys that are older need attention: 90d, never
 clock-lead     event timestamps that are further ahead of a node's
                clock need attention: 65s, 100d, never
+backup-max-age an older backup, or none, needs attention: 1h, never
 balance        no: cancel the rebalancing in progress
 """
 

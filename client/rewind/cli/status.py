@@ -23,6 +23,7 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S
+from rewind_cluster.formatting import shown_age
 from rewind_cluster.names import CONTROL
 
 WATCH_S = 1.0
@@ -144,11 +145,17 @@ def render(found: Status, *, plain: bool) -> RenderableType:
         Text(""),
         _partitions(found, plain=plain),
         Text(""),
+        *_backup(found),
         *(_text(f"work: {line}") for line in found.get("work", ())),
         *(_text(f"note: {line}") for line in found.get("notes", ())),
         *(_text(f"security: {line}", style="" if plain else "yellow") for line in found.get("security", ())),
         *(lines or [Text("all is well", style="" if plain else "green")]),
     )
+
+
+def _backup(found: Status) -> list[Text]:
+    backup = found.get("backup")
+    return [_text(f"backup: until {backup['until']}, {shown_age(backup['age_s'])} ago")] if backup else []
 
 
 def _nodes(found: Status, *, plain: bool) -> Table:

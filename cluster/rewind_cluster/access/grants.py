@@ -1,6 +1,7 @@
 """Grants: a user's permissions, by context. There are no permissions by stream.
 
 A grant is written as `read orders` or `consume orders/mail-*`. A trailing `*` matches every name with that prefix.
+`backup` stands alone, because it applies to the whole cluster.
 """
 
 import re
@@ -21,6 +22,7 @@ class Permission(StrEnum):
     APPEND = "append"
     CONSUME = "consume"  # includes reading, because members of a group subscribe like readers
     ADMINISTER = "administer"  # includes all others
+    BACKUP = "backup"  # reading every log, from feature level 5 on
 
 
 class Grant(NamedTuple):
@@ -31,7 +33,8 @@ class Grant(NamedTuple):
     group: str = ""
 
     def __str__(self) -> str:
-        return f"{self.right} {self.context}/{self.group}" if self.group else f"{self.right} {self.context}"
+        names = f"{self.context}/{self.group}" if self.group else self.context
+        return f"{self.right} {names}".rstrip()
 
     @classmethod
     def parse(cls, text: str) -> "Grant":
@@ -39,6 +42,10 @@ class Grant(NamedTuple):
         right, _, names = text[:SHOWN_MAX].partition(" ")
         if right not in set(Permission):
             raise InvalidArgumentError(f"there is no right {right!r}; there are {', '.join(Permission)}")
+        if right == Permission.BACKUP:
+            if names:
+                raise InvalidArgumentError("backup applies to the whole cluster, and takes no context")
+            return BACKUP
         if right != Permission.CONSUME:
             return cls(Permission(right), check_pattern(names))
         context, slash, group = names.partition("/")
@@ -61,6 +68,7 @@ class Grant(NamedTuple):
 
 
 EVERYTHING = Grant(Permission.ADMINISTER, "*")  # also users, tokens, nodes and settings
+BACKUP = Grant(Permission.BACKUP, "")  # The empty pattern matches no context, so it allows nothing else.
 
 
 def check_pattern(text: str) -> str:

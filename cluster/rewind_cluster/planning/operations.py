@@ -36,6 +36,7 @@ from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
+_SETTINGS_OF_V0_3 = ("clock-lead", "backup-max-age")
 
 
 def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -> list[Change]:
@@ -242,7 +243,7 @@ def _balance(_layout: Layout) -> list[Change]:
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
     layout.settings.change(name, value)  # raises if the value is invalid
-    if name == "clock-lead" and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
+    if name in _SETTINGS_OF_V0_3 and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
         raise InvalidArgumentError(obstacle)  # older nodes would stop at a setting that they do not know
     return [SettingChange(name, value)]
 

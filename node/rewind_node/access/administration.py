@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from rewind_cluster import feature_levels
-from rewind_cluster.access.grants import Grant
+from rewind_cluster.access.grants import BACKUP, Grant
 from rewind_cluster.access.operations import VERBS, RequestContext, access_changes
 from rewind_cluster.access.users import Access, SecureChange, User, UserChange
 from rewind_cluster.client_messages import Code, Operate, OperateDone
@@ -88,6 +88,9 @@ class Administration:
             changes: Sequence[Change] = self._unsecure(occasion)
         else:
             changes = access_changes(message.verb, message.arguments, occasion)
+        grants_backup = any(isinstance(change, UserChange) and BACKUP in change.user.grants for change in changes)
+        if grants_backup and (obstacle := level_obstacle(state.map, feature_levels.V0_3)):
+            raise InvalidArgumentError(obstacle)  # Older nodes would stop at a permission that they do not know.
         if message.dry_run:
             return ()
         for change in changes:

@@ -169,6 +169,9 @@ class Metrics:
     timestamps_ahead: int = field(
         default=0, metadata=_gauge("timestamps_ahead_seconds", "How far event timestamps are ahead of the clock.")
     )
+    backup_age: int | None = field(
+        default=None, metadata=_gauge("backup_age_seconds", "Age of the newest recovery point; absent without one.")
+    )
     native: int = field(
         default=int(fast.NATIVE is not None),
         metadata=_gauge("native_module", "1 where this node runs with its native module, 0 in pure Python."),
@@ -182,6 +185,8 @@ class Metrics:
         snapshot: dict[str, dict[str, Any]] = {"counters": {}, "gauges": {}, "histograms": {}}
         for attribute, definition in _ATTRIBUTES:
             value = getattr(self, attribute)
+            if value is None:
+                continue
             if isinstance(value, Histogram):
                 value = {"buckets": list(value.bounds), "counts": list(value.counts), "sum": value.sum}
             elif definition.label:

@@ -141,7 +141,7 @@ function health({error, partitions, attention, work}) {
 
 function showFigures() {
   if (!seen.status || !seen.throughput) return;
-  const {partitions, groups} = seen.status, nodes = seen.status.nodes.filter(node => !node.former);
+  const {partitions, groups, backup} = seen.status, nodes = seen.status.nodes.filter(node => !node.former);
   const up = nodes.filter(node => !isAway(node)).length;
   const commits = nodes.map(node => node.activity?.commit_ms).filter(value => value != null);
   fill("figures", [
@@ -149,7 +149,8 @@ function showFigures() {
     fact("nodes up", `${up} of ${nodes.length}`, up < nodes.length ? "bad" : ""),
     fact("commit, slowest node", commits.length ? milliseconds(Math.max(...commits)) : UNKNOWN),
     fact("data, one copy", bytes(sum(partitions.map(partition => partition.bytes)))),
-    fact("lag of all groups", groups.length ? number(sum(groups.map(group => group.lag))) : UNKNOWN)]);
+    fact("lag of all groups", groups.length ? number(sum(groups.map(group => group.lag))) : UNKNOWN),
+    fact("last backup", backup ? `${duration(backup.age_s)} ago` : "none")]);
 }
 
 function notice(lines, [heading, hint]) {

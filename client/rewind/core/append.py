@@ -1,6 +1,7 @@
 """The state of one append in the core, and the packing of appends into runs.
 
 A run is a record batch that a node decodes, validates, stores and answers as a whole, see `rewind_cluster.columns`.
+An append has one *part* for each stream that it writes. `rewind.core.writer` numbers, sends and retries appends.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,17 +21,17 @@ from rewind_cluster.columns import Counts, Events, pack_events
 from rewind_cluster.fast import native_fast_path
 
 RUN_BYTES_TARGET = 64 * 1024  # a larger run is closed, because a node decodes a whole run to read one event
-NAMES_SHOWN_MAX = 3  # streams and marks in an error text; an append may have thousands
+NAMES_SHOWN_MAX = 3  # an error names at most this many streams and marks; an append may have thousands
 ANSWER_US = 50_000  # an answer nearly always comes sooner, with slow disks and busy nodes too
 
 _SIZE, _OPEN, _SINGLE, _MARKS = map(attrgetter, ("size", "open", "single", "marks"))
-_RESULT = partial(tuple.__new__, AppendResult)  # what `AppendResult._make` does, without a function of Python's
+_RESULT = partial(tuple.__new__, AppendResult)  # like `AppendResult._make`, without the cost of a Python call
 
 Part = tuple[str, int, Events]  # stream, expected version, events
 Given = NewEvent | tuple[NewEvent, ...]  # the caller's own objects
-Key = tuple[str | int | bytes, ...]  # of each part: stream, expected version, event IDs
+Key = tuple[str | int | bytes, ...]  # each part's stream, expected version and event IDs
 Single = tuple[str, int, bytes, str, bytes, bytes | None]  # stream, expected version; ID, type, data, packed metadata
-Same = tuple[tuple[str, int, tuple[int, ...]], ...]  # of each part: stream, expected version, identities of the events
+Same = tuple[tuple[str, int, tuple[int, ...]], ...]  # each part's stream, expected version and `id()` of each event
 
 
 @dataclass(eq=False, frozen=True, slots=True)
@@ -90,7 +91,8 @@ class Append(Call):
         given: NewEvent | tuple[Given, ...] = (),
     ) -> None:
         self.future = self.done_lock = self.result = self.error = self.trace = None
-        self.submitter: tuple[Deduplicator, object] | None = None  # if it has a future: its deduplicator and its caller
+        # For an append with a future, these are its store's deduplicator and the submitting thread or task.
+        self.submitter: tuple[Deduplicator, object] | None = None
         self.timeout_us = timeout_us
         self.deadline_us = 0
         self.partition = partition
@@ -102,10 +104,10 @@ class Append(Call):
         self.marks: dict[str, int] | None = None
         self.size = size
         self.given = given
-        self.previous_attempt: AppendAttempt | None = None  # the earlier attempt, which ended with `OutcomeUnknown`
-        self.sequence = 0
-        self.open: tuple[int, ...] = ()  # epochs of the attempts that are in doubt
-        self.refusal: tuple[int, str] | None = None  # code and text of the last one
+        self.previous_attempt: AppendAttempt | None = None  # set for a retry after `OutcomeUnknown`
+        self.sequence = 0  # its number in the session; 0 until the writer assigns one
+        self.open: tuple[int, ...] = ()  # the send epochs of the attempts that are in doubt
+        self.refusal: tuple[int, str] | None = None  # the code and text of the last refusal
 
     @property
     def parts(self) -> tuple[Part, ...]:
@@ -155,8 +157,8 @@ def results_of(
     """Return the result of each part of a run, from a node's answer."""
     count = len(versions)
     if type(position) is not list:  # a list is for deduplicated events, whose positions are arbitrary
-        ahead = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
-        position, timestamp = map(add, repeat(position), ahead), map(add, repeat(timestamp), ahead)
+        offsets = range(count) if counts is None else [last - 1 for last in accumulate(counts)]
+        position, timestamp = map(add, repeat(position), offsets), map(add, repeat(timestamp), offsets)
     partitions, origins = repeat(partition, count), repeat(origin, count)
     return [*map(_RESULT, zip(versions, position, partitions, timestamp, origins, strict=True))]
 
@@ -165,7 +167,7 @@ def results_of(
 def runs_of(appends: Sequence[Append]) -> list[AppendRun]:
     """Return appends as runs of consecutive numbers, none much larger than `RUN_BYTES_TARGET`.
 
-    One with marks is a run of its own.
+    An append with marks is a run of its own.
     """
     are_consecutive = appends[-1].sequence - appends[0].sequence == len(appends) - 1
     if are_consecutive and sum(map(_SIZE, appends)) < RUN_BYTES_TARGET and not any(map(_MARKS, appends)):
@@ -189,16 +191,16 @@ def _split(appends: Sequence[Append]) -> Iterator[AppendRun]:
 
 
 def _run(appends: Sequence[Append]) -> AppendRun:
-    opens = bytes([bool(append.open) for append in appends]) if any(map(_OPEN, appends)) else b""
+    in_doubt_flags = bytes([bool(append.open) for append in appends]) if any(map(_OPEN, appends)) else b""
     singles = [*map(_SINGLE, appends)]
     if not all(singles):
-        return _run_of_parts(appends, opens)
+        return _run_of_parts(appends, in_doubt_flags)
     streams, expected, ids, types, datas, metadatas = zip(*singles, strict=True)
     events = pack_events(Events(b"".join(ids), types, datas, metadatas if any(metadatas) else None))
-    return AppendRun(appends[0].sequence, opens, streams, expected, None, None, events)
+    return AppendRun(appends[0].sequence, in_doubt_flags, streams, expected, None, None, events)
 
 
-def _run_of_parts(appends: Sequence[Append], opens: bytes) -> AppendRun:
+def _run_of_parts(appends: Sequence[Append], in_doubt_flags: bytes) -> AppendRun:
     parts = [part for append in appends for part in append.parts]
     columns = [part[2] for part in parts]
     counts = [len(column.types) for column in columns]
@@ -213,7 +215,7 @@ def _run_of_parts(appends: Sequence[Append], opens: bytes) -> AppendRun:
     )
     return AppendRun(
         appends[0].sequence,
-        opens,
+        in_doubt_flags,
         [part[0] for part in parts],
         [part[1] for part in parts],
         None if len(events.types) == len(parts) else counts,

@@ -19,12 +19,13 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, UINT_MAX, Frame
 if TYPE_CHECKING:
     from rewind.errors import RewindError
 
-HELLO_AGAIN_US = 1_000_000  # retry interval of an unanswered or refused `Hello`
+HELLO_RETRY_US = 1_000_000  # retry interval of an unanswered or refused `Hello`
 SILENCE_US = 300_000  # a node this late with an answer may be down or partitioned: ask others who leads
-PING_INTERVAL_MIN_US = 10_000  # whatever a node asks for
+PING_INTERVAL_MIN_US = 10_000  # this applies even if a node asks for a shorter interval
 TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the kernel at this interval
-QUIET_US = 2_000_000  # without a byte: three heartbeats did not come, and one had perhaps just been there
-FLOWING_BYTES = 1024  # pings and heartbeats amount to far less between two polls
+# A connection that receives no byte for this long has missed three heartbeats, even if one had just arrived before.
+QUIET_US = 2_000_000
+PROGRESS_BYTES = 1024  # pings and heartbeats amount to far less between two polls
 STUCK_US = 4_000_000  # a transfer can pause for longer than `QUIET_US`, because a slow link loses packets
 
 
@@ -60,26 +61,25 @@ class Connection:
         self.phase = Phase.DOWN
         self.node_id = ""
         self.name = ""
-        self.refusal_code = ""  # of the last refusal
+        self.refusal_code = ""  # the code of the node's last `Refused`
         self.level = feature_levels.FIRST  # the feature level that the node supports
         self.refusal = ""
         self.connect_error = ""  # why connecting fails, if known
-        self.handshake_failure: tuple[type[RewindError], str] | None = (
-            None  # error class and text of a failed handshake
-        )
+        self.handshake_failure: tuple[type[RewindError], str] | None = None  # the error's class and text
         self.is_unverified = False  # ignore its messages until a `Welcome` authenticates the node
         self.outbox: list[tuple[Frame, ...]] = []
         self.requests: dict[int, Request] = {}
         self._next_request = 1
-        self._time_ahead_us = 0  # the node's monotonic clock minus ours
+        self._clock_offset_us = 0  # the node's monotonic clock minus ours
         self._received_us = 0
-        self.waiting_since_us = 0  # when the first thing was sent since it was last heard from
+        self.waiting_since_us = 0  # when the oldest unanswered message was sent; 0 if there is none
         self.flowed_us = 0  # when a partial message last made progress while an answer was pending
         self._polled_us = 0  # when the kernel was last asked
-        self._seen = Traffic(0, 0, 0, is_jammed=False)  # its statistics then, or at the last sufficient progress
-        self._polled_wait_us = 0  # `waiting_since_us` at that poll: `_seen` is valid only for the same wait
+        # These are the statistics at the first poll of a wait, or at the last progress since.
+        self._baseline = Traffic(0, 0, 0, is_jammed=False)
+        self._baseline_wait_us = 0  # the value of `waiting_since_us` for which `_baseline` is valid
         self._pings_unanswered = 0
-        self.next_ping_us = 0  # or, while greeting, the next `Hello`
+        self.next_ping_us = 0  # when the next ping is due or, before the handshake, the next `Hello`
         self._ping_interval_us = PING_INTERVAL_US
 
     @property
@@ -112,14 +112,14 @@ class Connection:
 
     def node_time_us(self, time_us: int) -> int:
         """Convert `time_us` from our clock to the node's, erring on the early side."""
-        return min(UINT_MAX, max(0, time_us + self._time_ahead_us))
+        return min(UINT_MAX, max(0, time_us + self._clock_offset_us))
 
     def greet(self, now_us: int, cluster_id: str, program: str, clock: int, client_id: str, file: bytes | None) -> None:
         """Send the `Hello` that must come first."""
         self.phase = Phase.GREETING
         self.connect_error = ""
         self.outbox.clear()
-        self.next_ping_us = now_us + HELLO_AGAIN_US
+        self.next_ping_us = now_us + HELLO_RETRY_US
         hello = Hello(list(PROTOCOL_VERSIONS), cluster_id, program, clock, {}, file, client_id)
         self.send(now_us, CLIENT_CODEC.encode(hello))
 
@@ -131,7 +131,7 @@ class Connection:
         self.node_id = welcome.node_id
         self.name = welcome.name
         self.level = welcome.level
-        self._time_ahead_us = welcome.time_us - now_us
+        self._clock_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
         self._pings_unanswered = 0
         self.next_ping_us = now_us + self._ping_interval_us
@@ -140,7 +140,7 @@ class Connection:
         """Record that the node has refused the handshake, which is retried later."""
         self.phase = Phase.REFUSED
         self.refusal = reason
-        self.next_ping_us = now_us + HELLO_AGAIN_US
+        self.next_ping_us = now_us + HELLO_RETRY_US
 
     def dropped(self) -> None:
         """Record that the socket has disconnected."""
@@ -158,7 +158,7 @@ class Connection:
 
     def ponged(self, pong: Pong, now_us: int) -> None:
         """Update the offset of the node's clock."""
-        self._time_ahead_us = pong.time_us - now_us
+        self._clock_offset_us = pong.time_us - now_us
 
     def ping(self, now_us: int, clock: int) -> bool:
         """Ping the node, or return False if too many pings in a row have had no answer."""
@@ -182,18 +182,18 @@ class Connection:
         self._polled_us = now_us
         if traffic is None:
             return True  # there is no evidence to the contrary
-        if self._polled_wait_us != self.waiting_since_us:
-            self._polled_wait_us = self.waiting_since_us
-            self._seen = traffic
+        if self._baseline_wait_us != self.waiting_since_us:
+            self._baseline_wait_us = self.waiting_since_us
+            self._baseline = traffic
         # Delivery alone proves nothing: the kernel of a stopped process accepts small messages for a long time.
-        elif traffic.received >= self._seen.received + FLOWING_BYTES or (
-            traffic.is_jammed and traffic.delivered >= self._seen.delivered + FLOWING_BYTES
+        elif traffic.received >= self._baseline.received + PROGRESS_BYTES or (
+            traffic.is_jammed and traffic.delivered >= self._baseline.delivered + PROGRESS_BYTES
         ):
-            self._seen = traffic
+            self._baseline = traffic
             self.flowed_us = now_us
             self._pings_unanswered = 0
-        flowed = self.flowed_us > self.waiting_since_us
-        return traffic.quiet_us < QUIET_US or (flowed and now_us - self.flowed_us < STUCK_US)
+        has_progressed = self.flowed_us > self.waiting_since_us
+        return traffic.quiet_us < QUIET_US or (has_progressed and now_us - self.flowed_us < STUCK_US)
 
     def silent_us(self, now_us: int) -> int:
         """Return how long an answer has been pending without any progress."""

@@ -1,9 +1,9 @@
 """The connection pool: which addresses to dial, handshakes and pings, and which connection leads to a node.
 
-The client keeps one connection to every node of the map, so that failover is immediate. It uses the node's advertised
-address if that works, and otherwise a seed that leads to the node: behind a gateway or in containers, nodes can
-advertise addresses that only they reach. So seeds are dialled until every node of the map is connected, and one
-connection to each is kept.
+The *seeds* are the bootstrap addresses that the program gave. The client keeps one connection to every node of the
+cluster map, so that failover is immediate. It uses the node's advertised address if that works, and otherwise a seed
+that leads to the node: behind a gateway or in containers, nodes can advertise addresses that only they reach. So seeds
+are dialled until every node of the map is connected, and one connection to each is kept.
 """
 
 import logging
@@ -23,7 +23,7 @@ from rewind_cluster.client_messages import Refused, Welcome
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.wire import Frame
 
-ALONE_US = 750_000  # nodes that start together with the program are there by then, mostly
+UNREACHABLE_WARNING_US = 750_000  # nodes that start together with the program are usually reachable by then
 
 logger = logging.getLogger("rewind.client")
 
@@ -46,8 +46,8 @@ class Work(Struct):
 class Connections:
     """The open connections, `by_address`.
 
-    `lose` is called with a connection when its messages in flight are lost. `cluster_id`: the only cluster to accept,
-    or "" for that of the first node that answers.
+    `requeue_lost` is called with a connection when its messages in flight are lost. `cluster_id`: the only cluster to
+    accept, or "" for that of the first node that answers.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class Connections:
         routing: Routing,
         clock: HybridClock,
         random: Callable[[], float],
-        lose: Callable[[Connection], None],
+        requeue_lost: Callable[[Connection], None],
         cluster_id: str,
         keychain: Keychain,
     ) -> None:
@@ -70,14 +70,15 @@ class Connections:
         self._keychain = keychain
         self._clock = clock
         self._random = random
-        self._lose = lose
+        self._requeue_lost = requeue_lost
         self.by_address: dict[str, Connection] = {}
         self._generations = count(1)
         self._changed = False
-        self._led_to: dict[str, str] = {}  # the node that a seed last led to, by address
+        self._node_by_seed: dict[str, str] = {}  # the ID of the node that each seed last led to
         self._has_lingering = False  # a seed that is no longer needed stays connected until its write is answered
-        self._alone_us: int | None = 0  # since when a call has waited for any node, or 0; None once logged
-        self.traffic: Callable[[str], Traffic | None] | None = None  # the kernel's statistics, by address
+        # This is since when calls have waited with no node reachable: 0 if they do not, and None once that was logged.
+        self._unreachable_since_us: int | None = 0
+        self.traffic: Callable[[str], Traffic | None] | None = None  # returns an address's TCP statistics
         self.dial_wanted()
 
     def __iter__(self) -> Iterator[Connection]:
@@ -98,7 +99,7 @@ class Connections:
         }
         self._has_lingering = bool(lingering)
         for address in sorted(unwanted - lingering):
-            self._lose(self.by_address.pop(address))
+            self._requeue_lost(self.by_address.pop(address))
             self._keychain.disconnected(address)
             self._changed = True
         for address in sorted(wanted - self.by_address.keys()):
@@ -107,17 +108,17 @@ class Connections:
 
     def _seeds_needed(self, advertised: set[str]) -> set[str]:
         """Return the seeds that are the only way to a node, or may be the way to one that is not reached."""
-        ways: dict[str, str] = {}  # an address that leads to each node, the advertised one if it does
+        address_by_node: dict[str, str] = {}  # the advertised address is preferred to a seed
         for address in (*sorted(advertised), *self._seeds):
             connection = self.by_address.get(address)
             if connection is not None and connection.ready:
-                ways.setdefault(connection.node_id, address)
+                address_by_node.setdefault(connection.node_id, address)
                 if address in self._seeds:
-                    self._led_to[address] = connection.node_id
+                    self._node_by_seed[address] = connection.node_id
         nodes = self._routing.addresses.keys()
-        are_all_reached = bool(nodes) and nodes <= ways.keys()
-        known = {seed for seed, node_id in self._led_to.items() if ways.get(node_id, seed) == seed}
-        return known if are_all_reached else known | (set(self._seeds) - self._led_to.keys())
+        are_all_reached = bool(nodes) and nodes <= address_by_node.keys()
+        known = {seed for seed, node_id in self._node_by_seed.items() if address_by_node.get(node_id, seed) == seed}
+        return known if are_all_reached else known | (set(self._seeds) - self._node_by_seed.keys())
 
     def redial(self, connection: Connection) -> None:
         """Close a connection's socket and reconnect."""
@@ -131,14 +132,14 @@ class Connections:
             logger.info("lost the connection to node %s at %s", connection.name, connection.address)
         connection.dropped()
         self._keychain.disconnected(connection.address)
-        self._lose(connection)
+        self._requeue_lost(connection)
         self.dial_wanted()
 
     # ── greeting and pinging ────────────────────────────────────────────────────────────────────────────────────────
 
     def greet(self, connection: Connection, now_us: int) -> None:
         """Restart a connection's handshake. Its messages in flight may or may not have arrived."""
-        self._lose(connection)
+        self._requeue_lost(connection)
         connection.greet(
             now_us, self.cluster_id, self._program, self._clock.latest, self._client_id, self._keychain.credentials_info
         )
@@ -170,15 +171,15 @@ class Connections:
     def warn_if_unreachable(self, now_us: int, *, is_waited_for: bool) -> None:
         """Log once, and early, why no node is reachable: a waiting call reports that only at its deadline."""
         if not is_waited_for or any(each.phase is not Phase.DOWN and not each.is_starting for each in self):
-            self._alone_us = 0
-        elif self._alone_us == 0:
-            self._alone_us = now_us
+            self._unreachable_since_us = 0
+        elif self._unreachable_since_us == 0:
+            self._unreachable_since_us = now_us
         elif (
-            self._alone_us is not None
-            and now_us - self._alone_us >= ALONE_US
+            self._unreachable_since_us is not None
+            and now_us - self._unreachable_since_us >= UNREACHABLE_WARNING_US
             and all(each.connect_error or each.is_starting for each in self)
         ):
-            self._alone_us = None
+            self._unreachable_since_us = None
             logger.warning(
                 "no node is %s, still trying: %s", "ready" if self.starting else "reached", self.describe_states()
             )
@@ -243,12 +244,14 @@ class Connections:
     ) -> Connection | None:
         """Return a ready connection at random: to one of these nodes, and not to `avoid` if there is another.
 
-        Those that have owed an answer since before `overdue_before_us` come last.
+        Connections that have waited for an answer since before `overdue_before_us` are chosen last.
         """
-        fit = [each for each in self.ready() if node_ids is None or each.node_id in node_ids]
-        best = [each for each in fit if each.node_id != avoid and not 0 < each.waiting_since_us < overdue_before_us]
-        fit = best or [each for each in fit if each.node_id != avoid] or fit
-        return fit[int(self._random() * len(fit))] if fit else None
+        candidates = [each for each in self.ready() if node_ids is None or each.node_id in node_ids]
+        best = [
+            each for each in candidates if each.node_id != avoid and not 0 < each.waiting_since_us < overdue_before_us
+        ]
+        candidates = best or [each for each in candidates if each.node_id != avoid] or candidates
+        return candidates[int(self._random() * len(candidates))] if candidates else None
 
     def describe_states(self) -> str:
         """Return the state of all connections, for error messages."""
@@ -256,12 +259,12 @@ class Connections:
         good = [f"{each.address}: connected to node {each.name}" for each in self.ready()]
         return "; ".join(sorted(bad) + sorted(good))
 
-    def explain_missing_leader(self, troubles: str, partition: int) -> str:
-        """Return `troubles`, prefixed with a note if the partition's leader is unreachable."""
+    def explain_missing_leader(self, states: str, partition: int) -> str:
+        """Return `states`, prefixed with a note if the partition's leader is unreachable."""
         leader = self._routing.leader(partition).node_id
         if self.to_node(leader) is not None:
-            return troubles
-        reason = f"no leader of partition {partition} is within reach; {troubles}"
+            return states
+        reason = f"no leader of partition {partition} is within reach; {states}"
         advertised = self._routing.addresses.get(leader)
         if advertised is None:
             return reason
@@ -272,7 +275,7 @@ class Connections:
         )
 
     def take_work(self, work: Work) -> None:
-        """Move what is to be dialled, closed and sent into `work`."""
+        """Move the socket changes and the outgoing messages into `work`."""
         if self._changed:
             self._changed = False
             work.sockets = {address: each.generation for address, each in self.by_address.items()}

@@ -1,5 +1,6 @@
 """Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
 
+A feed is a cursor in one partition (`rewind.core.feed`), and a *window* is the bytes that a consumer may have buffered.
 A `Follower` (unrelated to Raft's) is one partition of such a subscription. While it keeps up it is attached to the
 partition's `SharedFeed`, whose index finds the followers that want an event; the others cost nothing. The shared feed
 never waits for a consumer.
@@ -7,9 +8,9 @@ never waits for a consumer.
 A follower whose window is full is detached. Once it has room it catches up from the feed's recent history or, from
 further back, by read requests with its own filter. A subscription to one stream reads by the stream's index then.
 
-A follower gets no batch for events that it does not want. To advance its checkpoint past them, its inbox reads
+A follower gets no batch for events that it does not want. To advance its checkpoint past them, its receive buffer reads
 `SharedFeed.published`. That position rises only after all batches up to it, including those that detach a follower,
-are in their inboxes.
+are in their receive buffers.
 """
 
 from collections import Counter, deque
@@ -29,19 +30,21 @@ from rewind.errors import DeadlineExceeded, ProtocolError, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
 
-WINDOWS_BYTES = 32 * 1024 * 1024  # divided among a store's followers: 128 of them have the windows of dedicated feeds
-WINDOW_BYTES_MIN = 8 * 1024  # of one follower: a dozen small events that come one by one
-HISTORY_BYTES = 128 * 1024  # of a shared feed: as much as a node sends in one message
+# A store's followers share this budget. Up to 128 of them get windows as large as those of dedicated feeds.
+WINDOWS_BYTES = 32 * 1024 * 1024
+WINDOW_BYTES_MIN = 8 * 1024  # a follower's smallest window holds a dozen small events that arrive one by one
+HISTORY_BYTES = 128 * 1024  # a shared feed keeps as much history as a node sends in one message
 EVENT_BYTES = 100  # overhead charged per event, in addition to its data and metadata
 NEAR_EVENTS = 256  # a shared feed starts at most this far behind the head, which saves each follower a read
-READS_MAX = 2  # in flight per shared feed; 16 partitions of such reads fill half of a node's send backlog
+# This many catch-up reads are in flight per shared feed. With 16 partitions they fill half of a node's send backlog.
+READS_MAX = 2
 READ_BYTES_MAX = 128 * 1024
 READ_TIMEOUT_US = WARN_AFTER_US
 
-Key = str | tuple[str, str | None]  # of the index: a stream, or a prefix and a type (None for all)
+Key = str | tuple[str, str | None]  # an index key: a stream, or a prefix and a type (None for all types)
 
 
-class Host(Protocol):
+class FeedHost(Protocol):
     """The part of `Subscriptions` that shared feeds use."""
 
     def add(self, subscription: SubscriptionState, now_us: int, /) -> None:
@@ -95,9 +98,9 @@ class Follower:
 
     __slots__ = (
         "budget",
-        "busy",
+        "buffered_bytes",
         "head",
-        "held",
+        "is_busy",
         "is_first",
         "partition",
         "shared",
@@ -116,8 +119,8 @@ class Follower:
         self.through = subscription.positions[partition]
         self.version = subscription.version
         self.head = subscription.newest.get(partition)
-        self.held = 0  # bytes that were delivered and not consumed
-        self.busy = False  # it is attached, or waits for something other than its consumer
+        self.buffered_bytes = 0  # delivered, but not consumed yet
+        self.is_busy = False  # the follower is attached, or waits for something other than its consumer
         self.is_first = True  # nothing was delivered yet
 
     def keys(self) -> list[Key]:
@@ -128,7 +131,7 @@ class Follower:
         return [(event_filter.prefix, kind) for kind in event_filter.types or (None,)]
 
     def select(self, events: Sequence[Event]) -> list[Event]:
-        """Return the events that it wants and has not had."""
+        """Return the events that match its filter and were not delivered to it yet."""
         through, stream, prefix, types = (
             self.through,
             self.subscription.stream,
@@ -145,10 +148,10 @@ class Follower:
 
     def consumed(self, batch: Batch) -> None:
         """Free the window of a batch, and resume if the follower waited for that."""
-        self.held -= batch.size
+        self.buffered_bytes -= batch.size
         if batch.progress is None:
             self.budget.release(batch.size)
-        if not self.busy:
+        if not self.is_busy:
             self.shared.schedule(self)
 
 
@@ -194,7 +197,7 @@ class Index:
             match = found, _size(found)
             for follower in self._followers[key]:
                 earlier = matches.setdefault(follower, match)
-                if earlier is not match:  # it wants several types
+                if earlier is not match:  # the follower wants several types, so it has several keys
                     merged = sorted(earlier[0] + found, key=attrgetter("position"))
                     matches[follower] = merged, earlier[1] + match[1] - MESSAGE_BYTES
         return matches
@@ -213,29 +216,29 @@ class Source:
 class SharedFeed:
     """One feed and its followers. It has received the events up to `_through`, and keeps those after `_oldest`."""
 
-    def __init__(self, source: Source, fanout: "Fanout", host: Host) -> None:
+    def __init__(self, source: Source, fanout: "Fanout", host: FeedHost) -> None:
         self.source = source
         self.followers: dict[Follower, None] = {}
         self.subscription: SubscriptionState | None = None  # the feed's own subscription; None until the head is known
-        self.published = 0  # any thread may read it
+        self.published = 0  # receive buffers read this from other threads
         self._fanout = fanout
         self._host = host
         self._index = Index()
         self._through = self._oldest = 0
-        self._history: deque[tuple[list[Event], int, int]] = deque()  # events, through, size
+        self._history: deque[tuple[list[Event], int, int]] = deque()  # each range's events, end position and size
         self._history_bytes = 0
         self._history_bytes_max = HISTORY_BYTES
-        self._ready: list[Follower] = []  # can take their next step
-        self._new: list[Follower] = []  # wait for a request for the newest position
-        self._early: list[Follower] = []  # wait until the feed has reached their head
-        self._behind: deque[Follower] = deque()  # wait for their turn to read
-        self._is_asking = False  # for the newest position
-        self._reads = 0  # in flight
+        self._ready: list[Follower] = []  # followers that can take their next step
+        self._awaiting_head: list[Follower] = []  # followers that need the partition's newest position
+        self._ahead: list[Follower] = []  # followers that wait until the feed has reached their head
+        self._behind: deque[Follower] = deque()  # followers that are queued for a catch-up read
+        self._is_requesting_head = False
+        self._reads_in_flight = 0
 
     def schedule(self, follower: Follower) -> None:
         """Have a follower take its next step in `dispatch`, if half of its window is free."""
-        follower.busy = follower.held <= self._fanout.window(follower) // 2
-        if follower.busy:
+        follower.is_busy = follower.buffered_bytes <= self._fanout.window(follower) // 2
+        if follower.is_busy:
             self._ready.append(follower)
             self._fanout.due[self] = None
 
@@ -244,7 +247,7 @@ class SharedFeed:
         if follower in self._index:
             self._detach(follower)
         del self.followers[follower]
-        follower.busy = True  # so it is never scheduled again
+        follower.is_busy = True  # so it is never scheduled again
 
     # ── live events ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -252,17 +255,17 @@ class SharedFeed:
         """Deliver a range of the feed to the attached followers, and keep it in the history."""
         events = list(batch.rows.events())
         for follower, (found, size) in self._index.match(events).items():
-            if follower.held >= self._fanout.window(follower):
+            if follower.buffered_bytes >= self._fanout.window(follower):
                 self._detach(follower)
             elif found[0].position > follower.through and found[0].version > follower.version:
                 self._deliver_events(follower, found, batch.through, size, attached=True)
-            elif rest := follower.select(found):  # it has started beyond where the feed was
+            elif rest := follower.select(found):  # the follower started beyond the feed's position
                 self._deliver_events(follower, rest, batch.through, _size(rest), attached=True)
         self._through = batch.through
         if events:
             self._remember(events, batch.size)
         batch.feed.consumed(batch)
-        early, self._early = self._early, []
+        early, self._ahead = self._ahead, []
         for follower in early:
             self.schedule(follower)
 
@@ -282,7 +285,7 @@ class SharedFeed:
 
     def _detach(self, follower: Follower) -> None:
         self._index.remove(follower)
-        follower.busy = False
+        follower.is_busy = False
         self._deliver_events(follower, [], self._through, 0)
 
     def _deliver_events(
@@ -295,7 +298,7 @@ class SharedFeed:
     def _deliver(self, follower: Follower, rows: Rows | EventList, through: int, size: int, *, attached: bool) -> None:
         follower.through = max(follower.through, through)
         size = size if rows.count else 0
-        follower.held += size
+        follower.buffered_bytes += size
         if not attached:
             follower.budget.used += size
         head = follower.head if follower.is_first else None
@@ -310,23 +313,23 @@ class SharedFeed:
         for follower in ready:
             if follower in self.followers:
                 self._step(follower, now_us)
-        if self._new and not self._is_asking:
+        if self._awaiting_head and not self._is_requesting_head:
             self._request_head(now_us)
-        while self._behind and self._reads < READS_MAX:
+        while self._behind and self._reads_in_flight < READS_MAX:
             follower = self._behind.popleft()
             if follower in self.followers:
                 self._read(follower, now_us)
 
     def _step(self, follower: Follower, now_us: int) -> None:
         if follower.head is None:
-            self._new.append(follower)
+            self._awaiting_head.append(follower)
             return
         if self.subscription is None:
             self._start(follower, follower.head, now_us)
         if follower.through < self._oldest:
             self._behind.append(follower)
         elif max(follower.through, self._through) < follower.head:
-            self._early.append(follower)
+            self._ahead.append(follower)
         else:
             self._replay(follower)
 
@@ -344,8 +347,8 @@ class SharedFeed:
         self._host.add(self.subscription, now_us)
 
     def _replay(self, follower: Follower) -> None:
-        """Deliver from the history what the window takes, and attach the follower if that is all of it."""
-        room = self._fanout.window(follower) - follower.held
+        """Deliver as much of the history as fits the follower's window, and attach it if nothing is left."""
+        room = self._fanout.window(follower) - follower.buffered_bytes
         found: list[Event] = []
         size = 0
         for events, through, _ in self._history:
@@ -354,30 +357,30 @@ class SharedFeed:
                 size += _size(selected)
                 if size >= room and through < self._through:
                     self._deliver_events(follower, found, through, size)
-                    follower.busy = False
+                    follower.is_busy = False
                     return
         self._index.add(follower)
         self._deliver_events(follower, found, self._through, size, attached=True)
 
     def _request_head(self, now_us: int) -> None:
-        """Ask once for all new followers. Those that come meanwhile need a later answer."""
-        asking, self._new = self._new, []
-        self._is_asking = True
+        """Request the newest position once for all new followers. Those added meanwhile need a later request."""
+        followers_waiting, self._awaiting_head = self._awaiting_head, []
+        self._is_requesting_head = True
         request = get_position(
             self.source.origin, self.source.partition, ReadConsistency(fresh=True, at_least=0), READ_TIMEOUT_US
         )
-        self._fanout.submit(request, partial(self._head_answered, asking), now_us)
+        self._fanout.submit(request, partial(self._head_answered, followers_waiting), now_us)
 
-    def _head_answered(self, asking: list[Follower], request: Request) -> None:
-        self._is_asking = False
+    def _head_answered(self, followers_waiting: list[Follower], request: Request) -> None:
+        self._is_requesting_head = False
         self._fanout.due[self] = None
-        for follower in asking:
+        for follower in followers_waiting:
             follower.head = request.result
             self._resume(follower, request.error)
 
     def _read(self, follower: Follower, now_us: int) -> None:
         subscription, partition = follower.subscription, follower.partition
-        view = ReadConsistency(fresh=False, at_least=self._oldest)
+        consistency = ReadConsistency(fresh=False, at_least=self._oldest)
         where = subscription.origin, partition
         budget_bytes = self._fanout.window(follower) * len(subscription.positions)
         if follower.budget.used >= budget_bytes:
@@ -389,31 +392,31 @@ class SharedFeed:
         if subscription.stream:
             after = follower.version
             read = StreamRead(
-                *where, subscription.stream, view, READ_TIMEOUT_US, after=after, limit=None, reverse=False
+                *where, subscription.stream, consistency, READ_TIMEOUT_US, after=after, limit=None, reverse=False
             )
             accept = partial(self._accept_chunk, follower, read)
             make_request = partial(
-                read_chunk, *where, subscription.stream, view, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX
+                read_chunk, *where, subscription.stream, consistency, READ_TIMEOUT_US, count_max=CHUNK_EVENTS_MAX
             )
         else:
             after = follower.through
             accept = partial(self._accept_range, follower)
             make_request = partial(
-                read_range, *where, view, READ_TIMEOUT_US, subscription.event_filter, count_max=RANGE_EVENTS_MAX
+                read_range, *where, consistency, READ_TIMEOUT_US, subscription.event_filter, count_max=RANGE_EVENTS_MAX
             )
-        self._reads += 1
+        self._reads_in_flight += 1
         request = make_request(after=after, bytes_max=size, reverse=False)
         self._fanout.submit(request, partial(self._read_answered, follower, accept, size), now_us)
 
     def _read_answered(self, follower: Follower, accept: Callable[[Any], None], size: int, request: Request) -> None:
-        self._reads -= 1
+        self._reads_in_flight -= 1
         self._fanout.due[self] = None
         error = request.error
         if error is None and follower in self.followers:
             try:
                 accept(request.result)
-            except ProtocolError as wrong:
-                error = wrong
+            except ProtocolError as protocol_error:
+                error = protocol_error
         follower.budget.release(size)
         self._resume(follower, error)
 
@@ -439,15 +442,15 @@ class SharedFeed:
 
 
 class Fanout:
-    """The shared feeds of a core. `submit` begins a request."""
+    """The shared feeds of a core. `submit` sends a request through the core."""
 
-    def __init__(self, host: Host, submit: Callable[[Request, int], None]) -> None:
+    def __init__(self, host: FeedHost, submit: Callable[[Request, int], None]) -> None:
         self.shared_feeds: dict[Source, SharedFeed] = {}
-        self.due: dict[SharedFeed, None] = {}  # have something to do in `dispatch`
+        self.due: dict[SharedFeed, None] = {}  # the shared feeds that have work in `dispatch`
         self._host = host
         self._submit = submit
         self._followers: dict[SubscriptionState, list[Follower]] = {}
-        self._count = 0  # of followers
+        self._follower_count = 0
         self._requests: dict[Request, Callable[[Request], None]] = {}
         self._failed: dict[Follower, RewindError] = {}
 
@@ -462,7 +465,7 @@ class Fanout:
             )
             follower = Follower(subscription, partition, shared, budget)
             followers.append(follower)
-            self._count += 1
+            self._follower_count += 1
             shared.followers[follower] = None
             shared.schedule(follower)
 
@@ -471,7 +474,7 @@ class Fanout:
         for follower in self._followers.pop(subscription, ()):
             shared = follower.shared
             shared.remove(follower)
-            self._count -= 1
+            self._follower_count -= 1
             if not shared.followers:
                 del self.shared_feeds[shared.source]
                 if shared.subscription is not None:
@@ -479,7 +482,7 @@ class Fanout:
 
     def window(self, follower: Follower) -> int:
         """Return how many bytes a follower may hold."""
-        return min(follower.subscription.window, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (self._count or 1)))
+        return min(follower.subscription.window, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (self._follower_count or 1)))
 
     def dispatch(self, now_us: int) -> None:
         """Let the shared feeds do what is due."""

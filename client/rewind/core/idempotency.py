@@ -4,7 +4,7 @@ Invariant: events are sent with expected version V only after a search has shown
 they are written once, despite other clients and however late a retry arrives. If the stream has grown, the new events
 are searched and the append is tried again, until its deadline.
 
-A stream never changes what it holds, so the IDs that were read are cached, and the next search reads only new events.
+Stored events never change, so the IDs that were read are cached, and the next search reads only new events.
 Idempotent appends of one client to one stream run one after the other, because they would only refuse each other.
 """
 
@@ -16,7 +16,7 @@ from uuid import UUID
 
 from rewind.core.append import Append
 from rewind.core.reads import StreamRead
-from rewind.core.refusals import not_taken
+from rewind.core.refusals import not_accepted
 from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Call, Request
 from rewind.errors import (
@@ -40,7 +40,7 @@ Steps = Generator[Call, Any, T]  # yields each call that is to be made, and is s
 
 
 class IdCache:
-    """The IDs of the first events of the streams that were searched last, 16 bytes each, in the order of versions."""
+    """An LRU cache of event IDs. For each stream it has the IDs from version 1 on, without gaps, 16 bytes each."""
 
     def __init__(self) -> None:
         self._streams: OrderedDict[Key, bytearray] = OrderedDict()
@@ -130,9 +130,9 @@ class _Operation:
         return AppendResult(last.version, last.position, last.partition, last.timestamp, self.append.origin)
 
     def _read(self, limit: int | None) -> StreamRead:
-        append, view = self.append, ReadConsistency(fresh=True, at_least=0)
-        place = append.origin, append.partition, self._stream
-        return StreamRead(*place, view, append.timeout_us, after=self._searched, limit=limit, reverse=False)
+        append, consistency = self.append, ReadConsistency(fresh=True, at_least=0)
+        location = append.origin, append.partition, self._stream
+        return StreamRead(*location, consistency, append.timeout_us, after=self._searched, limit=limit, reverse=False)
 
     def _conditional_append(self) -> Append:
         append, parts = self.append, ((self._stream, self._searched, self._events),)
@@ -144,7 +144,7 @@ class _Operation:
         """Translate the error of a failed step into the error of the idempotent append."""
         append = self.append
         if self.conflicts and isinstance(error, DeadlineExceeded | Unavailable):
-            return not_taken(append, (None, ""), f"other writers appended first {self.conflicts} times")
+            return not_accepted(append, (None, ""), f"other writers appended first {self.conflicts} times")
         if isinstance(step, Request) and error is step.error:
             kind = Unavailable if isinstance(error, DeadlineExceeded | Closed) else type(error)
             return kind(f"{append.describe()}: nothing was written; {error}")
@@ -152,14 +152,18 @@ class _Operation:
 
 
 class IdempotentAppends:
-    """The idempotent appends of a core. `write` starts an append, `submit` a request; `advance` handles results."""
+    """The idempotent appends of a core. Each runs as a series of *steps*: reads and conditional appends.
 
-    def __init__(self, write: Callable[[Append, int], None], submit: Callable[[Request, int], None]) -> None:
-        self.queues: dict[Key, deque[_Operation]] = {}  # by stream: the appends waiting behind the running one
-        self._write = write
+    `submit_append` and `submit` send a step through the core. The core passes completed steps to `advance`.
+    """
+
+    def __init__(self, submit_append: Callable[[Append, int], None], submit: Callable[[Request, int], None]) -> None:
+        # Each stream with a running append has an entry here: the appends that wait behind it.
+        self.queues: dict[Key, deque[_Operation]] = {}
+        self._submit_append = submit_append
         self._submit = submit
         self._cache = IdCache()
-        self._steps: dict[Call, _Operation] = {}  # in flight, one for each queue
+        self._steps: dict[Call, _Operation] = {}  # the step in flight of each running append
         self._abandoned = False
 
     def is_step(self, append: Append) -> bool:
@@ -201,7 +205,7 @@ class IdempotentAppends:
                 self._begin(operation, step, now_us)
                 return True
             reason = "the store was closed" if self._abandoned else "the stream was still being searched for its IDs"
-            append.error = operation.explain(not_taken(append, (None, ""), reason), None)
+            append.error = operation.explain(not_accepted(append, (None, ""), reason), None)
         return False
 
     def _begin_next(self, key: Key, now_us: int) -> None:
@@ -215,7 +219,7 @@ class IdempotentAppends:
     def _begin(self, operation: _Operation, step: Call, now_us: int) -> None:
         self._steps[step] = operation
         if isinstance(step, Append):
-            self._write(step, now_us)
+            self._submit_append(step, now_us)
         else:
             assert isinstance(step, Request)
             step.timeout_us = max(1, operation.append.deadline_us - now_us)
@@ -224,10 +228,10 @@ class IdempotentAppends:
     # The running appends end with their steps. The calls below end those that wait behind them, and return them.
 
     def expire(self, now_us: int, reason: str) -> list[Append]:
-        """End the waiting appends whose deadline has passed. `reason`: what is known of the nodes."""
+        """End the waiting appends whose deadline has passed. `reason`: the state of the connections."""
         reason = f"it waited behind other idempotent appends to the stream; {reason}"
         return self._end_waiting(
-            lambda each: not_taken(each, (None, ""), reason) if each.deadline_us <= now_us else None
+            lambda each: not_accepted(each, (None, ""), reason) if each.deadline_us <= now_us else None
         )
 
     def deny(self, error: type[RewindError], reason: str) -> list[Append]:
@@ -237,7 +241,7 @@ class IdempotentAppends:
     def abandon(self) -> list[Append]:
         """End the waiting appends and begin no more steps, because the store closes."""
         self._abandoned = True
-        return self._end_waiting(lambda each: not_taken(each, (None, ""), "the store was closed"))
+        return self._end_waiting(lambda each: not_accepted(each, (None, ""), "the store was closed"))
 
     def _end_waiting(self, error_of: Callable[[Append], RewindError | None]) -> list[Append]:
         ended = []

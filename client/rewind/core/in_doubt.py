@@ -6,9 +6,8 @@ outcome probe: a small append with the same sequence number that expects a versi
 has taken effect, the node returns its original result. Otherwise the node rejects that sequence number permanently, and
 the same events can be sent under a new one.
 
-An append that has taken effect is remembered for a minute. A retry of it is sent expecting the version that the
-original found, so that nodes deduplicate it by its IDs. A retry of an append whose probe is pending waits for the
-answer.
+An append that has taken effect is remembered for a minute. A retry of it is sent expecting the stream's version before
+the original, so that nodes deduplicate it by its IDs. A retry of an append whose probe is pending waits for the answer.
 """
 
 from collections import deque
@@ -22,7 +21,7 @@ from rewind_cluster.client_messages import SESSION_WINDOW
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.records import VERSION_MAX
 
-KNOWN_US = 60_000_000  # as long as the same event objects are deduplicated, see `rewind.engine.deduplication`
+REMEMBER_US = 60_000_000  # as long as the same event objects are deduplicated, see `rewind.engine.deduplication`
 WRITTEN_MAX = 16_384  # as many as a store can have in flight
 NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # approximate size of one part of a probe
@@ -62,15 +61,15 @@ class OutcomeProbe(Append):
             (stream, NO_VERSION, Events(events.ids[:ID_BYTES], events.types[:1], (b"",), None))
             for stream, _, events in append.parts
         )
-        super().__init__(parts, len(parts) * PART_BYTES, append.partition, append.origin, KNOWN_US, append.many)
-        self.deadline_us = now_us + KNOWN_US
+        super().__init__(parts, len(parts) * PART_BYTES, append.partition, append.origin, REMEMBER_US, append.many)
+        self.deadline_us = now_us + REMEMBER_US
         self.sequence, self.open = append.sequence, append.open
         self.subject = append.key
         self.counts = [events.event_count for _, _, events in append.parts]
 
 
 def _versions_before(append: Append, counts: list[int]) -> list[int]:
-    """Return the version that each part of an append has found, from its result."""
+    """Return each part's stream version just before the append, computed from its result."""
     results = append.result if append.many else [append.result]
     return [result.version - count for result, count in zip(results, counts, strict=True)]
 
@@ -80,7 +79,8 @@ class InDoubtAppends:
 
     def __init__(self) -> None:
         self.probes: dict[Key, OutcomeProbe] = {}
-        self.written: dict[Key, tuple[list[int], int]] = {}  # the version that each part found, and until when
+        # This holds each part's stream version before the append, and when the entry expires.
+        self.written: dict[Key, tuple[list[int], int]] = {}
 
     def start_probe(self, append: Append, now_us: int) -> OutcomeProbe | None:
         """Return a probe for an expired append, or None if none is needed or one is already pending."""
@@ -94,54 +94,54 @@ class InDoubtAppends:
         for append in waiting:
             probe = self.probes.get(append.key)
             if probe is not None:
-                probe.deadline_us = max(probe.deadline_us, append.deadline_us + KNOWN_US)
+                probe.deadline_us = max(probe.deadline_us, append.deadline_us + REMEMBER_US)
 
-    def concern(self, append: Append) -> bool:
+    def is_known(self, append: Append) -> bool:
         """Return whether an earlier attempt at an append has taken effect, or may have."""
         return append.key in self.probes or append.key in self.written
 
-    def learn(self, ended: Iterable[Call]) -> list[Call]:
+    def learn(self, completed: Iterable[Call]) -> list[Call]:
         """Record the results of probes, and return the other calls."""
         others = []
-        for call in ended:
+        for call in completed:
             if type(call) is not OutcomeProbe:
                 others.append(call)
                 continue
             if self.probes.get(call.subject) is call:
                 del self.probes[call.subject]
             if call.error is None:
-                self.written[call.subject] = _versions_before(call, call.counts), call.deadline_us + KNOWN_US
+                self.written[call.subject] = _versions_before(call, call.counts), call.deadline_us + REMEMBER_US
         return others
 
     def remember(self, append: Append, now_us: int) -> None:
         """Record an append that has taken effect, though its caller got `OutcomeUnknown`."""
         if not append.is_conditional:
             counts = [events.event_count for _, _, events in append.parts]
-            self.written[append.key] = _versions_before(append, counts), now_us + 2 * KNOWN_US
+            self.written[append.key] = _versions_before(append, counts), now_us + 2 * REMEMBER_US
 
     def ready(self, waiting: deque[Append], now_us: int) -> int:
         """Return how many waiting appends can get a sequence number: those before the first with a pending probe.
 
-        An append that is already written is changed to expect the version that it found.
+        An append that is already written is changed to expect the versions that preceded it.
         """
         ready = 0
         for append in islice(waiting, SESSION_WINDOW):
             if append.key in self.probes:
                 break
             if append.key in self.written:
-                self._expect_found(append)
+                self._expect_original_versions(append)
             ready += 1
         self._forget_old(now_us)
         return ready
 
-    def _expect_found(self, append: Append) -> None:
+    def _expect_original_versions(self, append: Append) -> None:
         found, _ = self.written.pop(append.key)
-        known = found, append.deadline_us + KNOWN_US
+        known = found, append.deadline_us + REMEMBER_US
         self.written[append.key] = known
         append.parts = tuple(
             (stream, version, events) for (stream, _, events), version in zip(append.parts, found, strict=True)
         )
-        self.written[append.key] = known  # for `concern`
+        self.written[append.key] = known  # the key has changed with the expected versions, and `is_known` must find it
 
     def _forget_old(self, now_us: int) -> None:
         while self.written:

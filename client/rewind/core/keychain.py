@@ -1,5 +1,8 @@
 """A client's keys: the credentials to dial with, the nodes to trust, and the messages for failed handshakes.
 
+Connections use ZeroMQ's CURVE encryption. A node proves its identity with the *cluster key*, and the client finds the
+public halves of such keys in its credentials file.
+
 Nodes send the cluster's public keys on encrypted connections. So a running client follows a key rotation: it learns the
 new key, and forgets the old one once no node lists it.
 """
@@ -29,27 +32,31 @@ _REASONS = {
 
 
 class Keychain:
-    """The keys of one core. `security_by_address`: how each address was last reached, as reported by the sockets."""
+    """The keys of one core.
+
+    `security_by_address`: the keys that each address was last reached with, None for plaintext. The sockets fill it in.
+    """
 
     def __init__(self, credentials: Credentials | None = None) -> None:
         self._credentials = credentials
-        self._unseen = list(credentials.file.cluster_keys if credentials else ())  # no node has listed them yet
-        self._listed: dict[str, Sequence[str]] = {}  # by address
+        self._unlisted = list(credentials.file.cluster_keys if credentials else ())  # keys that no node has listed yet
+        self._listed: dict[str, Sequence[str]] = {}  # the cluster keys that the node at each address has listed
         self.security_by_address: dict[str, Way] = {}
-        self.credentials_info = msgspec.msgpack.encode(credentials.reported) if credentials else None  # in each `Hello`
+        # This describes the credentials file to the nodes, in each `Hello`.
+        self.credentials_info = msgspec.msgpack.encode(credentials.reported) if credentials else None
 
     @property
     def _cluster_keys(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unseen]))
+        return tuple(dict.fromkeys([*(key for keys in self._listed.values() for key in keys), *self._unlisted]))
 
     def copy(self) -> "Keychain":
         """Return a keychain for another core of the same store, with what this one has learnt."""
         other = Keychain(self._credentials)
-        other._unseen = list(self._cluster_keys)
+        other._unlisted = list(self._cluster_keys)
         return other
 
     def security_options(self) -> list[Way]:
-        """Return how nodes may be dialled."""
+        """Return the CURVE keys to try when dialling a node, in order. None stands for plaintext."""
         credentials = self._credentials
         if credentials is None:
             return [None]
@@ -63,7 +70,7 @@ class Keychain:
             raise ProtocolError("it sent an invalid list of cluster keys")
         if self.security_by_address.get(address) is not None:
             self._listed[address] = keys
-            self._unseen = [key for key in self._unseen if key not in keys]
+            self._unlisted = [key for key in self._unlisted if key not in keys]
 
     def disconnected(self, address: str) -> None:
         """Forget the keys that a disconnected node has listed, unless no other node has listed any."""
@@ -71,7 +78,10 @@ class Keychain:
             self._listed.pop(address, None)
 
     def wants_consent(self, address: str) -> bool:
-        """Return whether a node must prove that it has the cluster key: this client uses that key, unencrypted."""
+        """Return whether a node must prove in its `Welcome` that it has the cluster key.
+
+        It must if this client authenticates with the cluster key itself and the connection is not encrypted.
+        """
         return (
             self._credentials is not None
             and bool(self._credentials.cluster)

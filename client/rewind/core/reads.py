@@ -1,5 +1,8 @@
 """Paged reads of a stream, of a whole context, and of stream names.
 
+These classes do no I/O. A shell's reader gets requests from them, executes them, and passes the results back. Each
+result is a *chunk*: one page of events or names.
+
 A stream's chunks hold whole appends, so they can extend beyond the requested range. Events are trimmed to `after`,
 `limit` and `reverse` here, and checked for gaps. If any replica can answer, the first answer sets the position that
 later replicas must have reached, so a read returns everything that existed when it began.
@@ -46,7 +49,7 @@ class StreamRead:
         origin: Origin,
         partition: int,
         stream: str,
-        view: ReadConsistency,
+        consistency: ReadConsistency,
         timeout_us: int,
         *,
         after: int,
@@ -56,19 +59,19 @@ class StreamRead:
         self._origin = origin
         self._partition = partition
         self._stream = stream
-        self._view = view
+        self._consistency = consistency
         self._timeout_us = timeout_us
         self._after = after
-        self._left = limit
+        self._remaining = limit
         self._reverse = reverse
-        self._last: int | None = None  # version of the event that was taken last
+        self._last_version: int | None = None  # the version of the last event returned
         self._ended = limit == 0
-        self._seen = view.at_least
+        self._seen_position = consistency.at_least
 
     @property
     def token(self) -> str:
-        """A token of what this read has seen so far."""
-        return make_token(self._origin, {self._partition: self._seen})
+        """A consistency token for `at_least` that covers everything this read has seen so far."""
+        return make_token(self._origin, {self._partition: self._seen_position})
 
     def next_request(self) -> Request | None:
         """Return the request for the next chunk, or None at the end."""
@@ -76,50 +79,50 @@ class StreamRead:
             return None
         start: int | None
         if self._reverse:
-            start = None if self._last is None else self._last - 1
+            start = None if self._last_version is None else self._last_version - 1
         else:
-            start = self._after if self._last is None else self._last
+            start = self._after if self._last_version is None else self._last_version
         return read_chunk(
             self._origin,
             self._partition,
             self._stream,
-            self._view,
+            self._consistency,
             self._timeout_us,
             after=start,
-            count_max=CHUNK_EVENTS_MAX if self._left is None else min(self._left, CHUNK_EVENTS_MAX),
+            count_max=CHUNK_EVENTS_MAX if self._remaining is None else min(self._remaining, CHUNK_EVENTS_MAX),
             bytes_max=CHUNK_BYTES_TARGET,
             reverse=self._reverse,
         )
 
     def accept(self, chunk: StreamChunk) -> list[Event]:
         """Return the requested events of a chunk, in order. A `ProtocolError` leaves the read unchanged."""
-        low, high = self._after, UINT_MAX  # the wanted versions: low < version <= high
-        if self._last is not None:
-            low, high = (low, self._last - 1) if self._reverse else (self._last, high)
-        events = [event for event in chunk.events if low < event.version <= high][: self._left]
+        low, high = self._after, UINT_MAX  # the requested range is low < version <= high
+        if self._last_version is not None:
+            low, high = (low, self._last_version - 1) if self._reverse else (self._last_version, high)
+        events = [event for event in chunk.events if low < event.version <= high][: self._remaining]
         if events:
             self._check_order(events)
-        elif chunk.more and (self._last is not None or not self._reverse):
+        elif chunk.more and (self._last_version is not None or not self._reverse):
             raise ProtocolError(f"reading stream {self._stream!r}: a node said there is more and sent none; try again")
-        if self._last is None:
+        if self._last_version is None:
             self._begin(chunk)
         if events:
-            self._last = events[-1].version
-        if self._left is not None:
-            self._left -= len(events)
-        self._seen = max(self._seen, chunk.position)
+            self._last_version = events[-1].version
+        if self._remaining is not None:
+            self._remaining -= len(events)
+        self._seen_position = max(self._seen_position, chunk.position)
         first = self._after + 1 if self._reverse else None
-        self._ended = not chunk.more or not events or self._left == 0 or self._last == first
+        self._ended = not chunk.more or not events or self._remaining == 0 or self._last_version == first
         return events
 
     def _begin(self, chunk: StreamChunk) -> None:
         """Require later replicas to have reached this position: one that lags would end the read early."""
-        self._view = self._view.from_here(chunk.position)
+        self._consistency = self._consistency.from_here(chunk.position)
 
     def _check_order(self, events: list[Event]) -> None:
         step = -1 if self._reverse else 1
-        if self._last is not None:
-            expected = self._last + step
+        if self._last_version is not None:
+            expected = self._last_version + step
         else:
             expected = events[0].version if self._reverse else self._after + 1
         for event in events:
@@ -132,7 +135,7 @@ class StreamRead:
 
 RANGE_EVENTS_MAX = 4096  # the most that a node sends at once; about 1 MiB of typical events
 RANGE_BYTES_TARGET = 1024 * 1024
-CHUNKS_AHEAD = 4  # in flight at once: 4 MiB, enough to keep all nodes of a typical cluster busy
+CHUNKS_AHEAD = 4  # this puts 4 MiB in flight, enough to keep all nodes of a typical cluster busy
 
 
 class ContextRead:
@@ -145,7 +148,7 @@ class ContextRead:
         self,
         origin: Origin,
         positions: dict[int, int],
-        views: dict[int, ReadConsistency],
+        consistencies: dict[int, ReadConsistency],
         timeout_us: int,
         *,
         event_filter: Filter,
@@ -157,15 +160,16 @@ class ContextRead:
         self._seek = seek
         self._starts: dict[int, SeekResult] = {}
         self._cursor = Cursor(origin, positions)
-        self._lowest = dict(positions)  # only later positions are wanted
+        self._lowest = dict(positions)  # the read returns only events after these positions
+        # The next chunk of each partition starts at this position. None means the newest, in a reverse read.
         self._through: dict[int, int | None] = dict.fromkeys(positions) if reverse else dict(positions)
-        self._newest: dict[int, int] = {}  # the partitions' positions when they were first asked
-        self._views = views
+        self._newest: dict[int, int] = {}  # each partition's newest position at its first chunk
+        self._consistencies = consistencies
         self._timeout_us = timeout_us
         self._filter = event_filter
-        self._left = limit  # events still to be received
+        self._remaining = limit
         self._reverse = reverse
-        self._turns = deque(sorted(positions))  # partitions to be asked
+        self._schedule = deque(sorted(positions))  # the partitions to request chunks from, round-robin
         self._in_flight = 0
 
     @property
@@ -178,24 +182,24 @@ class ContextRead:
     @property
     def full(self) -> bool:
         """Whether `limit` events were popped, so that the chunks in flight are not needed."""
-        return self._left == 0 and self._cursor.at_end and self._seek is None
+        return self._remaining == 0 and self._cursor.at_end and self._seek is None
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
-        if not self._turns or (self._left == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:
+        if not self._schedule or (self._remaining == 0 and self._seek is None) or self._in_flight == CHUNKS_AHEAD:
             return None
         self._in_flight += 1
-        partition = self._turns.popleft()
+        partition = self._schedule.popleft()
         if self._seek is not None:
-            return partition, self._seek(self._origin, partition, self._views[partition], self._timeout_us)
+            return partition, self._seek(self._origin, partition, self._consistencies[partition], self._timeout_us)
         return partition, read_range(
             self._origin,
             partition,
-            self._views[partition],
+            self._consistencies[partition],
             self._timeout_us,
             self._filter,
             after=self._through[partition],
-            count_max=RANGE_EVENTS_MAX if self._left is None else min(self._left, RANGE_EVENTS_MAX),
+            count_max=RANGE_EVENTS_MAX if self._remaining is None else min(self._remaining, RANGE_EVENTS_MAX),
             bytes_max=RANGE_BYTES_TARGET,
             reverse=self._reverse,
         )
@@ -205,28 +209,27 @@ class ContextRead:
         if isinstance(chunk, SeekResult):
             self._start(partition, chunk)
             return
-        asked = self._through[partition]
-        if asked is not None and chunk.after != asked:
-            raise ProtocolError(
-                f"{self._what(partition)}: a node answered from position {chunk.after} on, not {asked}; try again"
-            )
+        requested = self._through[partition]
+        if requested is not None and chunk.after != requested:
+            problem = f"a node answered from position {chunk.after} on, not {requested}"
+            raise ProtocolError(f"{self._describe(partition)}: {problem}; try again")
         ended = self._has_ended(partition, chunk)
         if not ended and chunk.through == chunk.after:
-            raise ProtocolError(f"{self._what(partition)}: a node sent nothing where there is more; try again")
+            raise ProtocolError(f"{self._describe(partition)}: a node sent nothing where there is more; try again")
         self._in_flight -= 1
         if partition not in self._newest:
             self._begin(partition, chunk)
         self._through[partition] = chunk.through
         if not ended:
-            self._turns.append(partition)
-        self._cursor.enter(chunk.rows, None if self._reverse else chunk.through, self._left)
-        if self._left is not None:
-            self._left -= min(self._left, chunk.rows.count)
+            self._schedule.append(partition)
+        self._cursor.enter(chunk.rows, None if self._reverse else chunk.through, self._remaining)
+        if self._remaining is not None:
+            self._remaining -= min(self._remaining, chunk.rows.count)
 
     def put_back(self, partition: int) -> None:
         """Record that a chunk will not arrive, so that it is requested again before others."""
         self._in_flight -= 1
-        self._turns.appendleft(partition)
+        self._schedule.appendleft(partition)
 
     def _start(self, partition: int, start: SeekResult) -> None:
         """Record a partition's start position. Once all are known, schedule the partitions that have events."""
@@ -234,15 +237,15 @@ class ContextRead:
         self._starts[partition] = start
         self._lowest[partition] = self._cursor.positions[partition] = start.after
         self._through[partition] = None if self._reverse else start.after
-        self._views[partition] = self._views[partition].from_here(start.newest)
+        self._consistencies[partition] = self._consistencies[partition].from_here(start.newest)
         if len(self._starts) == len(self._lowest):
             self._seek = None
-            self._turns.extend(number for number, each in self._starts.items() if each.after < each.newest)
+            self._schedule.extend(number for number, each in self._starts.items() if each.after < each.newest)
 
     def _begin(self, partition: int, chunk: ContextRange) -> None:
         """Record where the read ends, and require later replicas to have reached that position."""
         self._newest[partition] = chunk.position
-        self._views[partition] = self._views[partition].from_here(chunk.position)
+        self._consistencies[partition] = self._consistencies[partition].from_here(chunk.position)
         if self._reverse:
             self._cursor.positions[partition] = max(chunk.after, self._lowest[partition])
 
@@ -251,7 +254,7 @@ class ContextRead:
             return chunk.through <= self._lowest[partition]
         return chunk.through >= self._newest.get(partition, chunk.position)
 
-    def _what(self, partition: int) -> str:
+    def _describe(self, partition: int) -> str:
         return f"reading partition {partition}"
 
     def rest(self) -> Iterator[Event]:
@@ -263,32 +266,35 @@ class ContextRead:
         while not self._cursor.at_end:
             event = self._cursor.pop()
             if not self._reverse or event.position > self._lowest[event.partition]:
-                return event  # others are skipped: a chunk holds whole appends, so it can exceed the range
+                return event  # A chunk holds whole appends, so it can exceed the range. Such events are skipped.
         return None
 
 
-CHUNK_NAMES_MAX = 1000  # of each partition
+CHUNK_NAMES_MAX = 1000  # per request, and so per partition
 
 
 class StreamList:
-    """One listing of streams. Pass the results of `requests` to `accept`, then `pop` names, until both are empty."""
+    """One listing of stream names: a merge of the partitions' sorted lists.
+
+    Pass the results of `requests` to `accept`, then call `pop`. Repeat until both `requests` and `pop` are empty.
+    """
 
     def __init__(
         self,
         origin: Origin,
         partitions: tuple[int, ...],
         prefix: str,
-        views: dict[int, ReadConsistency],
+        consistencies: dict[int, ReadConsistency],
         timeout_us: int,
     ) -> None:
         self._origin = origin
         self._prefix = prefix
-        self._views = views
+        self._consistencies = consistencies
         self._timeout_us = timeout_us
         self._names: dict[int, deque[str]] = {partition: deque() for partition in partitions}
         self._after: dict[int, str | None] = dict.fromkeys(partitions)
         self._unfinished = set(partitions)
-        self._heads: list[tuple[str, int]] = []  # the next name of each partition that has one
+        self._heap: list[tuple[str, int]] = []  # the next name of each partition that has one
 
     def requests(self) -> list[tuple[int, Request]]:
         """Return the requests that must be answered before the next name is known, by partition."""
@@ -299,7 +305,7 @@ class StreamList:
                     self._origin,
                     partition,
                     self._prefix,
-                    self._views[partition],
+                    self._consistencies[partition],
                     self._timeout_us,
                     after=self._after[partition],
                     count_max=CHUNK_NAMES_MAX,
@@ -314,20 +320,20 @@ class StreamList:
         if chunk.names:
             self._after[partition] = chunk.names[-1]
             self._names[partition].extend(chunk.names)
-            heapq.heappush(self._heads, (chunk.names[0], partition))
+            heapq.heappush(self._heap, (chunk.names[0], partition))
         if not chunk.more or not chunk.names:
             self._unfinished.discard(partition)
 
     def pop(self) -> list[str]:
         """Return the next names in order, until a partition that may have more runs out."""
         popped: list[str] = []
-        while self._heads:
-            name, partition = heapq.heappop(self._heads)
+        while self._heap:
+            name, partition = heapq.heappop(self._heap)
             popped.append(name)
             names = self._names[partition]
             names.popleft()
             if names:
-                heapq.heappush(self._heads, (names[0], partition))
+                heapq.heappush(self._heap, (names[0], partition))
             elif partition in self._unfinished:
                 break
         return popped

@@ -1,4 +1,8 @@
-"""Refusals of appends: which codes fail an append, which end only its send epoch, and the errors that callers get."""
+"""Refusals of appends: which codes fail an append, which end only its send epoch, and the errors that callers get.
+
+A send epoch is one ordered run of sends to one leader, see `rewind.core.writer`. When a refusal ends it, the unanswered
+appends are resent in the next epoch.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -31,7 +35,7 @@ CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK)
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 KNOWN_CODES = frozenset(map(int, Code))
 
-_LEADER_REFUSES = frozenset(
+_SENT_BY_LEADERS = frozenset(
     (Code.EPOCH, Code.OVERLOADED, Code.STORAGE_FULL, Code.SESSION_UNKNOWN, Code.SETTLED, Code.CONTEXT_LAGGING)
 )
 
@@ -45,9 +49,9 @@ class Rejection:
     term: int = 0
 
     @property
-    def leads(self) -> bool:
+    def may_be_leader(self) -> bool:
         """Whether the node that refused may still be the right one to ask."""
-        return self.code in _LEADER_REFUSES
+        return self.code in _SENT_BY_LEADERS
 
 
 def conflict(answer: list[Any]) -> RewindError:
@@ -58,8 +62,8 @@ def conflict(answer: list[Any]) -> RewindError:
     return WrongExpectedVersion(name, expected, actual, UUID(more[0]) if more and type(more[0]) is str else None)
 
 
-def not_taken(append: Append, refusal: tuple[int | None, str], reason: str) -> RewindError:
-    """Return the error of an append that no node took in time. `refusal`: the last one's code and text."""
+def not_accepted(append: Append, refusal: tuple[int | None, str], reason: str) -> RewindError:
+    """Return the error of an append that no node accepted in time. `refusal`: the last one's code and text."""
     code, text = refusal
     tried = (
         f"{append.describe()} (partition {append.partition}): not taken within {append.timeout_us / 1e6:g} s ({reason})"

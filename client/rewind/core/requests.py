@@ -1,7 +1,8 @@
 """Requests: all calls to a node except appends, their answers, and the meaning of refusals.
 
-Every request can be retried, at any node, until its deadline. `FINAL_ERRORS` lists the `Failed` codes that are not
-retried. A refusal applies to one attempt, so a write is reported as refused only if every attempt was.
+A refusal is a `Failed` message from a node. Every request can be retried, at any node, until its deadline.
+`FINAL_ERRORS` lists the `Failed` codes that are not retried. A refusal applies to one attempt, so a write is reported
+as refused only if every attempt was.
 """
 
 from collections.abc import Callable, Sequence
@@ -60,7 +61,7 @@ class RequestTarget(Enum):
 class RequestKind(Enum):
     """The kind of a request, which decides what a missing answer means."""
 
-    READ = "nothing was learnt"
+    READ = "it has no effect"
     WRITE = "it may have taken effect"
     CONNECT = "there is no cluster to talk to"
 
@@ -68,8 +69,8 @@ class RequestKind(Enum):
 class Call:
     """A call to the cluster. It completes once, with a `result` or an `error` that the shell passes to the caller.
 
-    The shell resolves `future`, or releases the lock `done_lock` if a single thread waits for this call, which is much
-    cheaper than a future.
+    The shell is the blocking or the asyncio store. It resolves `future`, or releases the lock `done_lock` if a single
+    thread waits for this call, which is much cheaper than a future.
     """
 
     __slots__ = ("deadline_us", "done_lock", "error", "future", "result", "timeout_us", "trace")
@@ -80,7 +81,7 @@ class Call:
         self.result: Any = None
         self.error: RewindError | None = None
         self.timeout_us = timeout_us
-        self.deadline_us = 0  # on our monotonic clock, set when the core takes it
+        self.deadline_us = 0  # on the client's monotonic clock; set when the call is submitted to the core
         self.trace: Trace | None = None
 
     def describe(self) -> str:
@@ -94,7 +95,10 @@ class Call:
 
 
 class Request(Call):
-    """One request. `make` builds its message from a number and a deadline on the node's clock; `accept` reads replies.
+    """One request, over all its attempts.
+
+    `make` builds an attempt's message from a request number and a deadline on the node's clock. `accept` turns the
+    reply and its payload frames into the result.
 
     `answer` is the class of the message that answers it. `retry_codes`: final codes to retry nevertheless.
     `level`: the feature level that a node must support.
@@ -148,7 +152,7 @@ class Request(Call):
         self.not_before_us = 0
         self.backoff: Backoff | None = None  # set at the first retry
         self.sent_us = 0
-        self.avoid = ""  # the node that had it last
+        self.avoid = ""  # the node of the last attempt; a retry prefers another
         self.unanswered = 0  # attempts that may have taken effect
         self.damaged_attempts = 0
         self.last_refusal: Failed | None = None
@@ -190,7 +194,7 @@ class Request(Call):
         if final is None or failed.code in self.retry_codes:
             return False
         if failed.code == Code.HELD and self.kind is RequestKind.WRITE and self.unanswered:
-            return False  # the obstacle may be its own earlier attempt, which is not committed yet
+            return False  # the conflict may be with its own earlier attempt, which is not committed yet
         refusal = f"{self._text}: {failed.text or Code(failed.code).name.lower()}"
         if self.kind is RequestKind.WRITE and self.unanswered:
             text = f"{refusal}; but an earlier copy got no answer and may have taken effect: look, then try again"
@@ -219,7 +223,7 @@ class Request(Call):
         self.error = error(f"{self._text}: no node is ready after {self.timeout_us / 1e6:g} s: {reason}")
 
     def expire(self, reason: str) -> None:
-        """End the request: its deadline has passed. `reason`: what is known of the nodes."""
+        """End the request: its deadline has passed. `reason`: the state of the connections."""
         if self.last_refusal is not None:
             reason = f"{reason}; last refusal: {self.last_refusal.text or self.last_refusal.code}"
         tried = f"{self._text}: no answer within {self.timeout_us / 1e6:g} s ({reason})"

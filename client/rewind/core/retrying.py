@@ -8,12 +8,12 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-BACKOFF_FIRST_US = 5_000  # an election takes a tenth of a second: a few tries, none of them late by much
+BACKOFF_FIRST_US = 5_000  # an election takes a tenth of a second, which this covers with a few prompt retries
 BACKOFF_MAX_US = 250_000
 
 
 class Backoff:
-    """Delays that double from 5 ms to 250 ms, each drawn between half and all of it. `random`: 0 up to 1."""
+    """Delays that double from 5 ms to 250 ms, each jittered down by up to half. `random` returns numbers in [0, 1)."""
 
     __slots__ = ("_delay_us", "_random")
 
@@ -32,7 +32,7 @@ class Backoff:
         self._delay_us = BACKOFF_FIRST_US
 
 
-WARN_AFTER_US = 10_000_000  # an election, a restart, a member that is waited for take less
+WARN_AFTER_US = 10_000_000  # elections, restarts and waiting for another group member take less than this
 WARN_AGAIN_US = 60_000_000
 
 logger = logging.getLogger("rewind.client")
@@ -69,7 +69,7 @@ class FailureLog:
         self._failures = {key: failure for key, failure in self._failures.items() if key[1] != partition}
 
     def warn_overdue(self, now_us: int) -> None:
-        """Log what has failed for too long."""
+        """Log a warning for each operation that has been failing for too long."""
         for (operation, partition), failure in self._failures.items():
             if now_us >= failure.warn_us:
                 failure.warn_us = now_us + WARN_AGAIN_US

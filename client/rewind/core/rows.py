@@ -1,5 +1,8 @@
 """Rows of events by position: validation on arrival, decoding on consumption, and the consumer's cursor.
 
+Nodes send events in *rows*: groups of events, stored together and encoded in columns (`rewind_cluster.ranges`). A
+*range* is all rows between two positions of a partition.
+
 Rows must match the request exactly: within its range, in order, without gaps unless there is a filter, and without
 events that the filter excludes. The reader can then treat the whole range as seen.
 
@@ -49,11 +52,11 @@ class Filter:
         return feature_levels.V0_3 if is_large else feature_levels.FIRST
 
     def wire_types(self) -> list[str] | None:
-        """Return the types as messages have them."""
+        """Return the types in the form that messages carry."""
         return None if self.types is None else list(self.types)
 
     def check(self, row: EventRow, events: Events) -> None:
-        """Raise `ProtocolError` if a row holds what is not wanted."""
+        """Raise `ProtocolError` if a row has an event that the filter excludes."""
         if self.types is not None and not set(self.types).issuperset(events.types):
             raise ProtocolError("a row holds an event of a type that was not asked for")
         if self.prefix and not all(stream.startswith(self.prefix) for stream in row.streams):
@@ -101,18 +104,18 @@ def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
 
 def accept_chunk(partition: int, stream: str, frames: Sequence[Frame], *, reverse: bool) -> list[Event]:
     """Return the events of a stream's chunk, or raise `ProtocolError`, or `DamagedError` if they cannot be read."""
-    made: list[Event] = []
+    decoded: list[Event] = []
     for row in unpack_chunk(frames[0]) if frames else ():
         version, position, timestamp, packed = astuple(row)
         ids, types, datas, metadatas = events = unpack_events(packed)
         if len(types) == 1:
             metadata = metadatas[0] if metadatas else None
-            made.append(_EVENT((stream, version, types[0], datas[0], timestamp, position, partition, ids, metadata)))
+            decoded.append(_EVENT((stream, version, types[0], datas[0], timestamp, position, partition, ids, metadata)))
         else:
             run = EventRow(position, timestamp, None, [stream], [version], [len(types)], packed)
             several = _make_events(partition, run, events)
-            made += reversed(several) if reverse else several
-    return made
+            decoded += reversed(several) if reverse else several
+    return decoded
 
 
 def accept_rows(
@@ -149,21 +152,21 @@ class Cursor:
         self._origin = origin
         self._events: Iterator[Event] = iter(())
         self._left = 0
-        self._through: int | None = None  # where the range ends, or None where checkpoints do not move
-        self._is_cut = False  # not all of the range's events are handed out
-        self._newest: Event | None = None  # handed out, and not in `_positions`
+        self._through: int | None = None  # the range's end position; None if the checkpoint must not move
+        self._is_limited = False  # a limit excludes some of the range's events
+        self._last_popped: Event | None = None  # this event is not reflected in `_positions` yet
 
     @property
     def positions(self) -> dict[int, int]:
         """The position up to which each partition was consumed."""
-        self._settle()
+        self._update_positions()
         return self._positions
 
-    def _settle(self) -> None:
+    def _update_positions(self) -> None:
         # Computed lazily, because most events are followed by another before anybody asks.
-        event, self._newest = self._newest, None
+        event, self._last_popped = self._last_popped, None
         if event is not None and self._through is not None:
-            self._positions[event.partition] = event.position if self._left or self._is_cut else self._through
+            self._positions[event.partition] = event.position if self._left or self._is_limited else self._through
 
     @property
     def checkpoint(self) -> str:
@@ -172,33 +175,33 @@ class Cursor:
 
     @property
     def at_end(self) -> bool:
-        """Whether all events of the range that are wanted were handed out."""
+        """Whether the current range has no more events to pop."""
         return self._left == 0
 
     @property
     def at_last(self) -> bool:
-        """Whether all events of the range but one were handed out."""
+        """Whether the current range has exactly one event left."""
         return self._left == 1
 
     def enter(self, rows: Rows | EventList, through: int | None, count_max: int | None = None) -> None:
         """Start on the first `count_max` events of a range. If `through` is None, the checkpoint does not move."""
         assert self.at_end
-        self._settle()
+        self._update_positions()
         self._left = rows.count if count_max is None else min(rows.count, count_max)
-        self._is_cut = self._left < rows.count
-        self._events = islice(rows.events(), self._left) if self._is_cut else rows.events()
+        self._is_limited = self._left < rows.count
+        self._events = islice(rows.events(), self._left) if self._is_limited else rows.events()
         self._through = through
         if through is not None and not rows.count:
             self._positions[rows.partition] = through
 
     def extend(self, through: int) -> None:
         """Extend the current range to `through`, over positions that have no matching events."""
-        self._settle()
+        self._update_positions()
         self._through = through
 
     def pop(self) -> Event:
         """Return the range's next event; there must be one."""
-        event = self._newest = next(self._events)
+        event = self._last_popped = next(self._events)
         self._left -= 1
         return event
 
@@ -206,6 +209,6 @@ class Cursor:
         """Yield the events that `pop` would return."""
         while self._left:  # another caller may have entered the next range while this generator was suspended
             for event in self._events:
-                self._newest = event
+                self._last_popped = event
                 self._left -= 1
                 yield event

@@ -11,35 +11,36 @@ from rewind_cluster.ranges import FindTime, TimeIs
 
 
 class SeekResult(NamedTuple):
-    """The position after which to start in a partition, and the context's newest there, which may be lower."""
+    """The position after which to start in a partition, and its newest position, which may be lower."""
 
     after: int
     newest: int
 
 
-Seek = Callable[
-    [Origin, int, ReadConsistency, int], Request
-]  # given partition, view and timeout; the result is a `SeekResult`
+# Builds a request from origin, partition, consistency and timeout. The request's result is a `SeekResult`.
+Seek = Callable[[Origin, int, ReadConsistency, int], Request]
 
 
-def seek_position(position: int, origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
+def seek_position(
+    position: int, origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
+) -> Request:
     """Return a request for the start at a position, which the context need not have reached."""
-    request = get_position(origin, partition, view, timeout_us)
+    request = get_position(origin, partition, consistency, timeout_us)
     request.accept = lambda message, _: SeekResult(position, message.position)
     return request
 
 
-def seek_time(timestamp: int, origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
-    """Return a request for the start of what is stamped later than `timestamp`."""
+def seek_time(timestamp: int, origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int) -> Request:
+    """Return a request for the position after which events have timestamps later than `timestamp`."""
     return Request(
         f"finding the position of a time (partition {partition})",
         timeout_us,
         lambda number, deadline_us: FindTime(
-            number, partition, origin.context, timestamp, view.confirmed, view.at_least, deadline_us
+            number, partition, origin.context, timestamp, consistency.confirmed, consistency.at_least, deadline_us
         ),
         TimeIs,
         lambda message, _: SeekResult(message.after, message.position),
-        target=view.target,
+        target=consistency.target,
         partition=partition,
         level=feature_levels.MARKS,
     )

@@ -1,10 +1,11 @@
 """The writer: appends are numbered, pipelined, and retried until their outcome is known.
 
-A writer serves one partition. It gives appends sequence numbers in a session that the Raft log records. Within a send
-epoch (a burst), they go in order to one leader. A refusal for routing or load, a lost connection or a new leader ends
-the epoch. All unsettled appends are then resent, in order, in the next one.
+A writer serves one partition. It gives appends sequence numbers in a session that the Raft log records. Like a Kafka
+producer ID, the session lets nodes deduplicate retries. Within a *send epoch*, appends go in order to one leader. A
+refusal for routing or load, a lost connection or a new leader ends the epoch. All unsettled appends are then resent, in
+order, in the next one.
 
-Invariant: an append fails definitely only if every attempt (copy) of it is known to have been refused. `open` holds the
+Invariant: an append fails definitely only if every attempt of it is known to have been refused. `Append.open` holds the
 epochs of the attempts in doubt. A final answer is valid whatever its epoch. A refusal resolves only its own attempt.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from rewind.core.append import ANSWER_US, Append, results_of, runs_of
 from rewind.core.connection import Connection
 from rewind.core.in_doubt import InDoubtAppends, OutcomeProbe, outcome_unknown
-from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, conflict, not_taken
+from rewind.core.refusals import CONFLICTS, FINAL, KNOWN_CODES, SESSION_LOST, Rejection, conflict, not_accepted
 from rewind.core.requests import Call, Request
 from rewind.errors import AccessDenied, RewindError
 from rewind.tokens import Origin
@@ -32,13 +33,17 @@ from rewind_cluster.wire import Frame
 if TYPE_CHECKING:
     from rewind.core.retrying import Backoff
 
-BATCHES_IN_FLIGHT_MAX = 2  # the node works on one while the other waits; what comes meanwhile makes the next one larger
+# The node works on one batch while the other waits. Appends that arrive meanwhile make the next batch larger.
+BATCHES_IN_FLIGHT_MAX = 2
 LINGER_US = 2000  # linger time: about one iteration of a node's loop under load
-BEHIND_US = 10_000  # longer than a batch takes within a rack; on slower links two should be in flight
-SMALL_BYTES = 24 * 1024  # below it a batch costs the nodes more than its events do
-BATCH_BYTES_TARGET = 1024 * 1024  # a batch past this is closed: a node works on one while the next is on its way
+# This is the linger time while a batch is in flight. It is longer than a batch takes within a rack; on slower links two
+# batches should be in flight.
+BEHIND_US = 10_000
+SMALL_BYTES = 24 * 1024  # below this size, a batch's fixed cost on the nodes exceeds that of its events
+# A batch is closed at this size, so that a node works on one while the next is in transit.
+BATCH_BYTES_TARGET = 1024 * 1024
 
-assert SESSION_WINDOW <= BATCH_APPENDS_MAX  # so only a batch's bytes are counted
+assert SESSION_WINDOW <= BATCH_APPENDS_MAX  # so batches need a limit only on their bytes
 
 _DEADLINE_US, _SEQUENCE = map(attrgetter, ("deadline_us", "sequence"))
 
@@ -49,30 +54,31 @@ class Writer:
     def __init__(self, partition: int, origin: Origin, epochs: Iterator[int]) -> None:
         self.partition = partition
         self.session: int | None = None
-        self.opening: Request | None = None  # asks for a session
+        self.opening: Request | None = None  # the request in flight for a session
         self.epoch = 0
-        self.waiting: deque[Append] = deque()  # not numbered yet
-        self.unsettled: dict[int, Append] = {}  # numbered, in order
-        self.target: Connection | None = None  # where the current burst goes
-        self.target_term = 0  # of the leader that the newest burst went to
-        self.resume_us = 0
+        self.waiting: deque[Append] = deque()  # appends that have no sequence number yet
+        self.unsettled: dict[int, Append] = {}  # appends without a final answer, in the order of their sequence numbers
+        self.target: Connection | None = None  # the leader's connection in the current epoch
+        self.target_term = 0  # the leader's term in the latest epoch
+        self.resume_us = 0  # the end of the current backoff
         self.backoff: Backoff | None = None  # set at the first retry
         self.origin = origin
         self._epochs = epochs
         self._next_sequence = 1
-        self._unsent: deque[Append] = deque()  # numbered and not sent in this epoch
-        self._last_count = 1  # of the newest batch's appends
+        self._unsent: deque[Append] = deque()  # unsettled appends that were not sent in this epoch
+        self._last_count = 1  # the number of appends in the last batch
         self._linger_until_us = 0  # when lingering ends; 0 while nothing lingers
-        self._behind_us = 0  # the same, behind a batch in flight
+        self._pipeline_linger_until_us = 0  # the same for lingering while a batch is in flight
         self._in_flight: deque[int] = deque()  # the last number of each batch of this epoch that may be unanswered
-        self.refusal: tuple[int, str] | None = None  # code and text of the last, till one is taken or none waits
-        self.session_lost = False  # the node has forgotten it; its last answers are awaited
-        self._orphans: list[Append] = []  # refused by a lost session, in order
-        self.in_doubt_appends = InDoubtAppends()  # its probes are in `unsettled`
+        # This is the code and text of the last refusal. It is cleared when an append succeeds or none is left.
+        self.refusal: tuple[int, str] | None = None
+        self.session_lost = False  # the node has forgotten the session, and its last answers are awaited
+        self._orphans: list[Append] = []  # appends that the lost session refused, to be resent in a new one
+        self.in_doubt_appends = InDoubtAppends()  # the outcome probes that it starts are kept in `unsettled`
 
     @property
     def busy(self) -> bool:
-        """Whether an append waits here for anything."""
+        """Whether a caller's append is pending here. Outcome probes do not count."""
         return bool(self.waiting or self._orphans) or not all(map(_is_probe, self.unsettled.values()))
 
     @property
@@ -95,7 +101,7 @@ class Writer:
 
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def aim(self, target: Connection, term: int) -> None:
+    def start_epoch(self, target: Connection, term: int) -> None:
         """Start a new send epoch at `target`."""
         self.target = target
         self.target_term = term
@@ -118,8 +124,8 @@ class Writer:
                 append.error = outcome_unknown(append, "the connection broke after the session was lost")
 
     @property
-    def has_little(self) -> bool:
-        """Whether new appends wait and would make a small batch, as the last one was. Their size is a guess."""
+    def has_small_batch(self) -> bool:
+        """Whether both the next batch and the last one are small, estimated from the first waiting append's size."""
         if self._unsent or not self.waiting:
             return False
         return max(len(self.waiting), self._last_count) * self.waiting[0].size < SMALL_BYTES
@@ -142,46 +148,46 @@ class Writer:
             return now_us
         if in_flight:
             self._linger_until_us = 0
-            self._behind_us = self._behind_us or now_us + BEHIND_US
-            return self._behind_us
-        self._behind_us = 0
+            self._pipeline_linger_until_us = self._pipeline_linger_until_us or now_us + BEHIND_US
+            return self._pipeline_linger_until_us
+        self._pipeline_linger_until_us = 0
         self._linger_until_us = self._linger_until_us or now_us + LINGER_US
         return self._linger_until_us
 
     def batches(self, now_us: int, clock: int, completed: list[Call]) -> list[tuple[Frame, ...]]:
         """Return the frames of each batch that is due. `clock`: the newest timestamp that the client has seen.
 
-        A batch's deadline is the earliest of its appends': a copy that arrives after its append was given up must not
-        be taken, late and out of order. The others of such a batch are refused with it and sent again.
+        A batch's deadline is the earliest of its appends': an attempt that arrives after its append has expired must
+        not be accepted, late and out of order. The other appends of such a batch are refused with it and sent again.
         """
         assert self.session is not None
         assert self.target is not None
         batches: list[tuple[Frame, ...]] = []
         in_doubt_appends = self.in_doubt_appends
         while (self._unsent or self.waiting) and len(self._in_flight) < BATCHES_IN_FLIGHT_MAX:
-            low = next(iter(self.unsettled), self._next_sequence)  # they are in order
+            low = next(iter(self.unsettled), self._next_sequence)  # the lowest unsettled number
             end = low + SESSION_WINDOW
             if in_doubt_appends.probes or in_doubt_appends.written:
                 end = min(end, self._next_sequence + in_doubt_appends.ready(self.waiting, now_us))
             taken = self._take_due(now_us, end)
             if not taken:
                 break
-            if self.target.level < feature_levels.MARKS and not (taken := self._without_marked(taken, completed)):
+            if self.target.level < feature_levels.MARKS and not (taken := self._reject_marked(taken, completed)):
                 continue
             self._in_flight.append(taken[-1].sequence)
             self._last_count = len(taken)
-            self._linger_until_us = self._behind_us = 0
+            self._linger_until_us = self._pipeline_linger_until_us = 0
             deadline_us = self.target.node_time_us(min(map(_DEADLINE_US, taken)))
             context = self.origin.context
             header = AppendBatch(self.partition, context, self.session, self.epoch, low, deadline_us, clock)
             batches.append((CLIENT_CODEC.encode(header), *pack_runs(runs_of(taken))))
-            copy = (self.epoch,)
+            attempt = (self.epoch,)
             for append in taken:
-                append.open += copy
+                append.open += attempt
         return batches
 
-    def _without_marked(self, taken: list[Append], completed: list[Call]) -> list[Append]:
-        """End the appends with marks, and return the others: an older node would write their events alone."""
+    def _reject_marked(self, taken: list[Append], completed: list[Call]) -> list[Append]:
+        """Fail the appends with marks and return the others, because an older node would ignore the marks."""
         text = "the partition's leader runs a release without marks: upgrade all nodes"
         self.answered(self.epoch, [[each.sequence, Code.INVALID, text] for each in taken if each.marks], completed)
         return [each for each in taken if not each.marks]
@@ -266,16 +272,16 @@ class Writer:
         """Resolve one refused attempt, and return a rejection if the append must be resent."""
         if code in CONFLICTS:
             logged = answer[5]
-            self._close_copy(append, epoch)
+            self._resolve_attempt(append, epoch)
             # A logged refusal rules out every attempt with this sequence number; an unlogged one only this attempt.
             if logged or not append.open:
                 append.error = conflict(answer)
             return None
         if code in FINAL:
-            self._close_copy(append, epoch)
+            self._resolve_attempt(append, epoch)
             return self._refused_permanently(append, code, str(answer[2]))
         if code == Code.NOT_LEADER:
-            self._close_copy(append, epoch)
+            self._resolve_attempt(append, epoch)
             leader = str(answer[2])
             # Keep an earlier leader's reason: it still applies, because none has accepted the append since.
             if append.refusal is None or append.refusal[0] == code:
@@ -288,7 +294,7 @@ class Writer:
         append.refusal = self.refusal or append.refusal or refusal
         if code == Code.OPEN or code not in KNOWN_CODES:
             return Rejection(code)  # the attempt stays in doubt
-        self._close_copy(append, epoch)
+        self._resolve_attempt(append, epoch)
         if code in SESSION_LOST and epoch == self.epoch:
             self._orphan(append)
         return Rejection(code)
@@ -305,13 +311,13 @@ class Writer:
         return None
 
     def _is_in_doubt(self, append: Append) -> bool:
-        """Return whether a copy of an append, or an earlier attempt at it, may have been written."""
+        """Return whether an append, or the earlier call that it retries, may have been written."""
         return bool(
-            append.open or append.previous_attempt or _is_probe(append) or self.in_doubt_appends.concern(append)
+            append.open or append.previous_attempt or _is_probe(append) or self.in_doubt_appends.is_known(append)
         )
 
     @staticmethod
-    def _close_copy(append: Append, epoch: int) -> None:
+    def _resolve_attempt(append: Append, epoch: int) -> None:
         append.open = tuple(sent for sent in append.open if sent != epoch)
 
     # ── a lost session ──────────────────────────────────────────────────────────────────────────────────────────────
@@ -320,7 +326,7 @@ class Writer:
         """Remove an append from a session that the node has lost, together with its deduplication state."""
         self.session_lost = True
         if _is_probe(append):
-            return  # it goes with the session, see `settle_lost_session`
+            return  # a probe is dropped with its session, see `settle_lost_session`
         if append.open:
             append.error = outcome_unknown(append, "the node has forgotten the session that numbered it")
         else:
@@ -328,15 +334,15 @@ class Writer:
             self._orphans.append(append)
 
     def settle_lost_session(self, completed: list[Call]) -> bool:
-        """Return False while a lost session still has answers to come; else make ready for a new one.
+        """Return False while a lost session still has answers to come; otherwise prepare for a new session.
 
         Waiting keeps the order: none of its appends may be overtaken by one under a new number.
         """
-        in_vain = [append for append in self.waiting if append.key in self.in_doubt_appends.probes]
-        for append in in_vain:
+        unresolvable = [append for append in self.waiting if append.key in self.in_doubt_appends.probes]
+        for append in unresolvable:
             append.error = outcome_unknown(append, "the node has forgotten the session of the attempt before")
             self.waiting.remove(append)
-        completed.extend(in_vain)
+        completed.extend(unresolvable)
         self._drop_probes()
         for append in [append for append in self.unsettled.values() if append.error is not None or not append.open]:
             del self.unsettled[append.sequence]
@@ -360,19 +366,19 @@ class Writer:
     def expire(self, now_us: int, completed: list[Call], reason: str) -> int | None:
         """End the appends whose deadline has passed and return the earliest deadline left."""
         earliest = None
-        past = []
+        expired = []
         if self.in_doubt_appends.probes:
             self.in_doubt_appends.renew(self.waiting)
         for append in (*self.unsettled.values(), *self.waiting, *self._orphans):
             if append.deadline_us <= now_us:
                 # If its connection broke in this same iteration, it already has its error.
                 append.error = append.error or self.failure(append, reason, is_probed=not self.session_lost)
-                past.append(append)
+                expired.append(append)
             elif earliest is None or append.deadline_us < earliest:
                 earliest = append.deadline_us
-        if past:
-            self._forget(past, now_us)
-            completed.extend(self.in_doubt_appends.learn(past))
+        if expired:
+            self._remove_expired(expired, now_us)
+            completed.extend(self.in_doubt_appends.learn(expired))
             if not self.busy:
                 self.refusal = None  # later appends may fail for another reason
         return earliest
@@ -393,19 +399,19 @@ class Writer:
         unsent = [each for each in held if not self._is_in_doubt(each)]
         for append in unsent:
             append.error = append.error or error(f"{append.describe()}: {reason}; nothing was written")
-        self._forget(unsent, 0)
+        self._remove_expired(unsent, 0)
         completed.extend(unsent)
 
-    def _forget(self, past: list[Append], now_us: int) -> None:
+    def _remove_expired(self, expired: list[Append], now_us: int) -> None:
         """Remove expired appends, and probe the outcome of those that nodes could not deduplicate."""
-        gone = set(map(id, past))
-        self.waiting = deque(append for append in self.waiting if id(append) not in gone)
-        self._orphans = [append for append in self._orphans if id(append) not in gone]
+        expired_ids = set(map(id, expired))
+        self.waiting = deque(append for append in self.waiting if id(append) not in expired_ids)
+        self._orphans = [append for append in self._orphans if id(append) not in expired_ids]
         probes = []
-        for append in past:
+        for append in expired:
             probe = None if self.session_lost else self.in_doubt_appends.start_probe(append, now_us)
             if probe is not None:
-                self.unsettled[append.sequence] = probe  # in its place: they are in order
+                self.unsettled[append.sequence] = probe  # this keeps the dict's order
                 probes.append(probe)
             elif self.unsettled.get(append.sequence) is append:
                 del self.unsettled[append.sequence]
@@ -421,7 +427,7 @@ class Writer:
             if self.refusal and self.refusal[0] == Code.ACCESS_DENIED:
                 reason = self.refusal[1]
             return outcome_unknown(append, reason, is_probed=is_probed)
-        return not_taken(append, append.refusal or self.refusal or self._session_refusal(), reason)
+        return not_accepted(append, append.refusal or self.refusal or self._session_refusal(), reason)
 
     def _session_refusal(self) -> tuple[int | None, str]:
         failed = self.opening.last_refusal if self.opening is not None else None

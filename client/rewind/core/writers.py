@@ -1,5 +1,8 @@
 """The writers of a core, one for each context and partition, and their scheduling.
 
+A writer (`rewind.core.writer`) batches and retries the appends to its partition. It *lingers*, as a Kafka producer
+does, when it delays a batch so that more appends can join it.
+
 A writer with work sends to its partition's leader, once that is reachable and has opened a session. There is no
 retransmission timer: only a refusal, a lost connection or a new leader ends the send epoch.
 """
@@ -20,13 +23,14 @@ from rewind.core.writer import BEHIND_US, LINGER_US, Writer
 from rewind_cluster.client_messages import AppendsDone
 from rewind_cluster.clock import HybridClock
 
-SESSION_TIMEOUT_US = 10_000_000  # of opening a session; the appends that wait for it have deadlines of their own
+SESSION_TIMEOUT_US = 10_000_000  # this limits the request; the appends that wait for it have their own deadlines
 
-APPENDS_MIN = 64  # in flight: with fewer there is little to coalesce, and every delay is noticeable
-WRITERS_MIN = 3  # with fewer, batches stay large by themselves
-ROUND_DELAY_US = 80  # for each append of a round: twice what it takes where all share two cores
+APPENDS_MIN = 64  # with fewer appends in flight there is little to coalesce, and every delay is noticeable
+WRITERS_MIN = 3  # with fewer writers, batches stay large without coalescing
+# The delay per append of the last round is twice an append's cost when client and nodes share two cores.
+ROUND_DELAY_US = 80
 ROUND_DELAY_US_MAX = 50_000
-TIMEOUT_US_MIN = 10 * ROUND_DELAY_US_MAX  # an append with less time waits for no round
+TIMEOUT_US_MIN = 10 * ROUND_DELAY_US_MAX  # an append with a shorter timeout is never delayed for a round
 
 _TIMEOUT_US = attrgetter("timeout_us")
 
@@ -48,10 +52,10 @@ class Writers:
         learn_leader: Callable[[int, Leader, str], None],
         want_map: Callable[[int], None],
     ) -> None:
-        self.by_partition: dict[tuple[int, int], Writer] = {}  # by context and partition
-        self.dirty: dict[Writer, None] = {}  # to be fed before the core's next `take` returns
-        self.has_changes = False  # dirty flag: something other than plain sends and answers has happened
-        self.leaderless = False  # one of them waits for a leader that is not known or not connected
+        self.by_partition: dict[tuple[int, int], Writer] = {}  # keyed by context and partition
+        self.dirty: dict[Writer, None] = {}  # writers to process before the core's next `take` returns
+        self.has_changes = False  # something other than plain sends and answers has happened
+        self.leaderless = False  # a writer waits for a leader that is not known or not connected
         self._connections = connections
         self._routing = routing
         self._clock = clock
@@ -59,12 +63,14 @@ class Writers:
         self._submit = submit
         self._learn_leader = learn_leader
         self._want_map = want_map
-        self._by_session: dict[tuple[int, int], Writer] = {}  # by partition and session
+        self._by_session: dict[tuple[int, int], Writer] = {}  # keyed by partition and session
         self._opening: dict[Request, Writer] = {}
-        self.stalled: dict[Writer, None] = {}  # have work, but lack a leader or a session, or are backing off
-        self._lingering: dict[Writer, int] = {}  # lingering for larger batches, and until when
-        self._rounds = BatchCoalescer()
-        self._epochs = count(1)  # of all writers together: a node compares those of one partition
+        self.stalled: dict[Writer, None] = {}  # writers with work that lack a leader or a session, or are backing off
+        self._lingering: dict[Writer, int] = {}  # each lingering writer, and when it must send
+        self._coalescer = BatchCoalescer()
+        # All writers share one counter, because a node compares the epochs of all sessions of a client on one
+        # partition.
+        self._epochs = count(1)
 
     def __iter__(self) -> Iterator[Writer]:
         return iter(self.by_partition.values())
@@ -83,7 +89,7 @@ class Writers:
 
     def missing(self) -> dict[tuple[int, int], int]:
         """Return how many appends each lingering writer waits for, by context and partition; none while coalescing."""
-        if self._rounds.due_us or not self._lingering:
+        if self._coalescer.due_us or not self._lingering:
             return {}
         return {(writer.origin.context, writer.partition): writer.missing for writer in self._lingering}
 
@@ -95,13 +101,13 @@ class Writers:
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def send(self, in_flight: int, completed: list[Call], now_us: int) -> None:
-        """Send what is due. `in_flight`: how many calls the core has, those `completed` included."""
-        if self._rounds.update(now_us, in_flight, len(self.by_partition), some_ended=bool(completed)):
+        """Send the batches that are due. `in_flight`: the core's number of calls, those in `completed` included."""
+        if self._coalescer.update(now_us, in_flight, len(self.by_partition), some_completed=bool(completed)):
             self.dirty.update(dict.fromkeys(self._lingering))
         while self.dirty:
-            self._feed(self.dirty.popitem()[0], completed, now_us)
+            self._send_due(self.dirty.popitem()[0], completed, now_us)
 
-    def _feed(self, writer: Writer, completed: list[Call], now_us: int) -> None:
+    def _send_due(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
         self.stalled.pop(writer, None)
         self.has_changes |= self._lingering.pop(writer, None) is not None
@@ -114,9 +120,9 @@ class Writers:
         if target is None:
             return
         due_us = writer.due_us(now_us)
-        in_round, waiting = self._rounds.takes(writer), len(writer.waiting)
+        in_round, waiting = self._coalescer.applies_to(writer), len(writer.waiting)
         if in_round:
-            due_us = self._rounds.join(now_us)
+            due_us = self._coalescer.join(now_us)
         if due_us > now_us:
             self._lingering[writer] = due_us
             self.has_changes = True
@@ -124,7 +130,7 @@ class Writers:
         for frames in writer.batches(now_us, self._clock.latest, completed):
             target.send(now_us, *frames)
             if in_round:
-                self._rounds.sent(writer, waiting)
+                self._coalescer.sent(writer, waiting)
 
     def _begin_epoch(self, writer: Writer, now_us: int) -> Connection | None:
         """Start a send epoch for a writer with work. Return the leader's connection, or None if it must wait."""
@@ -137,7 +143,7 @@ class Writers:
             self.stalled[writer] = None
             self.has_changes = True
             return None
-        writer.aim(target, leader.term)
+        writer.start_epoch(target, leader.term)
         return target
 
     def _has_session(self, writer: Writer, now_us: int) -> bool:
@@ -167,7 +173,7 @@ class Writers:
         writer = self._by_session.get((message.partition, message.session))
         if writer is None:
             return
-        self._rounds.awaited.discard(writer)
+        self._coalescer.awaited.discard(writer)
         rejection = writer.answered(message.epoch, message.answers, completed)
         if rejection is not None:
             self._rejected(writer, rejection, now_us)
@@ -182,12 +188,12 @@ class Writers:
         writer.end_epoch()
         if rejection.term:
             self._learn_leader(writer.partition, Leader(rejection.term, rejection.leader), refuser)
-        better = self._routing.leader(writer.partition)
-        if better.term > writer.target_term and better.node_id not in ("", refuser):
+        current = self._routing.leader(writer.partition)
+        if current.term > writer.target_term and current.node_id not in ("", refuser):
             return
         writer.backoff = writer.backoff or Backoff(self._random)
         writer.resume_us = now_us + writer.backoff.next_us()
-        if not rejection.leads:
+        if not rejection.may_be_leader:
             self._want_map(now_us)
 
     # ── changes ─────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -207,7 +213,7 @@ class Writers:
         for writer in self:
             if writer.target is connection:
                 writer.lose_target()
-                self._rounds.awaited.discard(writer)
+                self._coalescer.awaited.discard(writer)
                 self.dirty[writer] = None
 
     def wake_stalled(self) -> None:
@@ -248,40 +254,40 @@ class BatchCoalescer:
     """
 
     def __init__(self) -> None:
-        self.awaited: set[Writer] = set()  # have sent in the last round, and had no answer since
+        self.awaited: set[Writer] = set()  # writers that sent in the last round and have had no answer since
         self.due_us = 0
-        self._appends = 0  # that they have sent
-        self._latest_us = 0  # of the next round, once something waits for it
+        self._appends_sent = 0  # the number of appends in the last round
+        self._round_deadline_us = 0  # the latest time for the next round; 0 while no batch waits for it
 
-    def update(self, now_us: int, appends: int, writers: int, *, some_ended: bool) -> bool:
+    def update(self, now_us: int, appends: int, writers: int, *, some_completed: bool) -> bool:
         """Set `due_us`, and return whether it has arrived or moved earlier for the waiting writers.
 
-        `some_ended`: calls have completed, and their callers may submit new ones once they are notified.
+        `some_completed`: calls have completed, and their callers may submit new ones once they are notified.
         """
-        have_waited = self._latest_us != 0
+        have_waited = self._round_deadline_us != 0
         if appends < APPENDS_MIN or writers < WRITERS_MIN:
-            self.due_us = self._latest_us = 0
+            self.due_us = self._round_deadline_us = 0
             return have_waited
-        patience_us = max(BEHIND_US, min(self._appends * ROUND_DELAY_US, ROUND_DELAY_US_MAX))
-        due_us = now_us + (patience_us if self.awaited else LINGER_US if some_ended else 0)
-        self.due_us = min(due_us, self._latest_us) if have_waited else due_us
+        delay_us = max(BEHIND_US, min(self._appends_sent * ROUND_DELAY_US, ROUND_DELAY_US_MAX))
+        due_us = now_us + (delay_us if self.awaited else LINGER_US if some_completed else 0)
+        self.due_us = min(due_us, self._round_deadline_us) if have_waited else due_us
         if self.due_us > now_us:
-            return have_waited and self.due_us < self._latest_us
+            return have_waited and self.due_us < self._round_deadline_us
         self.awaited.clear()
-        self._latest_us = 0
+        self._round_deadline_us = 0
         return have_waited
 
-    def takes(self, writer: Writer) -> bool:
+    def applies_to(self, writer: Writer) -> bool:
         """Return whether a writer's waiting appends must be sent with a round."""
-        return self.due_us != 0 and writer.has_little and min(map(_TIMEOUT_US, writer.waiting)) >= TIMEOUT_US_MIN
+        return self.due_us != 0 and writer.has_small_batch and min(map(_TIMEOUT_US, writer.waiting)) >= TIMEOUT_US_MIN
 
     def sent(self, writer: Writer, appends: int) -> None:
         """Record that a writer has sent so many appends in this round."""
-        self._appends = appends + (self._appends if self.awaited else 0)
+        self._appends_sent = appends + (self._appends_sent if self.awaited else 0)
         self.awaited.add(writer)
 
     def join(self, now_us: int) -> int:
         """Return when to send a small batch that is ready now."""
         if self.due_us > now_us:
-            self._latest_us = self.due_us
+            self._round_deadline_us = self.due_us
         return self.due_us

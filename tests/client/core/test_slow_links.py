@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from rewind.core.connection import FLOWING_BYTES, QUIET_US, STUCK_US
+from rewind.core.connection import PROGRESS_BYTES, QUIET_US, STUCK_US
 from rewind.core.subscriptions import ARRIVAL_US, IDLE_CHECK_US
 from rewind_cluster.client_messages import AppendBatch, GetVersion, ReadStream
 
@@ -113,7 +113,7 @@ def test_a_stopped_node_is_left_though_its_kernel_takes_what_is_sent(lab: Any) -
     left_us = lasts_us(lab, ask_again)
 
     assert left_us <= QUIET_US + 300_000
-    assert sum(len(frames[0]) for _, frames in leader.held) > 10 * FLOWING_BYTES
+    assert sum(len(frames[0]) for _, frames in leader.held) > 10 * PROGRESS_BYTES
 
 
 def test_a_node_whose_program_hangs_is_left_after_its_pings_though_heartbeats_come(lab: Any) -> None:

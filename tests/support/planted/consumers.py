@@ -92,9 +92,9 @@ PLANTS = (
         ("everything", "calm", "crashes"),
         (
             Change(
-                Cursor._settle,
+                Cursor._update_positions,
                 """
-                - self._positions[event.partition] = event.position if self._left or self._is_cut else self._through
+                - self._positions[event.partition] = event.position if self._left or self._is_limited else self._through
                 + self._positions[event.partition] = self._through
                 """,
             ),
@@ -138,9 +138,9 @@ PLANTS = (
                 """,
             ),
             Change(
-                Cursor._settle,
+                Cursor._update_positions,
                 """
-                - self._positions[event.partition] = event.position if self._left or self._is_cut else self._through
+                - self._positions[event.partition] = event.position if self._left or self._is_limited else self._through
                 + self._positions[event.partition] = event.position
                 """,
             ),

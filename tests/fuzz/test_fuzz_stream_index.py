@@ -73,7 +73,7 @@ class IndexModel(RuleBasedStateMachine):
             self.index.freeze()
             self.frozen = self.applied
         if self.index.write(rows_max):
-            self.index.thaw(self.frozen)
+            self.index.finish_checkpoint(self.frozen)
             self.mark, self.frozen = self.frozen, 0
 
     @rule(times=st.integers(1, 60))
@@ -107,7 +107,7 @@ class IndexModel(RuleBasedStateMachine):
         assert up == [row for row in rows if row.last_version > version]
         assert down == [row for row in reversed(rows) if row.first_version <= version]
         asked = ["strange", name]
-        assert self.index.knows_none_of(context, asked, checksums_of(asked)) == (not rows)
+        assert self.index.contains_none_of(context, asked, checksums_of(asked)) == (not rows)
 
     @rule(context=st.sampled_from(CONTEXTS), prefix=st.sampled_from(["", "a", "new-1", "q"]), after=st.none() | NAMES)
     def names(self, context: int, prefix: str, after: str | None) -> None:
@@ -148,7 +148,7 @@ def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged
         index.add(1, RecordBatch(1, number, 1, 0, streams, [1] * len(streams), None, None), number, 5, 50)
         index.freeze()
         assert index.write(100)
-        index.thaw(number)
+        index.finish_checkpoint(number)
 
     with pytest.raises(DamagedError, match="stream 's' has a row at version 1"):
         compact(index)
@@ -164,7 +164,7 @@ def test_rows_of_one_hot_stream_are_written_in_slices() -> None:
     slices = 1
     while not index.write(ROWS_AT_ONCE):
         slices += 1
-    index.thaw(3000)
+    index.finish_checkpoint(3000)
 
     assert slices >= 3000 // ROWS_AT_ONCE
     assert [row.first_version for row in index.rows(1, "hot", 0, reverse=False)] == list(range(1, 3001))

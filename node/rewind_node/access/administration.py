@@ -22,7 +22,7 @@ from rewind_node.connections.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.state import State
 
-APPLY_TIMEOUT_US = 3_000_000  # for other nodes to apply a change; a slower one is unreachable or stopped
+APPLY_TIMEOUT_US = 3_000_000  # the wait for other nodes to apply a change; a slower one is unreachable or stopped
 LISTS = ("user list", "user log", "token list")
 ACCESS_VERBS = frozenset((*VERBS, *LISTS, "unsecure"))
 
@@ -64,8 +64,8 @@ class Administration:
 
         if control.map.first_changes():
             fail(Code.NOT_READY, "the cluster is bootstrapping")
-        elif message.verb == "unsecure" and (unheard := control.map.nodes.keys() - current_reports(self._state).keys()):
-            names = ", ".join(sorted(map(self._state.name_of, unheard)))  # a node that has just started reports soon
+        elif message.verb == "unsecure" and (missing := control.map.nodes.keys() - current_reports(self._state).keys()):
+            names = ", ".join(sorted(map(self._state.name_of, missing)))  # a node that has just started reports soon
             fail(Code.NOT_READY, f"all nodes must be up, and there is no report from {names}")
         else:
             control.change(lambda: self._validate(client, message), done)
@@ -76,25 +76,27 @@ class Administration:
         if message.verb in LISTS:
             return ()
         if client.ended:
-            raise InvalidArgumentError("the connection that asked for it has ended")  # perhaps with its user
+            raise InvalidArgumentError("the connection that asked for it has ended")  # its user may have been removed
         if not state.keyring.keys:
             raise InvalidArgumentError(f"{state.me.name} has no cluster key: first give each node --key FILE")
-        if obstacle := level_obstacle(state.map, feature_levels.KEYS):
-            raise InvalidArgumentError(obstacle)
-        by = client.user.name if client.user else "(at an open port)"
+        if blocker := level_obstacle(state.map, feature_levels.KEYS):
+            raise InvalidArgumentError(blocker)
+        requester = client.user.name if client.user else "(at an open port)"
         now_s = state.wall_us // 1_000_000
-        occasion = RequestContext(self._access, by, client.caller.host, now_s, state.keyring.public, self._is_open)
+        request = RequestContext(
+            self._access, requester, client.caller.host, now_s, state.keyring.public, self._is_open
+        )
         if message.verb == "unsecure":
-            changes: Sequence[Change] = self._unsecure(occasion)
+            changes: Sequence[Change] = self._unsecure(request)
         else:
-            changes = access_changes(message.verb, message.arguments, occasion)
+            changes = access_changes(message.verb, message.arguments, request)
         grants_backup = any(isinstance(change, UserChange) and BACKUP in change.user.grants for change in changes)
-        if grants_backup and (obstacle := level_obstacle(state.map, feature_levels.V0_3)):
-            raise InvalidArgumentError(obstacle)  # Older nodes would stop at a permission that they do not know.
+        if grants_backup and (blocker := level_obstacle(state.map, feature_levels.V0_3)):
+            raise InvalidArgumentError(blocker)  # Older nodes would stop at a permission that they do not know.
         if message.dry_run:
             return ()
         for change in changes:
-            if isinstance(change, UserChange) and change.user.name == by:
+            if isinstance(change, UserChange) and change.user.name == requester:
                 self._self_change = client, message, change.user
         return changes
 
@@ -105,7 +107,7 @@ class Administration:
             return True
         return None in self._state.keyring.ways()
 
-    def _unsecure(self, occasion: RequestContext) -> list[Change]:
+    def _unsecure(self, request: RequestContext) -> list[Change]:
         state = self._state
         assert state.map is not None
         reports = current_reports(state)
@@ -114,7 +116,7 @@ class Administration:
         ]:
             raise InvalidArgumentError(f"first start {', '.join(sorted(others))} with `insecure` beside the key")
         return (
-            [SecureChange(False, occasion.audit_entry("nodes may dial without encryption"))]
+            [SecureChange(False, request.audit_entry("nodes may dial without encryption"))]
             if self._access.secure
             else []
         )
@@ -140,8 +142,8 @@ class Administration:
         waiting, self._waiting = self._waiting, []
         for each in waiting:
             assert state.map is not None
-            have = {node for node, report in current_reports(state).items() if report.index >= each.record}
-            lacking = state.map.nodes.keys() - have - {state.me.id}
+            applied = {node for node, report in current_reports(state).items() if report.index >= each.record}
+            lacking = state.map.nodes.keys() - applied - {state.me.id}
             if any(map(state.peers.is_up, lacking)) and state.now_us < each.until_us:
                 self._waiting.append(each)
             else:
@@ -149,8 +151,8 @@ class Administration:
 
     def _answer(self, client: Client, message: Operate, away: list[str]) -> None:
         name = message.arguments.get("name", "clients")
-        does = f"serves {name}" if message.verb.endswith("remove") else "uses its previous users and tokens"
-        lines = [f"{node} is away and {does} until it is back" for node in away]
+        effect = f"serves {name}" if message.verb.endswith("remove") else "uses its previous users and tokens"
+        lines = [f"{node} is away and {effect} until it is back" for node in away]
         if message.verb == "user revoke" and name in self._access.users and not message.dry_run:
             lines += _still_allowed(self._access.users[name], message.arguments["grants"])
         self._state.outbox.send(
@@ -178,7 +180,7 @@ class Administration:
 def _still_allowed(user: User, revoked: str) -> list[str]:
     """Return a line for each revoked grant that another one includes."""
     return [
-        f"{user.name} may still {gone}, by the grant `{wider[0]}`"
-        for gone in map(Grant.parse, filter(None, revoked.split(",")))
-        if (wider := [grant for grant in user.grants if grant.allows(*gone)])
+        f"{user.name} may still {revoked_grant}, by the grant `{wider[0]}`"
+        for revoked_grant in map(Grant.parse, filter(None, revoked.split(",")))
+        if (wider := [grant for grant in user.grants if grant.allows(*revoked_grant)])
     ]

@@ -51,7 +51,7 @@ class Authorizer:
         """
         state = self._state
         user = state.keyring.user_of(caller.key) if state.keyring.locks_clients else None
-        file = _file_in(hello)
+        file = _credentials_file(hello)
         name = user.name if user else file.user if file else ""
         client = Client(route, hello.program, state.now_us, f"{name}:{hello.client}" if name else hello.client)
         client.caller, client.user, client.file = caller, user, file
@@ -61,7 +61,7 @@ class Authorizer:
         return client
 
     def consent(self, client: Client, hello: Hello) -> bytes:
-        """Return proof, for a holder of the cluster key, that this port is unencrypted on purpose."""
+        """Return proof that this port is unencrypted on purpose, which a holder of the cluster key can verify."""
         if client.user is not None or client.file is None or client.file.user != ADMINISTRATOR:
             return b""
         return b"".join(key.consent(hello.client) for key in self._state.keyring.known)
@@ -107,7 +107,7 @@ class Authorizer:
             state.outbox.send(client, Failed(message.request, code, text, "", 0))
 
 
-def _file_in(hello: Hello) -> LoadedFile | None:
+def _credentials_file(hello: Hello) -> LoadedFile | None:
     """Return the client's description of its credentials file, None if it is missing or invalid."""
     try:
         file = msgspec.msgpack.decode(hello.credentials or b"", type=LoadedFile)

@@ -52,10 +52,10 @@ def handshake_failure_lines(state: State) -> list[str]:
 def current_reports(state: State) -> dict[str, AccessReport]:
     """Return the access report of each live node, by ID, ignoring reports from before a restart."""
     reports = {state.me.id: state.key_usage.own} if state.key_usage.own else {}
-    for node, heard in state.key_usage.received.items():
+    for node, received in state.key_usage.received.items():
         link = state.peers.link_to(node)
-        if link is not None and link.nonce == heard.nonce:
-            reports[node] = heard.report
+        if link is not None and link.nonce == received.nonce:
+            reports[node] = received.report
     return reports
 
 
@@ -89,22 +89,22 @@ def security_lines(state: State) -> list[str]:
     files = UserFiles(state)
     if step := next_step(state, reports):
         rotation = step.lines
-    else:  # a file that lacks the only key also trusts a dropped one
+    else:  # a file that lacks the only key also trusts a dropped one, so one line is enough
         rotation = files.missing_key_lines(state.keyring.public) or files.dropped_key_lines()
     return [*_migration_lines(state, reports), *rotation, *files.stale_server_lines(), *files.plain_lines()]
 
 
 def _migration_lines(state: State, reports: dict[str, AccessReport]) -> Iterator[str]:
     assert state.map is not None
-    head = "not secure" if state.map.access.secure else "not secure yet"
+    prefix = "not secure" if state.map.access.secure else "not secure yet"
     most = max(reports.values(), key=lambda report: report.keyless)  # each client connects to all nodes
     if most.keyless:
-        yield f"{head}: {most.keyless} of {most.clients} clients have no credentials: {', '.join(most.keyless_named)}"
+        yield f"{prefix}: {most.keyless} of {most.clients} clients have no credentials: {', '.join(most.keyless_named)}"
     if unlocked := [state.name_of(node) for node, report in reports.items() if report.in_file and not report.locked]:
-        yield f"{head}: clients need no key at {named(unlocked)}: remove `insecure`"
+        yield f"{prefix}: clients need no key at {named(unlocked)}: remove `insecure`"
     keyed = {node for node, report in reports.items() if report.in_file}
     if not state.map.access.secure and (others := [state.name_of(node) for node in state.map.nodes.keys() - keyed]):
-        yield f"{head}: no key was reported by {named(others)}: start each node with one"
+        yield f"{prefix}: no key was reported by {named(others)}: start each node with one"
 
 
 def key_attention(state: State) -> list[str]:

@@ -42,43 +42,47 @@ def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
     return _denied(user, "may not append", "--append CONTEXT")
 
 
-def _opener(user: User, cluster_map: ClusterMap, message: plain.OpenSession) -> Denial | None:
+def _session_opener(user: User, cluster_map: ClusterMap, message: plain.OpenSession) -> Denial | None:
     check = _APPEND if message.context in cluster_map.contexts else _writer
     return check(user, cluster_map, message)
 
 
-def _concerned(user: User, _map: ClusterMap, message: Any) -> Denial | None:
+def _any_permission(user: User, _map: ClusterMap, message: Any) -> Denial | None:
     name = message.name[:SHOWN_MAX]
     return None if concern(user.grants, name) else _denied(user, f"has no right in {name}", f"--read {name}")
 
 
-def _by_name(user: User, _map: ClusterMap, message: Any) -> Denial | None:
-    return _lacking(user, (Permission.ADMINISTER,), message.name[:SHOWN_MAX], "")
+def _administer_named(user: User, _map: ClusterMap, message: Any) -> Denial | None:
+    return _deny_unless_granted(user, (Permission.ADMINISTER,), message.name[:SHOWN_MAX], "")
 
 
-def _by_number(rights: tuple[Permission, ...], user: User, cluster_map: ClusterMap, message: Any) -> Denial | None:
+def _in_context(
+    permissions: tuple[Permission, ...], user: User, cluster_map: ClusterMap, message: Any
+) -> Denial | None:
     context = cluster_map.contexts.get(message.context)
     if context is not None and concern(user.grants, context.name):
-        return _lacking(user, rights, context.name, message.group[:SHOWN_MAX] if Permission.CONSUME in rights else "")
-    if context is None and any(grant.includes(right) for grant in user.grants for right in rights):
+        return _deny_unless_granted(
+            user, permissions, context.name, message.group[:SHOWN_MAX] if Permission.CONSUME in permissions else ""
+        )
+    if context is None and any(grant.includes(permission) for grant in user.grants for permission in permissions):
         return absence(cluster_map, message.context)
-    return _denied(user, "has no right in this context", f"--{rights[0]} CONTEXT")
+    return _denied(user, "has no right in this context", f"--{permissions[0]} CONTEXT")
 
 
-def _lacking(user: User, rights: tuple[Permission, ...], context: str, group: str) -> Denial | None:
+def _deny_unless_granted(user: User, permissions: tuple[Permission, ...], context: str, group: str) -> Denial | None:
     """Return the denial if a user has none of these permissions in a context."""
     for grant in user.grants:
-        for right in rights:
-            if grant.allows(right, context, group):
+        for permission in permissions:
+            if grant.allows(permission, context, group):
                 return None
-    verb, name = _VERBS[rights[0]], f"{context}/{group}" if rights[0] is Permission.CONSUME else context
+    verb, name = _VERBS[permissions[0]], f"{context}/{group}" if permissions[0] is Permission.CONSUME else context
     held = [
         each
         for each in (Permission.READ, Permission.APPEND)
         if any(grant.allows(each, context) for grant in user.grants)
     ]
     may = f"may {' and '.join(_VERBS[each] for each in held)} {context}, not {verb} {name if group else 'it'}"
-    return _denied(user, may if held else f"may not {verb} {name}", f"--{rights[0]} {name}")
+    return _denied(user, may if held else f"may not {verb} {name}", f"--{permissions[0]} {name}")
 
 
 def _denied(user: User, what: str, flag: str) -> Denial:
@@ -90,22 +94,22 @@ def _cut(user: User, cluster_map: ClusterMap, message: ranges.Cut) -> Denial | N
     return check(user, cluster_map, message)
 
 
-_READ = partial(_by_number, (Permission.READ,))
-_APPEND = partial(_by_number, (Permission.APPEND,))
-_READ_OR_APPEND = partial(_by_number, (Permission.READ, Permission.APPEND))
-_CONSUME = partial(_by_number, (Permission.CONSUME,))
-_ADMINISTER = partial(_by_number, (Permission.ADMINISTER,))
+_READ = partial(_in_context, (Permission.READ,))
+_APPEND = partial(_in_context, (Permission.APPEND,))
+_READ_OR_APPEND = partial(_in_context, (Permission.READ, Permission.APPEND))
+_CONSUME = partial(_in_context, (Permission.CONSUME,))
+_ADMINISTER = partial(_in_context, (Permission.ADMINISTER,))
 
 CHECKS: dict[type[Any], Check] = {
     plain.Ping: _anybody,
     plain.GetMap: _anybody,
     plain.GetStatus: _anybody,
     plain.ListContexts: _anybody,
-    plain.FindContext: _concerned,
-    plain.CreateContext: _by_name,
-    plain.DeleteContext: _by_name,
+    plain.FindContext: _any_permission,
+    plain.CreateContext: _administer_named,
+    plain.DeleteContext: _administer_named,
     plain.Operate: _administrator,
-    plain.OpenSession: _opener,
+    plain.OpenSession: _session_opener,
     plain.AppendBatch: _APPEND,
     plain.GetVersion: _READ_OR_APPEND,
     plain.ReadStream: _READ,
@@ -116,7 +120,7 @@ CHECKS: dict[type[Any], Check] = {
     ranges.Cut: _cut,
     ranges.GetMarks: _READ_OR_APPEND,
     ranges.Subscribe: _READ,
-    ranges.Consumed: _anybody,  # these two name a subscription of the same connection
+    ranges.Consumed: _anybody,  # this and `Unsubscribe` only affect the connection's own subscriptions
     ranges.Unsubscribe: _anybody,
     groups.AttendGroup: _CONSUME,
     groups.ClaimGroup: _CONSUME,

@@ -20,7 +20,7 @@ Reports = Mapping[str, AccessReport]  # by node ID
 
 
 class Step(NamedTuple):
-    """The next step. It has several `lines` only where different users are at different points of it."""
+    """The next step of a rotation. It has several `lines` only if users are at different stages of it."""
 
     name: RotationStep
     lines: list[str]
@@ -35,30 +35,30 @@ def next_step(state: State, reports: Reports) -> Step | None:
     """Return the next step of a key rotation, None if there is no rotation in progress."""
     assert state.map is not None
     keyed = {node: report for node, report in reports.items() if report.in_file}
-    if all(report.in_file == (report.listening,) for report in keyed.values()) and len(_files(keyed)) <= 1:
+    if all(report.in_file == (report.listening,) for report in keyed.values()) and len(_nodes_by_file(keyed)) <= 1:
         return None
     lost = [node for node, report in keyed.items() if report.locked and report.listening not in report.in_file]
     if lost and len(state.map.nodes) > 1:
-        way_out = "copy the file from before, or restart all nodes at once"
-        return Step("restore", [f"the key file has lost the secret in use at {_names(state, lost)}: {way_out}"])
-    if len(_files(keyed)) > 1:
+        advice = "copy the file from before, or restart all nodes at once"
+        return Step("restore", [f"the key file has lost the secret in use at {_names(state, lost)}: {advice}"])
+    if len(_nodes_by_file(keyed)) > 1:
         return Step("copy", [_copy_line(state, keyed)])
     staying = [node for node in state.map.nodes if state.map.state(node) is not NodeState.LEAVING]
-    if unheard := [node for node in staying if node not in reports]:
-        line = f"the key rotation waits for a report from {_names(state, unheard)}: take no step until then"
+    if missing := [node for node in staying if node not in reports]:
+        line = f"the key rotation waits for a report from {_names(state, missing)}: take no step until then"
         return Step("wait", [line])
     return _step_with_one_file(state, keyed)
 
 
 def _step_with_one_file(state: State, keyed: Reports) -> Step:
-    (in_file,) = _files(keyed)
+    (in_file,) = _nodes_by_file(keyed)
     new = new_key(keyed)
     behind = [node for node, report in keyed.items() if report.listening != in_file[0]]
-    is_taken_back = bool(behind) and new in in_file[1:]
-    if not is_taken_back and (lines := UserFiles(state).missing_key_lines([new] if new else in_file)):
+    is_rolled_back = bool(behind) and new in in_file[1:]
+    if not is_rolled_back and (lines := UserFiles(state).missing_key_lines([new] if new else in_file)):
         return Step("renew", lines)
     if behind:
-        secret = "old secret again" if is_taken_back else "new secret" if new else "first secret of the key file"
+        secret = "old secret again" if is_rolled_back else "new secret" if new else "first secret of the key file"
         return Step("restart", [f"restart {_names(state, behind)}, one at a time, to listen with the {secret}"])
     if not new:
         line = (
@@ -74,7 +74,7 @@ def _step_with_one_file(state: State, keyed: Reports) -> Step:
     return Step("swap", [line])
 
 
-def _files(keyed: Reports) -> dict[tuple[str, ...], list[str]]:
+def _nodes_by_file(keyed: Reports) -> dict[tuple[str, ...], list[str]]:
     """Return the nodes that have each version of the key file."""
     files: dict[tuple[str, ...], list[str]] = {}
     for node, report in keyed.items():
@@ -83,9 +83,9 @@ def _files(keyed: Reports) -> dict[tuple[str, ...], list[str]]:
 
 
 def _copy_line(state: State, keyed: Reports) -> str:
-    files = list(_files(keyed).values())
+    files = list(_nodes_by_file(keyed).values())
     revisions = [max(keyed[node].revision for node in nodes) for nodes in files]
-    # Version 0.2.0 neither writes nor reports revisions: 0 is known to be older only beside the very first step.
+    # Version 0.2.0 neither writes nor reports revisions, so revision 0 is known to be older only than revision 1.
     if revisions.count(max(revisions)) > 1 or (0 in revisions and max(revisions) > 1):
         groups = " and ".join(sorted(f"({_names(state, nodes)})" for nodes in files))
         return f"the key file differs between {groups}: copy the one that you changed last to each node"
@@ -98,7 +98,7 @@ def _names(state: State, nodes: Sequence[str]) -> str:
     return named(map(state.name_of, nodes))
 
 
-def restart_obstacle(state: State, reports: Reports, keys: Sequence[ClusterKey], *, insecure: bool) -> str:
+def restart_blocker(state: State, reports: Reports, keys: Sequence[ClusterKey], *, insecure: bool) -> str:
     """Return why this node could not rejoin its cluster after a restart with these keys, "" if it could."""
     is_secure = state.keyring.stage is Stage.SECURE
     if is_secure and not keys and not insecure:

@@ -14,7 +14,7 @@ from rewind_cluster.control_records import Change, NodeState, StateChange
 from rewind_node.state import State
 
 NAMED_MAX = 10  # names per line
-RECENT_S = 3  # nodes report each second: connections that were counted longer ago may be gone
+RECENT_S = 3  # nodes report each second, so connections in an older report may have closed
 
 _RENEW = "rewind user renew {who}"
 _RESTART = "restart the application with its renewed file"
@@ -36,7 +36,7 @@ def connections(state: State, key: UserKey) -> int:
 
 
 def renewal_lines(state: State, problem: str, keys: Collection[str]) -> list[str]:
-    """Return a line for each step due for the users of `keys`. USERS stands for their names in `problem`."""
+    """Return a line for each step that the users of `keys` must take. In `problem`, USERS stands for their names."""
     assert state.map is not None
     users, by_key = state.map.access.users, state.map.access.by_key
     due: dict[str, list[str]] = defaultdict(list)

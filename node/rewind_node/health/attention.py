@@ -26,7 +26,7 @@ from rewind_node.peers.bootstrap import duplicate_address_message
 
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one
 
-Nodes = Mapping[str, NodeStatus]  # by ID
+Nodes = Mapping[str, NodeStatus]  # node ID → its row in the status
 
 
 def attention(
@@ -34,7 +34,8 @@ def attention(
 ) -> list[str]:
     """Return a line for each condition of health that is not known to hold, the worst first.
 
-    `replicas`: the setting of that name. `places_replicas`: whether the cluster's feature level lets it move replicas.
+    `replicas` is the cluster setting of that name. `places_replicas` says whether the feature level allows replica
+    moves.
     """
     voting = {replica["node_id"] for row in partitions for replica in row["replicas"] if replica["voter"]}
     needed = {
@@ -49,7 +50,7 @@ def attention(
     lines += _shared_addresses(nodes)
     lines += _out_of_sync([row for row in partitions if not _is_healthy(row, needed)], needed)
     lines += [_not_up(row, places_replicas=places_replicas) for row in needed.values() if row["state"] != "up"]
-    lines += _unheard(needed)
+    lines += _network_faults(needed)
     lines += [
         f"{row['name']} is drained since {shown_age(row['duty_s'] or 0)}: rewind node undrain {row['name']}"
         for row in nodes
@@ -92,26 +93,26 @@ def _too_few_voters(
     control = voters.pop(CONTROL, None)
     staying = sum(row["duty"] != NodeState.LEAVING for row in nodes)
     copies, wanted = min(voters.values(), default=0), min(replicas, odd(staying))
-    way_out = (
+    advice = (
         "the others are being made"
         if places_replicas
         else "nodes that joined after bootstrap get replicas once all nodes are upgraded"
     )
     if 0 < copies < wanted:
         events = "each event has" if max(voters.values()) == copies else "some events have"
-        yield f"{events} {copies} {'copy' if copies == 1 else 'copies'}, not {wanted}: {way_out}"
+        yield f"{events} {copies} {'copy' if copies == 1 else 'copies'}, not {wanted}: {advice}"
     elif copies == 1 < staying < SAFE_REPLICAS <= replicas:
         yield (
             "each event has 1 copy, because two nodes cannot outvote a failure: start a third node, or run: "
             "rewind settings replicas 1"
         )
     elif control is not None and control < min(wanted, CONTROL_VOTERS_MAX):
-        yield f"partition 0 has {control} of {min(wanted, CONTROL_VOTERS_MAX)} voters: {way_out}"
+        yield f"partition 0 has {control} of {min(wanted, CONTROL_VOTERS_MAX)} voters: {advice}"
 
 
 def _out_of_sync(unhealthy: Sequence[PartitionStatus], nodes: Nodes) -> Iterator[str]:
     """Yield why partitions are not healthy, except where another line names a missing leader or node."""
-    behind: dict[str, dict[int, int]] = defaultdict(dict)  # entries, by node ID and partition
+    behind: dict[str, dict[int, int]] = defaultdict(dict)  # node ID → partition → lag in entries
     unconfirmed = []
     for row in unhealthy:
         is_explained = row["leader"] is None
@@ -152,7 +153,7 @@ def _not_up(row: NodeStatus, *, places_replicas: bool) -> str:
     return line
 
 
-def _unheard(nodes: Nodes) -> Iterator[str]:
+def _network_faults(nodes: Nodes) -> Iterator[str]:
     """Yield the network faults between nodes that are up: if a third node failed, they could not elect a leader."""
     up = {node_id: row for node_id, row in nodes.items() if row["state"] == "up"}
     for row in up.values():
@@ -166,7 +167,7 @@ def _shared_addresses(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         if row["state"] != "down":
             for address in {row["address"], row["peer_address"]}:
                 names[address].append(row["name"])
-    yield from (duplicate_address_message(address, those) for address, those in names.items() if len(those) > 1)
+    yield from (duplicate_address_message(address, holders) for address, holders in names.items() if len(holders) > 1)
 
 
 def _name(row: NodeStatus) -> str:
@@ -189,27 +190,29 @@ def domain_risks(cluster_map: ClusterMap, partitions: Sequence[PartitionStatus])
         return risks
     domains = {node.id: node.labels[label] for node in nodes if label in node.labels}
     active = Counter(domains.get(node.id) for node in nodes if cluster_map.state(node.id) is NodeState.ACTIVE)
-    found: dict[tuple[str, str], list[int]] = defaultdict(list)  # by domain and obstacle
+    at_risk: dict[tuple[str, str], list[int]] = defaultdict(list)  # (domain, blocker) → partitions
     for row in partitions:
         voters = [replica["node_id"] for replica in row["replicas"] if replica["voter"]]
         for domain, count in Counter(domains[node] for node in voters if node in domains).items():
             if count >= majority(len(voters)) > 1:
-                spare = len(voters) - majority(len(voters))
-                safe_places = sum(size if each is None else min(size, spare) for each, size in active.items())
+                tolerated_losses = len(voters) - majority(len(voters))
+                safe_capacity = sum(
+                    size if each is None else min(size, tolerated_losses) for each, size in active.items()
+                )
                 too_few = f"to survive the loss of a {label}, they need nodes in three"
-                obstacle = too_few if safe_places < len(voters) else _obstacle(cluster_map, row["partition"])
-                found[domain, obstacle].append(row["partition"])
-    for (domain, obstacle), numbers in found.items():
+                blocker = too_few if safe_capacity < len(voters) else _spread_blocker(cluster_map, row["partition"])
+                at_risk[domain, blocker].append(row["partition"])
+    for (domain, blocker), numbers in at_risk.items():
         line = f"{label} {domain} holds a majority of the voters of {partition_list(numbers)}"
-        if obstacle:
-            risks.notes.append(f"{line}: {obstacle}")
+        if blocker:
+            risks.notes.append(f"{line}: {blocker}")
         else:
             is_moving = cluster_map.settings.balance or cluster_map.moving or numbers == [CONTROL]
             risks.attention.append(f"{line}: {'they are being spread' if is_moving else 'run: rewind balance'}")
     return risks
 
 
-def _obstacle(cluster_map: ClusterMap, partition: int) -> str:
+def _spread_blocker(cluster_map: ClusterMap, partition: int) -> str:
     """Return why a partition is not spread although there are enough domains, "" if nothing prevents it.
 
     Older leaders do not spread partition 0. An attention line would block the upgrade that fixes this.

@@ -33,13 +33,13 @@ def groups_led(state: State) -> list[GroupReport]:
 
 def group_members(state: State) -> list[MembersReport]:
     """Return the number of members of the groups that this node coordinates."""
-    desks = [replica.group_handler for replica in _led(state)]
-    counts = [desk.coordinator.member_counts(state.now_us) for desk in desks if desk is not None]
+    handlers = [replica.group_handler for replica in _led(state)]
+    counts = [handler.coordinator.member_counts(state.now_us) for handler in handlers if handler is not None]
     return [MembersReport(*key, count) for each in counts for key, count in each.items()][:REPORTED_MAX]
 
 
 def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary]:
-    """Return the groups of the cluster: by their leaders' reports, and by the replicas here where there is none."""
+    """Return the cluster's groups, from their leaders' reports, or from the local replicas where none is reported."""
     followed = [each for each in state.replicas.values() if isinstance(each, DataPartition) and not each.leading]
     known = [row for replica in followed for row in _groups_of(state, replica)]
     members: dict[tuple[int, str], int] = {}
@@ -79,14 +79,14 @@ def _context_name(state: State, context: int) -> str:
 
 def _groups_of(state: State, replica: DataPartition) -> list[GroupReport]:
     rows: list[GroupReport] = []
-    desk = replica.group_handler
+    handler = replica.group_handler
 
-    def gather() -> None:
-        for key, found in replica.index.groups.items():
-            lag = found.lag(replica.index.position(key[0]))
-            idle = found.owner == NO_MEMBER or (desk is not None and not desk.is_alive(key))
-            rows.append(GroupReport(replica.partition, *key, lag, len(found.parked), idle))
+    def collect() -> None:
+        for key, group in replica.index.groups.items():
+            lag = group.lag(replica.index.position(key[0]))
+            idle = group.owner == NO_MEMBER or (handler is not None and not handler.is_alive(key))
+            rows.append(GroupReport(replica.partition, *key, lag, len(group.parked), idle))
 
-    if not replica.guard(gather):
-        state.touch(replica)  # it has found corruption
+    if not replica.guard(collect):
+        state.touch(replica)  # the replica has found corruption
     return rows

@@ -50,17 +50,17 @@ def renew_without_quorum(state: State) -> None:
     A majority of the nodes must agree that the other voters are down, because otherwise this node could be the isolated
     one. A cluster of two is exempt: each partition has one voter, so none can advance without its replica here.
     """
-    heard = state.peers.current_reports(state.now_us)
-    if state.map is None or len(heard) + 1 < majority(len(state.map.nodes)) < len(state.map.nodes):
+    reports = state.peers.current_reports(state.now_us)
+    if state.map is None or len(reports) + 1 < majority(len(state.map.nodes)) < len(state.map.nodes):
         return
-    # A node that hangs counts as down only once its report has expired, which a confirmation may do first.
+    # A node that hangs counts as down only once its report has expired, and a confirmation may expire before that.
     age_max_us = max(confirmation_lifetime_us(state), REPORT_AGE_MAX_US + FRESH_US)
     for partition, confirmation in state.sync.own.items():
         if partition not in state.replicas or state.now_us - confirmation.at_us > age_max_us:
             continue
         voters = {member.node for member in state.membership(partition).members.values() if member.voter}
-        down = {node for node in voters - {state.me.id} if all(node in each.unheard for each in heard.values())}
-        if len(voters - (down - heard.keys())) < majority(len(voters)):
+        down = {node for node in voters - {state.me.id} if all(node in each.unheard for each in reports.values())}
+        if len(voters - (down - reports.keys())) < majority(len(voters)):
             state.sync.own[partition] = confirmation._replace(at_us=state.now_us)
 
 
@@ -73,8 +73,8 @@ def _replica_reasons(state: State) -> list[str]:
     leaders = {state.leaders.of(partition)[1] for partition in state.replicas} - {"", state.me.id}
     # A leader that this node hears may still refuse its connection, because of its key.
     lines = handshake_failure_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
-    if unconfirmed and (away := _unconnected(state)):
-        lines.append(f"no connection to {away}: see whether they run, and whether the network lets them through")
+    if unconfirmed and (unconnected := _unconnected(state)):
+        lines.append(f"no connection to {unconnected}: see whether they run, and whether the network lets them through")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
     if behind := [each for each in unconfirmed if each not in leaderless]:
         lines.append(f"catching up in {partition_list(behind)}")
@@ -112,15 +112,15 @@ def _takeover_reasons(state: State) -> list[str]:
     for other in cluster_map.nodes.values():
         if other.id == me.id or (other.name != me.name and cluster_map.successor(other.id) != me.id):
             continue
-        left = [CONTROL] if other.id in control_voters else []
-        left += [
+        remaining = [CONTROL] if other.id in control_voters else []
+        remaining += [
             partition
             for partition in cluster_map.partitions
             if me.id not in cluster_map.settled(partition).replicas and cluster_map.may_be_on(partition, other.id)
         ]
-        if left:
+        if remaining:
             name = f"the former {other.name}" if other.name == me.name else other.name
-            lines.append(f"taking over from {name}: {partition_list(left)} to go")
+            lines.append(f"taking over from {name}: {partition_list(remaining)} to go")
     return lines
 
 

@@ -19,7 +19,7 @@ from rewind_node.placement.reporting import in_sync_nodes, own_replicas, unheard
 from rewind_node.state import State
 from rewind_node.trackers.in_sync import infer_in_sync
 
-WARNINGS_MAX = 10  # per topic, and
+WARNINGS_MAX = 10  # lines per topic
 WARNING_LENGTH_MAX = 500  # characters per line, because warnings are sent to every node each second
 
 
@@ -52,25 +52,25 @@ def own_state(state: State) -> str:
 
 
 def own_warnings(state: State) -> list[str]:
-    """Return the first of this node's warnings about itself."""
+    """Return this node's warnings about itself, as many as fit into a report."""
     return first_lines([line for lines in state.warnings.values() for line in lines])
 
 
 def first_lines(lines: list[str]) -> list[str]:
-    """Return as many lines as a report holds."""
+    """Truncate lines to the number that fits into a report."""
     more = len(lines) - REASONS_REPORTED_MAX
     return lines if more <= 0 else [*lines[: REASONS_REPORTED_MAX - 1], f"and {more + 1} more"]
 
 
 def receive(state: State, sender: str, received: PeerReport) -> None:
-    """Keep another node's report, and record what it confirms as a leader."""
+    """Store another node's report, and record the in-sync replicas that it confirms as a leader."""
     previous = state.peers.reports.get(sender)
-    for place, row in enumerate(received.replicas):
+    for number, row in enumerate(received.replicas):
         if row.role == "leader" and (row.in_sync is None or row.voters is None) and _exists(state, row.partition):
             voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
-            received.replicas[place] = infer_in_sync(row, previous.replicas if previous else (), voters)
+            received.replicas[number] = infer_in_sync(row, previous.replicas if previous else (), voters)
     state.peers.reports[sender] = received
-    if state.peers.is_up(sender):  # otherwise the leader cannot hear this node, whatever it heard a moment ago
+    if state.peers.is_up(sender):  # otherwise this node cannot send to the leader, so the confirmation is already stale
         _record_confirmations(state, received.replicas)
 
 
@@ -91,7 +91,7 @@ class Reporter:
         self._state = state
         self._send = send
         self._was_ready = False
-        self._summary: object = None  # of the last report
+        self._summary: object = None  # the summary of the last report sent
 
     def send_periodic(self) -> None:
         """Send the report of this second."""
@@ -129,8 +129,8 @@ def set_warnings(state: State, topic: str, lines: Sequence[str], *, log: bool = 
     Each warning appears in the status of all nodes, is logged once, and is counted in a gauge.
     """
     # A line may quote a file or a path, which can hold a misplaced secret or bytes that are not UTF-8.
-    shown = (without_secrets(line).encode(errors="replace").decode() for line in lines[:WARNINGS_MAX])
-    lines = [line[:WARNING_LENGTH_MAX] for line in shown]
+    sanitized = (without_secrets(line).encode(errors="replace").decode() for line in lines[:WARNINGS_MAX])
+    lines = [line[:WARNING_LENGTH_MAX] for line in sanitized]
     before = state.warnings.pop(topic, [])
     state.metrics.warnings[topic] = len(lines)
     if lines:

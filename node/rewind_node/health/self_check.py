@@ -1,6 +1,6 @@
 """The periodic self-check: whether this node could restart with its current files, and when its certificate expires.
 
-A running node needs none of its files again, so a mistake in them would otherwise show in the middle of a rolling
+A running node needs none of its files again, so a mistake in them would otherwise surface in the middle of a rolling
 restart. The check repeats what a start does with configuration, key and certificate, and verifies that the data
 directory still holds the files that are open. Its findings are warnings: the node goes on serving.
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rewind_node.access.overview import current_reports
-from rewind_node.access.rotation import restart_obstacle
+from rewind_node.access.rotation import restart_blocker
 from rewind_node.config.addresses import join, split
 from rewind_node.config.options import LISTENED, NodeOptions, config_file, resolve
 from rewind_node.config.watched_files import WatchedFiles
@@ -70,7 +70,7 @@ class SelfCheck:
             return
         self._due_us = state.now_us + INTERVAL_US
         self._check_certificate()
-        set_warnings(state, "restart", [f"do not restart it: {line}" for line in self._restart_obstacles() if line])
+        set_warnings(state, "restart", [f"do not restart it: {line}" for line in self._restart_blockers() if line])
 
     def _check_certificate(self) -> None:
         if self._certificate is None:
@@ -83,22 +83,22 @@ class SelfCheck:
             state.keyring.certificate_expires_s = state.metrics.certificate_expiry["http"] = validity.not_after_s
             set_warnings(state, "certificate", expiry_warnings(file, validity, state.wall_us // 1_000_000))
 
-    def _restart_obstacles(self) -> Iterator[str]:
+    def _restart_blockers(self) -> Iterator[str]:
         options = self._options
         if self._config is not None:
             self._config.poll()
             yield self._config.error
             options = self._config.value or options
-        yield from self._data_obstacles(options.data_dir)
-        yield self._key_obstacle(options)
-        yield self._certificate_obstacle(options)
-        yield self._name_obstacle(options.name)
-        yield from self._address_obstacles(options)
+        yield from self._data_blockers(options.data_dir)
+        yield self._key_blocker(options)
+        yield self._certificate_blocker(options)
+        yield self._name_blocker(options.name)
+        yield from self._address_blockers(options)
         for path in self._program:
             if _identity(path) is None:
                 yield f"its program is no longer installed: {path} is missing"
 
-    def _data_obstacles(self, directory: Path) -> Iterator[str]:
+    def _data_blockers(self, directory: Path) -> Iterator[str]:
         for name, identity in self._store_files.items():
             path = directory / SHARD / name
             if _identity(path) != identity:
@@ -111,7 +111,7 @@ class SelfCheck:
             if not os.access(path, os.R_OK | os.W_OK):
                 yield f"it may no longer read and write {path}"
 
-    def _key_obstacle(self, options: NodeOptions) -> str:
+    def _key_blocker(self, options: NodeOptions) -> str:
         keys: tuple[ClusterKey, ...] = ()
         error = ""
         if self._key_file is not None and options.key == self._key_file.path:
@@ -121,9 +121,9 @@ class SelfCheck:
                 self._next_key = WatchedFiles([options.key], partial(read_keys, options.key))
             self._next_key.poll()
             keys, error = self._next_key.value or (), self._next_key.error
-        return error or restart_obstacle(self._state, current_reports(self._state), keys, insecure=options.insecure)
+        return error or restart_blocker(self._state, current_reports(self._state), keys, insecure=options.insecure)
 
-    def _certificate_obstacle(self, options: NodeOptions) -> str:
+    def _certificate_blocker(self, options: NodeOptions) -> str:
         files = options.http_cert, options.http_key
         if self._certificate is not None and files == self._certificate.paths:
             return self._certificate.error
@@ -134,13 +134,13 @@ class SelfCheck:
         self._next_certificate.poll()
         return self._next_certificate.error
 
-    def _name_obstacle(self, name: str) -> str:
+    def _name_blocker(self, name: str) -> str:
         state = self._state
         if name != state.me.name and state.map is not None and state.map.node_named(name) is not None:
             return f"`name` is now {name}, which another node has"
         return ""
 
-    def _address_obstacles(self, options: NodeOptions) -> Iterator[str]:
+    def _address_blockers(self, options: NodeOptions) -> Iterator[str]:
         in_use = [getattr(self._options, name) for name in LISTENED]
         own_ports = {split(address)[1] for address in in_use}
         for name in LISTENED:

@@ -1,6 +1,6 @@
 """The status document of `rewind_cluster.status`, built from this node's state and the reports of the others.
 
-This module collects the facts; `rewind_node.health.attention` judges them.
+This module collects the facts; `rewind_node.health.attention` decides whether they are healthy.
 """
 
 from collections import Counter
@@ -23,20 +23,20 @@ from rewind_node.health.reports import report
 from rewind_node.health.work import RELEASES, Work, is_former, upgrade_notes, work_of
 from rewind_node.placement.controller import current_situation
 from rewind_node.state import State
-from rewind_node.trackers.catch_up import Copy
+from rewind_node.trackers.catch_up import CatchUpProgress
 from rewind_node.trackers.history import Observed
 from rewind_node.trackers.in_sync import FRESH_US
 
 Reports = Mapping[str, PeerReport]  # by node ID
 
 
-class _Reported(NamedTuple):
+class _PartitionReports(NamedTuple):
     """The reports on one partition. Nodes are given by ID."""
 
     rows: dict[str, ReplicaReport]
     term: int | None
     leader: str | None
-    leading: ReplicaReport | None  # the row of the leader of that term
+    leading: ReplicaReport | None  # the report of the leader of `term`
     commit: int | None
     matches: dict[str, int]
 
@@ -107,15 +107,17 @@ def observe(state: State) -> None:
     }
     leaders = {partition: state.name_of(each.leader) for partition, each in reported.items() if each.leader}
     state.history.observe(nodes, leaders, state.now_us)
-    copies = {}
+    catch_ups = {}
     if state.map.moving:
         layout = Layout(current_situation(state))
-        copies = {
-            (partition, node): Copy(reported[partition].copied(node), layout.situation.sizes.get(partition, 0))
-            for partition, comers in layout.comers.items()
-            for node in comers
+        catch_ups = {
+            (partition, node): CatchUpProgress(
+                reported[partition].copied(node), layout.situation.sizes.get(partition, 0)
+            )
+            for partition, incoming in layout.comers.items()
+            for node in incoming
         }
-    state.transfer_rate.record(copies, state.now_us)
+    state.transfer_rate.record(catch_ups, state.now_us)
 
 
 def _fresh_reports(state: State) -> Reports:
@@ -124,7 +126,7 @@ def _fresh_reports(state: State) -> Reports:
     return {state.me.id: own, **state.peers.current_reports(state.now_us, FRESH_US)}
 
 
-def _by_partition(state: State, reports: Reports) -> dict[int, _Reported]:
+def _by_partition(state: State, reports: Reports) -> dict[int, _PartitionReports]:
     rows: dict[int, dict[str, ReplicaReport]] = {
         partition: {} for partition in ([CONTROL, *state.map.partitions] if state.map else [])
     }
@@ -135,16 +137,16 @@ def _by_partition(state: State, reports: Reports) -> dict[int, _Reported]:
     return {partition: _combine(each, reports) for partition, each in rows.items()}
 
 
-def _combine(rows: dict[str, ReplicaReport], reports: Reports) -> _Reported:
+def _combine(rows: dict[str, ReplicaReport], reports: Reports) -> _PartitionReports:
     term = max((row.term for row in rows.values()), default=None)
     leading = next((row for row in rows.values() if row.term == term and row.role == "leader"), None)
     # Without a report from the leader, nobody here knows whether it still leads.
     leader = next((row.leader for row in rows.values() if row.term == term and row.leader in reports), None)
     commit = leading.commit if leading else max((row.commit for row in rows.values()), default=None)
-    return _Reported(rows, term, leader, leading, commit, dict(leading.matches) if leading else {})
+    return _PartitionReports(rows, term, leader, leading, commit, dict(leading.matches) if leading else {})
 
 
-def _nodes(state: State, reports: Reports, reported: Mapping[int, _Reported], work: Work) -> list[NodeStatus]:
+def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionReports], work: Work) -> list[NodeStatus]:
     known = {**(state.map.nodes if state.map else {}), state.me.id: state.me}
     leads = Counter(each.leader for partition, each in reported.items() if partition != CONTROL)
     settled = [state.map.settled(partition) for partition in state.map.partitions] if state.map else []
@@ -154,7 +156,7 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _Reported], wo
     for info in sorted(known.values(), key=lambda info: info.name):
         fresh = reports.get(info.id)
         last = fresh or state.peers.reports.get(info.id)
-        shown = _node_state(state, info.id, reports)
+        node_state = _node_state(state, info.id, reports)
         sizes = [row.bytes for row in fresh.replicas if row.bytes is not None] if fresh else []
         rows.append(
             {
@@ -165,8 +167,8 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _Reported], wo
                 "address": info.address,
                 "peer_address": info.peer_address,
                 "http_address": info.http_address,
-                "state": shown,
-                "state_s": state.history.state_s(info.id, shown, state.now_us),
+                "state": node_state,
+                "state_s": state.history.state_s(info.id, node_state, state.now_us),
                 "report_age_ms": (state.now_us - last.heard_us) // 1000 if last else None,
                 "labels": dict(info.labels),
                 "reasons": fresh.reasons if fresh else None,
@@ -218,7 +220,7 @@ def _activity(activity: ActivityReport) -> ActivityStatus:
     }
 
 
-def _members(state: State, partition: int, reported: _Reported) -> dict[str, bool]:
+def _members(state: State, partition: int, reported: _PartitionReports) -> dict[str, bool]:
     """Return, by node ID, whether each member of a partition votes. The leader's report takes precedence."""
     known: dict[str, bool] = {}
     for member in state.membership(partition).members.values():
@@ -231,7 +233,7 @@ def _members(state: State, partition: int, reported: _Reported) -> dict[str, boo
     return {node: node in voters for node in (*known, *current) if node in current}
 
 
-def _partition(state: State, partition: int, reported: _Reported, work: Work) -> PartitionStatus:
+def _partition(state: State, partition: int, reported: _PartitionReports, work: Work) -> PartitionStatus:
     members = _members(state, partition, reported)
     confirmed = state.sync.confirmed_voters(partition, state.now_us)
     in_sync = (reported.leading.in_sync or ()) if reported.leading else confirmed

@@ -1,6 +1,7 @@
 """Operations in progress, and why any of them is blocked: `work` in the status.
 
-The progress of a replica's catch-up comes from its leader's last report; the rest from the map and node liveness.
+An operation is a replica move, a node's decommissioning, a rebalance or an upgrade. The progress of a replica's
+catch-up comes from its leader's last report; the rest from the map and node liveness.
 """
 
 from collections import defaultdict
@@ -20,7 +21,7 @@ from rewind_cluster.planning.obstacles import LEVEL_HELD, obstacles_of
 RELEASES = {feature_levels.FIRST: "0.1"} | dict.fromkeys(range(feature_levels.PLACES, feature_levels.MARKS + 1), "0.2")
 UNREAD = "this node has not read the cluster's metadata yet: ask another node for the work in progress"
 
-Copied = Callable[[int, str], int]  # percent of a partition's log that a node has
+Copied = Callable[[int, str], int]  # (partition, node ID) → the percentage of the log that the node has
 
 
 @dataclass(slots=True)
@@ -36,15 +37,17 @@ def work_of(situation: Situation, copied: Copied) -> Work:
     """Return the operations in progress."""
     cluster_map = situation.map
     if cluster_map.level < feature_levels.PLACES:
-        return Work(_upgrade(cluster_map))
-    leave = any(cluster_map.state(node) is NodeState.LEAVING for node in cluster_map.nodes)
-    grows = any(len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions)
-    if not (cluster_map.moving or leave or grows or situation.silent_us or cluster_map.settings.balance):
+        return Work(_upgrade_lines(cluster_map))
+    has_leaving = any(cluster_map.state(node) is NodeState.LEAVING for node in cluster_map.nodes)
+    lacks_replicas = any(
+        len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions
+    )
+    if not (cluster_map.moving or has_leaving or lacks_replicas or situation.silent_us or cluster_map.settings.balance):
         return Work()
     return _WorkDescriber(Layout(situation), copied).describe()
 
 
-def _upgrade(cluster_map: ClusterMap) -> list[str]:
+def _upgrade_lines(cluster_map: ClusterMap) -> list[str]:
     """Return what the cluster waits for before it can move replicas."""
     if cluster_map.first_changes() or not cluster_map.index:
         return [UNREAD]
@@ -84,7 +87,8 @@ def upgrade_notes(cluster_map: ClusterMap) -> list[str]:
 
 def is_former(cluster_map: ClusterMap, node: NodeInfo) -> bool:
     """Return whether a node's name now belongs to another: one that stays while this one leaves, or a later one."""
-    namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]  # in the order of joining
+    # These are in the order of joining.
+    namesakes = [other for other in cluster_map.nodes.values() if other.name == node.name]
     staying = [other for other in namesakes if cluster_map.state(other.id) is not NodeState.LEAVING]
     return (staying or namesakes)[-1].id != node.id
 
@@ -109,99 +113,103 @@ class _WorkDescriber:
         self._copied = copied
         self._map = layout.situation.map
         self._names = display_names(layout.situation.map)
-        spare = {partition for partition, nodes in layout.places.items() if len(nodes) > layout.settings.replicas}
-        self._waits = {partition: why for partition, why in obstacles_of(layout).items() if partition not in spare}
-        self._copies = {partition: nodes for partition, nodes in layout.comers.items() if nodes}
+        over_replicated = {
+            partition for partition, nodes in layout.places.items() if len(nodes) > layout.settings.replicas
+        }
+        self._blocked = {
+            partition: reason for partition, reason in obstacles_of(layout).items() if partition not in over_replicated
+        }
+        self._incoming = {partition: nodes for partition, nodes in layout.comers.items() if nodes}
         self._work = Work()
 
     def describe(self) -> Work:
         """Return the complete description."""
         for partition in self._layout.moving:
-            self._work.partitions[partition] = self._moving(partition)
-        self._work.partitions |= {partition: f"waits: {why}" for partition, why in self._waits.items()}
+            self._work.partitions[partition] = self._move_text(partition)
+        self._work.partitions |= {partition: f"waits: {reason}" for partition, reason in self._blocked.items()}
         mentioned: set[int] = set()
         for node, state in self._layout.states.items():
             if state is NodeState.LEAVING:
-                mentioned |= self._leaving(node)
-        self._filling(mentioned)
-        self._others()
+                mentioned |= self._describe_leaving(node)
+        self._describe_receivers(mentioned)
+        self._describe_others()
         if self._layout.settings.balance and not self._work.lines:
-            self._work.lines.append(self._balancing())
+            self._work.lines.append(self._balancing_text())
         if self._work.lines:
-            self._network_partitions()
+            self._describe_network()
         return self._work
 
-    def _moving(self, partition: int) -> str:
-        if partition in self._copies:
-            copies = [f"{self._names[node]} {self._copied(partition, node)} %" for node in self._copies[partition]]
+    def _move_text(self, partition: int) -> str:
+        if partition in self._incoming:
+            copies = [f"{self._names[node]} {self._copied(partition, node)} %" for node in self._incoming[partition]]
             return f"goes to {listed(copies)}"
         old, new = self._map.settled(partition).nodes, self._map.placement(partition).nodes
         gone = sorted(self._names.get(node, node) for node in old if node not in new)
         return f"will leave {listed(gone)}" if gone else f"will be led by {self._names[new[0]]}"
 
-    def _leaving(self, node: str) -> set[int]:
+    def _describe_leaving(self, node: str) -> set[int]:
         """Describe a node's decommissioning, and return the partitions that its line mentions."""
-        left = [
+        remaining = [
             partition
             for partition in self._map.partitions
             if node in self._map.settled(partition).replicas or node in self._map.placement(partition).replicas
         ]
-        copied = [partition for partition in left if partition in self._copies]
+        copied = [partition for partition in remaining if partition in self._incoming]
         since = self._map.since(node)
         assert since is not None
-        had = max(since.partitions, len(left))  # it can have received more from moves that were in progress
-        self._work.nodes[node] = f"{had - len(left)} of {had} moved"
-        parts = [f"{had - len(left)} of {had} partitions moved"]
-        parts += [self._copy(partition) for partition in copied]
-        if len(left) > len(copied) and (time := self._time(left)):
+        total = max(since.partitions, len(remaining))  # moves that were in progress may have added partitions since
+        self._work.nodes[node] = f"{total - len(remaining)} of {total} moved"
+        parts = [f"{total - len(remaining)} of {total} partitions moved"]
+        parts += [self._copy_text(partition) for partition in copied]
+        if len(remaining) > len(copied) and (time := self._time_left(remaining)):
             parts.append(f"about {time} left")
         self._work.lines.append(f"{self._names[node]} leaves: {', '.join(parts)}")
         return set(copied)
 
-    def _copy(self, partition: int) -> str:
-        percent = min(self._copied(partition, node) for node in self._copies[partition])
-        pace, time = self._layout.situation.pace, self._time([partition])
-        return f"partition {partition} at {percent} %" + (f" ({shown_bytes(pace)}/s, {time})" if time else "")
+    def _copy_text(self, partition: int) -> str:
+        percent = min(self._copied(partition, node) for node in self._incoming[partition])
+        rate, time = self._layout.situation.pace, self._time_left([partition])
+        return f"partition {partition} at {percent} %" + (f" ({shown_bytes(rate)}/s, {time})" if time else "")
 
-    def _time(self, partitions: list[int]) -> str:
+    def _time_left(self, partitions: list[int]) -> str:
         """Return the estimated time to copy the rest of these partitions, "" if it is unknown."""
-        pace = self._layout.situation.pace
-        if not pace or not self._waits.keys().isdisjoint(partitions):
+        rate = self._layout.situation.pace
+        if not rate or not self._blocked.keys().isdisjoint(partitions):
             return ""
         missing = 0
         for partition in partitions:
-            percent = min((self._copied(partition, node) for node in self._copies.get(partition, ())), default=0)
+            percent = min((self._copied(partition, node) for node in self._incoming.get(partition, ())), default=0)
             missing += self._layout.situation.sizes.get(partition, 0) * (100 - percent) // 100
-        return shown_transfer_time(missing, pace)
+        return shown_transfer_time(missing, rate)
 
-    def _filling(self, mentioned: set[int]) -> None:
+    def _describe_receivers(self, mentioned: set[int]) -> None:
         """Describe the nodes that receive replicas, in separate lines for copies that no earlier line has mentioned."""
-        comers: dict[str, list[int]] = defaultdict(list)
-        for partition, nodes in self._copies.items():
+        incoming: dict[str, list[int]] = defaultdict(list)
+        for partition, nodes in self._incoming.items():
             for node in nodes:
-                comers[node].append(partition)
-        for node, partitions in comers.items():
+                incoming[node].append(partition)
+        for node, partitions in incoming.items():
             copies = [f"partition {partition} {self._copied(partition, node)} %" for partition in partitions]
             self._work.nodes.setdefault(node, f"filling: {', '.join(copies)}")
-            if others := [self._copy(partition) for partition in partitions if partition not in mentioned]:
+            if others := [self._copy_text(partition) for partition in partitions if partition not in mentioned]:
                 self._work.lines.append(f"{self._names[node]} gets replicas: {', '.join(others)}")
 
-    def _others(self) -> None:
+    def _describe_others(self) -> None:
         """Describe partitions that are blocked, or change without a copy. Those with the same text share a line."""
-        alike: dict[str, list[int]] = defaultdict(list)
+        by_text: dict[str, list[int]] = defaultdict(list)
         for partition, text in self._work.partitions.items():
-            if partition not in self._copies or partition in self._waits:
-                alike[text].append(partition)
-        for text, partitions in alike.items():
+            if partition not in self._incoming or partition in self._blocked:
+                by_text[text].append(partition)
+        for text, partitions in by_text.items():
             self._work.lines.append(f"{partition_list(partitions)} {text if len(partitions) == 1 else _plural(text)}")
 
-    def _network_partitions(self) -> None:
+    def _describe_network(self) -> None:
         """Describe network partitions, which block moves that would leave voters unable to elect a leader."""
         known = [pair for pair in self._layout.situation.cuts if set(pair) <= self._names.keys()]
         if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):
             self._work.lines.append(f"that may wait for the network: no connection between {', or '.join(pairs)}")
 
-    def _balancing(self) -> str:
+    def _balancing_text(self) -> str:
         """Describe the rebalancing, and the nodes that it waits for."""
         layout = self._layout
         active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]

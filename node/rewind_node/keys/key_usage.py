@@ -16,7 +16,7 @@ PROGRAM_SHOWN_MAX = 64  # characters
 
 
 class KeyUse(msgspec.Struct, array_like=True):
-    """When a user's key was last in use, in seconds since the epoch, from where, and what its file held."""
+    """The last use of a user's key: its time in seconds since the epoch, the host, and the credentials file."""
 
     seen_s: int
     host: str
@@ -25,7 +25,12 @@ class KeyUse(msgspec.Struct, array_like=True):
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):
-    """One node's report. `index`: of the last user record that it has applied. All keys are public keys."""
+    """One node's report on its keys and clients. All keys in it are public keys.
+
+    `index` is that of the last user record that the node has applied. `listening` is the key of its ports, `in_file`
+    are those in its key file, and `locked` says whether its client port is encrypted. `keyless` counts the clients
+    without a known key.
+    """
 
     index: int
     listening: str
@@ -35,10 +40,10 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
     clients: int
     keyless: int
     keyless_named: list[str]
-    key_usage: dict[str, KeyUse]  # by key
+    key_usage: dict[str, KeyUse]  # the last use of each user key
     # Nodes of 0.2.0 neither send nor read the rest.
     new: str = ""  # the key that is being rotated in
-    revision: int = 0  # of the key file
+    revision: int = 0  # the revision of the key file
     certificate_expires_s: int | None = None
 
 
@@ -70,8 +75,8 @@ class KeyUsage:
         keys = {client: self.record_client(client, keyring, wall_us) for client in clients}
         connections = Counter(keys.values())
         self._by_key = {key: each for key, each in self._by_key.items() if keyring.user_of(key)}
-        for key, sighting in self._by_key.items():
-            sighting.connections = connections[key]
+        for key, use in self._by_key.items():
+            use.connections = connections[key]
         keyless = {f"{each.program[:PROGRAM_SHOWN_MAX]} at {each.caller.host}" for each, key in keys.items() if not key}
         self.own = AccessReport(
             keyring.access.index if keyring.access else 0,
@@ -107,4 +112,4 @@ class KeyUsage:
         return {key: each.file for key, each in sorted(seen, key=lambda pair: pair[1].seen_s) if each.file}
 
     def _reports(self) -> list[AccessReport]:
-        return [*([self.own] if self.own else []), *(heard.report for heard in self.received.values())]
+        return [*([self.own] if self.own else []), *(received.report for received in self.received.values())]

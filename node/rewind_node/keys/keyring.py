@@ -33,21 +33,24 @@ class Stage(Enum):
 
 
 class Keyring:
-    """Shared by a node's core and its sockets. `access`: the users, once the node has a map."""
+    """The keys of a node, shared by its core and its sockets.
+
+    A port is *locked* if it is encrypted. `access` holds the users, once the node has a map.
+    """
 
     def __init__(self, keys: Sequence[ClusterKey] = (), *, insecure: bool = False, stage: Stage = Stage.OPEN) -> None:
         self.keys = tuple(keys)
-        self.listening = keys[0] if keys else None  # fixed until the node exits: a port's key cannot be changed
+        self.listening = keys[0] if keys else None  # the key of the ports, which cannot change until the node exits
         self.stage = stage
         self.locks_clients = bool(keys) and not insecure
         self.locks_peers = self.locks_clients or (bool(keys) and stage is Stage.SECURE)
         self.access: Access | None = None
         self.access_is_current = False  # if False, an unknown key can be in a record that is not applied yet
-        self.handshake_failures: dict[str, HandshakeFailure] = {}  # handshake failures, by peer address
+        self.handshake_failures: dict[str, HandshakeFailure] = {}  # by peer address
         self.file_error = ""
-        self.new = ""  # these two as in `KeyFileContents`
+        self.new = ""  # for `new` and `revision`, see `KeyFileContents`
         self.revision = 0
-        self.certificate_expires_s: int | None = None  # of HTTP, in seconds since the epoch
+        self.certificate_expires_s: int | None = None  # the HTTP certificate's expiry, in seconds since the epoch
 
     @classmethod
     def load(cls, store: Store, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> "Keyring":
@@ -79,7 +82,7 @@ class Keyring:
         return tuple(key.clients_port.public for key in self.known)
 
     def ways(self) -> list[Way]:
-        """Return how other nodes may be dialled, the likeliest first."""
+        """Return the security modes in which to dial other nodes, the likeliest first. None means unencrypted."""
         encrypted: list[Way] = [Curve(key.peers_port.public, key.node) for key in self.known]
         if encrypted and self.stage is not Stage.OPEN:
             return encrypted

@@ -41,24 +41,24 @@ class WrongPartitionError(ClusterError):
 class AppendValidator:
     """The validator of a leader's appends during one term."""
 
-    def __init__(self, index: EventIndex, overlay: UncommittedState, cluster_map: ClusterMap) -> None:
+    def __init__(self, index: EventIndex, uncommitted: UncommittedState, cluster_map: ClusterMap) -> None:
         self._index = index
-        self._overlay = overlay
+        self._uncommitted = uncommitted
         self._map = cluster_map
         self._partition = index.partition
 
-    def marked(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
+    def validate_with_marks(self, context: ContextInfo, single: AppendRun) -> ValidatedRun:
         """Validate an append with marks. A stale mark is reported before a wrong version, because the work is done."""
-        if obstacle := level_obstacle(self._map, feature_levels.MARKS):
-            raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {obstacle}")
+        if blocker := level_obstacle(self._map, feature_levels.MARKS):
+            raise InvalidArgumentError(f"marks need level {feature_levels.MARKS}: {blocker}")
         marks = check_marks(single.marks)
         for name in marks:
             self._check_owner(context, name)
-        judged = self.run(context, single) if single.streams else ValidatedRun([], {}, None)
-        stale = stale_mark(marks, self._overlay.marks(context.number))
-        return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+        validated = self.validate(context, single) if single.streams else ValidatedRun([], {}, None)
+        stale = stale_mark(marks, self._uncommitted.marks(context.number))
+        return msgspec.structs.replace(validated, mismatch=stale or validated.mismatch)
 
-    def run(self, context: ContextInfo, run: AppendRun) -> ValidatedRun:
+    def validate(self, context: ContextInfo, run: AppendRun) -> ValidatedRun:
         """Validate a run against the tail. Raises `ClusterError` if an append is invalid."""
         counts = run.counts
         total = run.event_count
@@ -67,26 +67,26 @@ class AppendValidator:
         if len(run.events) > APPEND_BYTES_MAX:
             raise TooLargeError(f"an append of {len(run.events)} bytes is over the limit of {APPEND_BYTES_MAX}")
         checked_ids(run.events, total)
-        tail_heads = self._overlay.heads[context.number]
+        tail_heads = self._uncommitted.heads[context.number]
         if self._are_new(context, run, tail_heads):
             streams = run.streams
-            begun = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
-            return ValidatedRun([1] * len(streams), begun, None)
+            created = dict.fromkeys(streams, 1) if counts is None else dict(zip(streams, counts, strict=True))
+            return ValidatedRun([1] * len(streams), created, None)
         heads: dict[str, int] = {}
         first_versions: list[int] = []
         mismatch = None
         applied_head = self._index.streams.head
-        for place, (stream, expected) in enumerate(zip(run.streams, run.expected, strict=True)):
+        for part, (stream, expected) in enumerate(zip(run.streams, run.expected, strict=True)):
             version = heads.get(stream)
             if version is None:
-                version = tail_heads.get(stream)  # only of streams that were checked
+                version = tail_heads.get(stream)  # a stream in the tail has already passed the checks below
             if version is None:
                 self._check_owner(context, check_stream_name(stream))
                 version = applied_head(context.number, stream)
             if expected not in (version, ANY_VERSION) and mismatch is None:
                 mismatch = Mismatch(stream, expected, version)
             first_versions.append(version + 1)
-            heads[stream] = version + (1 if counts is None else counts[place])
+            heads[stream] = version + (1 if counts is None else counts[part])
         return ValidatedRun(first_versions, heads, mismatch)
 
     def _are_new(self, context: ContextInfo, run: AppendRun, tail_heads: dict[str, int]) -> bool:
@@ -107,7 +107,7 @@ class AppendValidator:
             return False
         if not tail_heads.keys().isdisjoint(streams):
             return False
-        return self._index.streams.knows_none_of(context.number, streams, checksums)
+        return self._index.streams.contains_none_of(context.number, streams, checksums)
 
     def _check_owner(self, context: ContextInfo, stream: str) -> None:
         owner = context.partition

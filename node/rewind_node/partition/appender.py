@@ -1,7 +1,10 @@
 """The write path of a data partition's leader: logging appends and answering them.
 
-The leader validates each append against the tail of its log, committed or not, so that every logged entry is valid. It
-answers an accepted append once the entry is committed, before applying it. Version conflicts go to
+The leader validates each append against the end of its log, committed or not, so that every logged entry is valid.
+Appends arrive in *runs*: consecutive appends of one session, stored as one record. Accepted runs collect in a `Draft`
+per context, which becomes one log entry at the end of the turn.
+
+An accepted append is answered once its entry is committed, before it is applied. Version conflicts go to
 `rewind_node.partition.version_conflicts`, because refusals must be linearizable too. No state here outlives the term.
 """
 
@@ -36,11 +39,12 @@ from rewind_node.partition.applying import Applied, EventIndex
 from rewind_node.partition.contexts import DELETED
 from rewind_node.partition.sessions import answer_of
 from rewind_node.partition.stream_reader import FINGERPRINT_BYTES, Part, StoredRuns, StreamReader, fingerprints
-from rewind_node.partition.uncommitted_state import Draft, Ended, Pending, TailSession, UncommittedState, Waiters
+from rewind_node.partition.uncommitted_state import Draft, Pending, Resolved, TailSession, UncommittedState, Waiters
 from rewind_node.partition.version_conflicts import Conflict, Conflicts
 
-ENTRY_BODY_BYTES_TARGET = 1024 * 1024  # a draft this large is closed: replication and reads move whole entries
-TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted at one leader; beyond it appends are refused as `OVERLOADED`
+# A draft of this size is closed, because replication and reads move whole entries.
+ENTRY_BODY_BYTES_TARGET = 1024 * 1024
+TAIL_BYTES_MAX = 32 * 1024 * 1024  # uncommitted bytes per leader; beyond that, appends are refused as `OVERLOADED`
 CONFLICTS_MAX = 4096  # pending refusals per leader; each holds its events' fingerprints
 OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a client needs only one
 _BODY_BYTES = attrgetter("body_bytes")
@@ -73,26 +77,26 @@ class Appender:
         self._partition = index.partition
         self._drafts: dict[int, Draft] = {}
         self._closed: list[Draft] = []
-        self._opening: list[tuple[Client, int]] = []
-        self._overlay = UncommittedState(index, log_tail)
-        self._validator = AppendValidator(index, self._overlay, cluster_map)
+        self._sessions_to_open: list[tuple[Client, int]] = []
+        self._uncommitted = UncommittedState(index, log_tail)
+        self._validator = AppendValidator(index, self._uncommitted, cluster_map)
 
     @property
     def tail_bytes(self) -> int:
         """Bytes of the log that are not committed."""
-        return self._overlay.tail_bytes
+        return self._uncommitted.tail_bytes
 
     # Accepting appends and sessions.
 
     def open_session(self, client: Client, request: int) -> None:
         """Log a new session, and answer the client once it is committed."""
         blocker = self.blocker()
-        if len(self._opening) >= OPENING_MAX:
+        if len(self._sessions_to_open) >= OPENING_MAX:
             blocker = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
         if blocker is not None:
             self._outbox.send(client, Failed(request, *blocker, "", 0))
         else:
-            self._opening.append((client, request))
+            self._sessions_to_open.append((client, request))
             self.has_proposals = True
 
     def append(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> None:
@@ -103,7 +107,7 @@ class Appender:
         send_epoch = client.send_epoch(self._partition, batch.session, batch.epoch)
         blocker = self.blocker()
         context = self._map.contexts.get(batch.context)
-        session = self._overlay.session(batch.session)
+        session = self._uncommitted.session(batch.session)
         if blocker is not None:
             self.refuse(send_epoch, runs, *blocker)
         elif context is None and self._map.is_deleted(batch.context):
@@ -119,15 +123,15 @@ class Appender:
         else:
             session.low = max(session.low, batch.low)
             for number, run in enumerate(runs, 1):
-                if self._take_whole(send_epoch, run, context, session):
+                if self._accept_run(send_epoch, run, context, session):
                     continue
                 if run.marks and self._map.level < feature_levels.MARKS and self._map.first_changes():
                     self.refuse(send_epoch, runs[number - 1 :], Code.CONTEXT_LAGGING, "the cluster is bootstrapping")
                     return
-                left = self._take_singles(send_epoch, self._split(send_epoch, run), context, session)
-                if left:
+                beyond_window = self._append_singles(send_epoch, self._split(send_epoch, run), context, session)
+                if beyond_window:
                     text = f"more than {SESSION_WINDOW} appends of the session are unsettled"
-                    self.refuse(send_epoch, [*left, *runs[number:]], Code.OVERLOADED, text)
+                    self.refuse(send_epoch, [*beyond_window, *runs[number:]], Code.OVERLOADED, text)
                     return
 
     def _owner(self, number: int, session: TailSession) -> str:
@@ -144,7 +148,7 @@ class Appender:
         """Return why nothing can be logged now, or None. The text is empty if the client should ask another node."""
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
-        uncommitted = self._overlay.tail_bytes
+        uncommitted = self._uncommitted.tail_bytes
         if self.has_proposals:
             uncommitted += sum(map(_BODY_BYTES, chain(self._drafts.values(), self._closed)))
         if uncommitted > TAIL_BYTES_MAX or len(self.conflicts.open) > CONFLICTS_MAX:
@@ -161,7 +165,7 @@ class Appender:
         else:
             self._outbox.refuse(send_epoch, runs, (code, text), (Code.EPOCH, ""))
 
-    def _take_whole(self, send_epoch: SendEpoch, run: AppendRun, context: ContextInfo, session: TailSession) -> bool:
+    def _accept_run(self, send_epoch: SendEpoch, run: AppendRun, context: ContextInfo, session: TailSession) -> bool:
         """Accept a run if all its sequence numbers are new and all its appends are valid; otherwise do nothing."""
         first = run.first_sequence
         if first <= session.pending.last or first <= self.conflicts.highest.get(send_epoch.session, 0):
@@ -171,7 +175,7 @@ class Appender:
         if run.last_sequence >= session.low + SESSION_WINDOW or run.marks:
             return False
         try:
-            validated = self._validator.run(context, run)
+            validated = self._validator.validate(context, run)
         except DamagedError:
             raise
         except ClusterError:
@@ -191,19 +195,19 @@ class Appender:
             self._outbox.refuse(send_epoch, [run], (Code.INVALID, str(error)), (Code.INVALID, str(error)))
             return []
 
-    def _take_singles(
+    def _append_singles(
         self, send_epoch: SendEpoch, singles: Sequence[AppendRun], context: ContextInfo, session: TailSession
     ) -> Sequence[AppendRun]:
         """Handle appends one by one. Return the rest from the first that is beyond the session's window."""
         for offset, single in enumerate(singles):
-            if self._answered(send_epoch, single, session):
+            if self._deduplicate(send_epoch, single, session):
                 continue
             if single.first_sequence >= session.low + SESSION_WINDOW:
                 return singles[offset:]
-            self._take_single(send_epoch, single, context, session)
+            self._append_single(send_epoch, single, context, session)
         return ()
 
-    def _answered(self, send_epoch: SendEpoch, single: AppendRun, session: TailSession) -> bool:
+    def _deduplicate(self, send_epoch: SendEpoch, single: AppendRun, session: TailSession) -> bool:
         """Deduplicate a retry: repeat its answer, or let it wait for the attempt in flight. False if it is new."""
         sequence = single.first_sequence
         if sequence < session.low:
@@ -224,13 +228,15 @@ class Appender:
             conflict.join((send_epoch, sequence, sequence), is_open=single.open)
         return conflict is not None
 
-    def _take_single(
+    def _append_single(
         self, send_epoch: SendEpoch, single: AppendRun, context: ContextInfo, session: TailSession
     ) -> None:
         sequence = single.first_sequence
         try:
             validated = (
-                self._validator.marked(context, single) if single.marks else self._validator.run(context, single)
+                self._validator.validate_with_marks(context, single)
+                if single.marks
+                else self._validator.validate(context, single)
             )
         except DamagedError:
             raise  # the replica is corrupt; the append is not at fault
@@ -289,9 +295,9 @@ class Appender:
             pending = Pending(send_epoch.session, first, last, waiters)
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
             session.pending.add(pending)
-            self._overlay.heads[context].update(validated.heads)
+            self._uncommitted.heads[context].update(validated.heads)
         if run.marks:  # in the same entry as its events, so that both commit atomically
-            self._overlay.marks(context).update(run.marks)
+            self._uncommitted.marks(context).update(run.marks)
             if run.streams:
                 draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
             else:
@@ -306,13 +312,13 @@ class Appender:
     def _draft(self, context: int) -> Draft:
         draft = self._drafts.get(context)
         if draft is None:
-            draft = self._drafts[context] = Draft(context, self._overlay.position(context) + 1)
+            draft = self._drafts[context] = Draft(context, self._uncommitted.position(context) + 1)
             self.has_proposals = True
         return draft
 
     def _close(self, draft: Draft) -> None:
         if draft.event_count:
-            self._overlay.positions[draft.context] = draft.first_position + draft.event_count - 1
+            self._uncommitted.positions[draft.context] = draft.first_position + draft.event_count - 1
         self._closed.append(draft)
 
     def close_turn(self, wall_us: int) -> None:
@@ -324,11 +330,11 @@ class Appender:
         self._drafts.clear()
         for draft in self._closed:
             entry = self._propose(draft, b"".join(draft.records), wall_us)
-            self._overlay.enter(entry, draft.waiters)
+            self._uncommitted.track(entry, draft.waiters)
         self._closed.clear()
-        for opening in self._opening:
+        for opening in self._sessions_to_open:
             self.log_records(pack_session(opening[0].id), wall_us, Waiters(sessions=[opening]))
-        self._opening.clear()
+        self._sessions_to_open.clear()
         self.has_proposals = False
         if self.conflicts.fresh:
             self.conflicts.close_turn(self._raft.read(), self._raft.log.last_index)
@@ -336,7 +342,7 @@ class Appender:
     def log_records(self, body: bytes, wall_us: int, waiters: Waiters | None = None) -> int:
         """Log records without a position, and return their entry's index."""
         entry = self._propose(Draft(0, 0), body, wall_us)
-        self._overlay.enter(entry, waiters or Waiters())
+        self._uncommitted.track(entry, waiters or Waiters())
         return entry.index
 
     def _propose(self, draft: Draft, body: bytes, wall_us: int) -> Entry:
@@ -355,21 +361,21 @@ class Appender:
 
     def answer_committed(self) -> None:
         """Answer the newly committed appends."""
-        if self._raft.commit > self._overlay.answered:
-            self._answer(self._overlay.committed(self._raft.commit))
+        if self._raft.commit > self._uncommitted.answered:
+            self._answer(self._uncommitted.committed(self._raft.commit))
 
     def apply(self, entry: Entry) -> Applied:
         """Apply a committed entry to the index, answer its remaining waiters, and return its contents."""
-        applied = self._index.apply(entry, self._overlay.records(entry))
-        ended, opened = self._overlay.applied(entry, applied)
-        if ended:
-            self._answer(ended)
+        applied = self._index.apply(entry, self._uncommitted.records(entry))
+        resolved, opened = self._uncommitted.applied(entry, applied)
+        if resolved:
+            self._answer(resolved)
         for client, request in opened:
             self._outbox.send(client, SessionIs(request, self._partition, entry.index))
         return applied
 
-    def _answer(self, ended: Iterable[Ended]) -> None:
-        for (send_epoch, first, last), settled in ended:
+    def _answer(self, resolved: Iterable[Resolved]) -> None:
+        for (send_epoch, first, last), settled in resolved:
             if settled is not None:
                 self._outbox.answer(send_epoch, answer_of(settled, first, last))
                 continue
@@ -385,8 +391,9 @@ class Appender:
         runs = StoredRuns()  # a repeated import reads the same records in sequence
         for conflict in self.conflicts.ready(applied):
             answer = conflict.answer(self._reader, runs, self._index.marks.of(conflict.context))
-            self.conflicts.end(conflict)  # only now, so that `resign` answers it if reading finds corruption
-            session = self._overlay.session(conflict.session)
+            # Ended only now, so that `resign` answers it if the read above finds corruption.
+            self.conflicts.end(conflict)
+            session = self._uncommitted.session(conflict.session)
             refused = answer[1] != Code.OK
             if refused and conflict.open and session is not None and not self._raft.transferring:
                 refusal = conflict.refusal
@@ -404,12 +411,12 @@ class Appender:
         """Notify all waiters that this replica no longer leads and that their requests are in doubt."""
         reason = "the partition's leader has changed"
         unproposed = [draft.waiters for draft in (*self._drafts.values(), *self._closed)]
-        waiting = [*self._overlay.resign(), *unproposed]
-        ended = [waiter for waiters in waiting for pending in waiters.pending for waiter in pending.waiters]
-        for send_epoch, first, last in (*ended, *self.conflicts.resign()):
+        waiting = [*self._uncommitted.resign(), *unproposed]
+        resolved = [waiter for waiters in waiting for pending in waiters.pending for waiter in pending.waiters]
+        for send_epoch, first, last in (*resolved, *self.conflicts.resign()):
             refused = send_epoch.client.refused
             refused[self._partition] = max(send_epoch.epoch, refused.get(self._partition, -1))
             for sequence in range(first, last + 1):
                 self._outbox.answer(send_epoch, [sequence, Code.OPEN, reason])
-        for client, request in (*(each for waiters in waiting for each in waiters.sessions), *self._opening):
+        for client, request in (*(each for waiters in waiting for each in waiters.sessions), *self._sessions_to_open):
             self._outbox.send(client, Failed(request, Code.OPEN, reason, "", 0))

@@ -30,16 +30,18 @@ from rewind_cluster.records import (
 )
 from rewind_node.partition.group_table import GroupKey, GroupTable, Outcome
 from rewind_node.partition.position_index import PositionIndex
-from rewind_node.partition.sessions import SessionKey, SessionTable, done, marked, wrong_version
+from rewind_node.partition.sessions import SessionKey, SessionTable, appended_outcome, marks_outcome, wrong_version
 from rewind_node.partition.stream_index import StreamIndex
 from rewind_node.storage.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
-CHECKPOINT_ROWS = 262_144  # rows in memory, over all partitions of a node, that trigger early checkpoints: about
-# 50 MB, twice that while they are written. The more rows a checkpoint has, the more of them share a page.
+# This many rows in memory, over all partitions of a node, trigger early checkpoints. They take about 50 MB, and twice
+# that while they are written. The more rows a checkpoint has, the more of them share a page.
+CHECKPOINT_ROWS = 262_144
 CHECKPOINT_ROWS_MIN = 4096  # per partition, however many partitions there are
-SLICE_ROWS = 256  # put into the store in one turn
-MERGE_PACE = 4  # rows merged per row applied: a row rises one level for each power of eight in the number of
-# checkpoints so far, so merging keeps up with 4,096 checkpoints
+SLICE_ROWS = 256  # the least number of checkpoint rows written per turn
+# Rows merged per row applied. A row rises one level for each power of eight in the number of checkpoints so far, so
+# merging keeps up with 4,096 checkpoints.
+MERGE_PACE = 4
 
 
 class MarkTable:
@@ -50,8 +52,8 @@ class MarkTable:
     """
 
     def __init__(self, rows: Iterable[MarkRow]) -> None:
-        self._values: dict[int, dict[str, int]] = {}  # by context and name
-        self._changed: set[tuple[int, str]] = set()  # since the last checkpoint
+        self._values: dict[int, dict[str, int]] = {}  # context → mark name → value
+        self._changed: set[tuple[int, str]] = set()  # the marks changed since the last checkpoint
         for row in rows:
             self._values.setdefault(row.context, {})[row.name] = row.value
 
@@ -77,7 +79,7 @@ class MarkTable:
 class Applied(msgspec.Struct, frozen=True):
     """An applied entry's appends, and the outcome of each run of sequence numbers (None if its session was evicted).
 
-    `groups`: how each operation on a consumer group ended.
+    `groups` has the outcome of each consumer group operation.
     """
 
     runs: list[RecordBatch]
@@ -125,33 +127,33 @@ class EventIndex:
         """Apply one committed entry and return its contents. `records`: its body's records, if already decoded."""
         applied = Applied([], [], [])
         if entry.kind is RECORDS:
-            place = 0
+            event_offset = 0
             for record in iterate_body(entry.body) if records is None else records:
                 if record.kind == RUN:
-                    place = self._apply_run(entry, record, place, applied)
+                    event_offset = self._apply_run(entry, record, event_offset, applied)
                 else:
                     self._apply_other(entry, record, applied)
-            if place != entry.event_count:
-                raise self._mismatch(entry, f"it holds {place} events, its header says {entry.event_count}")
-            if place:
-                self.positions.add(entry.context, PositionRow(entry.first_position, place, entry.index))
+            if event_offset != entry.event_count:
+                raise self._mismatch(entry, f"it holds {event_offset} events, its header says {entry.event_count}")
+            if event_offset:
+                self.positions.add(entry.context, PositionRow(entry.first_position, event_offset, entry.index))
         self.applied = entry.index
         return applied
 
-    def _apply_run(self, entry: Entry, record: Record, place: int, applied: Applied) -> int:
-        """Apply a run of appends at event offset `place` of its entry, and return the offset after it."""
+    def _apply_run(self, entry: Entry, record: Record, event_offset: int, applied: Applied) -> int:
+        """Apply a run of appends at event offset `event_offset` of its entry, and return the offset after it."""
         run = unpack_run(record.payload)
-        if run.offset != place:
-            raise self._mismatch(entry, f"a run has offset {run.offset}, after {place} events")
-        if not place and entry.first_position != self.positions.head(entry.context) + 1:
+        if run.offset != event_offset:
+            raise self._mismatch(entry, f"a run has offset {run.offset}, after {event_offset} events")
+        if not event_offset and entry.first_position != self.positions.head(entry.context) + 1:
             raise self._mismatch(entry, f"it begins at position {entry.first_position}, not after this replica's last")
-        place += run.event_count
-        if place > entry.event_count:  # checked before packing rows, whose fields could overflow
-            raise self._mismatch(entry, f"it holds {place} events or more, its header says {entry.event_count}")
+        event_offset += run.event_count
+        if event_offset > entry.event_count:  # checked before packing rows, whose fields could overflow
+            raise self._mismatch(entry, f"it holds {event_offset} events or more, its header says {entry.event_count}")
         self.streams.add(entry.context, run, entry.index, record.offset, record.length)
         applied.runs.append(run)
-        applied.settled.append(self.sessions.settle(done(run, entry, record.offset)))
-        return place
+        applied.settled.append(self.sessions.settle(appended_outcome(run, entry, record.offset)))
+        return event_offset
 
     def _apply_other(self, entry: Entry, record: Record, applied: Applied) -> None:
         """Apply a record without events."""
@@ -168,7 +170,7 @@ class EventIndex:
         elif record.kind == RecordKind.MARK:
             marking = unpack_marking(record.payload)
             self.marks.apply(entry.context, marking.marks)
-            applied.settled.append(self.sessions.settle(marked(marking, entry, record.offset)))
+            applied.settled.append(self.sessions.settle(marks_outcome(marking, entry, record.offset)))
         else:
             raise DamagedError(
                 f"entry {entry.index} of partition {self.partition} holds a record of the unknown kind "
@@ -229,7 +231,7 @@ class EventIndex:
             self._store.delete_groups(self.partition, checkpoint.deleted_groups)
         if checkpoint.marks:
             self._store.put_marks(self.partition, checkpoint.marks)
-        self.streams.thaw(checkpoint.index)
+        self.streams.finish_checkpoint(checkpoint.index)
         self.checkpointed = checkpoint.index
         self._checkpoint = None
         return True

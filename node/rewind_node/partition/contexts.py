@@ -25,8 +25,8 @@ def deletion(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
         raise InvalidArgumentError(f"no context of this name has the number {number}")
     if name == DEFAULT_CONTEXT:
         raise InvalidArgumentError("it is where clients go that name no context, and cannot be deleted")
-    if obstacle := level_obstacle(cluster_map, feature_levels.MARKS):
-        raise InvalidArgumentError(obstacle)
+    if blocker := level_obstacle(cluster_map, feature_levels.MARKS):
+        raise InvalidArgumentError(blocker)
     return [ContextDeletion(number)]
 
 

@@ -51,13 +51,14 @@ from rewind_node.partition.selection import Selection
 from rewind_node.partition.stream_reader import StreamReader
 from rewind_node.storage.store import Store
 
-CHUNK_BYTES_MAX = 1024 * 1024  # of records in one answer, the last record excepted
-TURN_ANSWER_BYTES_MAX = 4 * 1024 * 1024  # of chunks in one turn, all partitions together: about 2 ms of reading
+CHUNK_BYTES_MAX = 1024 * 1024  # the records in one reply, not counting the last
+TURN_ANSWER_BYTES_MAX = 4 * 1024 * 1024  # read replies per turn, for all partitions together: about 2 ms of reading
 CHUNK_EVENTS_MAX = 4096
-RANGE_COST_MAX = 1024 * 1024  # of reading and sending one range, what is filtered out included: 3 to 6 ms
-RANGE_COST_FACTOR = 4  # whole entries are verified and unpacked: that takes four times as long as parts of a stream
-CHECKPOINT_INTERVAL_US = 10_000_000  # under light load; bounds the entries to apply again after a restart
-NAMES_MAX = 1000  # streams in one answer
+RANGE_COST_MAX = 1024 * 1024  # the cost of reading and sending one range, including filtered-out events: 3 to 6 ms
+RANGE_COST_FACTOR = 4  # a range verifies and unpacks whole entries, which takes four times as long as a stream read
+# The interval under light load; it bounds the entries to apply again after a restart.
+CHECKPOINT_INTERVAL_US = 10_000_000
+NAMES_MAX = 1000  # stream names per reply
 LISTEN_US = 10_000_000  # how long after a read or subscription a follower asks for immediate commit notifications
 
 Read = ReadStream | GetVersion | ListStreams | ReadAll | GetPosition | FindTime | GetMarks
@@ -157,7 +158,7 @@ class DataPartition(Replica):
             self.index.apply(entry)
             return
         applied = self._appender.apply(entry)
-        if entry.term == self._appender.term:  # earlier leaders have counted theirs
+        if entry.term == self._appender.term:  # entries of earlier terms were counted by their own leaders
             self._metrics.events_appended += entry.event_count
         if applied.groups and self._group_handler is not None:
             self._group_handler.applied(entry.index, applied.groups)
@@ -172,7 +173,7 @@ class DataPartition(Replica):
             self._clock,
             self._outbox,
             partial(self._has_space, self),
-            self.tail(),
+            self.unapplied_entries(),
         )
         self._group_handler = GroupRequestHandler(
             self.index, self._outbox, self._appender.blocker, self._now, self.raft.log.last_index

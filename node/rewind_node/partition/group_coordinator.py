@@ -31,7 +31,10 @@ from rewind_node.partition.group_table import GroupKey
 
 @dataclass(slots=True)
 class Member:
-    """A group member, as of its last heartbeat. `assigned`: its latest assignment."""
+    """A group member, as of its last heartbeat.
+
+    `holds` are the partitions that it has claimed, `assigned` those that it should claim, and `wanted` is its filter.
+    """
 
     label: str
     holds: list[int]
@@ -51,31 +54,31 @@ class Coordinator:
         """Record a member's heartbeat or departure, and return its assignment among the context's `partitions`."""
         holds = [partition for partition in unpack_numbers(message.holds) if partition in partitions]
         key = (message.context, message.group)
-        members = self._living(key, now_us)
+        members = self._live_members(key, now_us)
         if message.leaving:
             members.pop(message.member, None)
-            self._keep(key, members)
+            self._set_members(key, members)
             return AssignmentIs(message.request, [], len(members))
         if message.member not in members:
-            full = self._refusal(key, members, now_us)
-            if full is not None:
-                return Failed(message.request, Code.OVERLOADED, full, "", 0)
+            refusal = self._refusal(key, members, now_us)
+            if refusal is not None:
+                return Failed(message.request, Code.OVERLOADED, refusal, "", 0)
         known = members.get(message.member)
         assigned = holds if known is None else known.assigned
         wanted = unpack_wanted(message.wanted)
         members[message.member] = Member(message.label, holds, assigned, now_us, wanted)
-        self._keep(key, members)
+        self._set_members(key, members)
         if now_us - self._since_us >= COORDINATOR_GRACE_US:
             chosen = eligible_members({member: each.wanted for member, each in members.items()})
             shares = assign(partitions, {member: each.assigned for member, each in members.items() if member in chosen})
             for member, each in members.items():
                 each.assigned = shares.get(member, [])
-        unlike = _find_other_filter(wanted, members.values())
-        return AssignmentIs(message.request, members[message.member].assigned, len(members), unlike)
+        other_filter = _find_other_filter(wanted, members.values())
+        return AssignmentIs(message.request, members[message.member].assigned, len(members), other_filter)
 
     def rows(self, key: GroupKey, now_us: int) -> list[MemberRow]:
         """Return the members of a group."""
-        members = self._living(key, now_us)
+        members = self._live_members(key, now_us)
         return [
             MemberRow(member, each.label, each.holds, each.assigned, str(each.wanted or ""))
             for member, each in members.items()
@@ -83,13 +86,13 @@ class Coordinator:
 
     def member_counts(self, now_us: int) -> dict[GroupKey, int]:
         """Return the number of live members of each group."""
-        return {key: len(self._living(key, now_us)) for key in self._groups}
+        return {key: len(self._live_members(key, now_us)) for key in self._groups}
 
-    def _living(self, key: GroupKey, now_us: int) -> dict[bytes, Member]:
+    def _live_members(self, key: GroupKey, now_us: int) -> dict[bytes, Member]:
         members = self._groups.get(key, {})
         return {member: each for member, each in members.items() if now_us - each.heard_us < MEMBER_EXPIRY_US}
 
-    def _keep(self, key: GroupKey, members: dict[bytes, Member]) -> None:
+    def _set_members(self, key: GroupKey, members: dict[bytes, Member]) -> None:
         if members:
             self._groups[key] = members
         else:
@@ -101,7 +104,7 @@ class Coordinator:
             return f"{MEMBERS_MAX} members are the limit of a group"
         if key not in self._groups and len(self._groups) >= COORDINATED_MAX:
             for other in list(self._groups):
-                self._keep(other, self._living(other, now_us))
+                self._set_members(other, self._live_members(other, now_us))
             if len(self._groups) >= COORDINATED_MAX:
                 return f"{COORDINATED_MAX} groups with members are the limit of a coordinator"
         return None
@@ -136,18 +139,18 @@ def assign(partitions: Iterable[int], members: Mapping[bytes, Sequence[int]]) ->
     """
     if not members:
         return {}
-    left = dict.fromkeys(partitions)
-    share, more = divmod(len(left), len(members))
+    unassigned = dict.fromkeys(partitions)
+    share, remainder = divmod(len(unassigned), len(members))
     kept: dict[bytes, list[int]] = {}
     # The members with the most partitions keep one extra, as far as the remainder allows.
     for member in sorted(members, key=lambda member: -len(members[member])):
-        room = share + (1 if more else 0)
-        kept[member] = [partition for partition in sorted(members[member]) if partition in left][:room]
+        quota = share + (1 if remainder else 0)
+        kept[member] = [partition for partition in sorted(members[member]) if partition in unassigned][:quota]
         for partition in kept[member]:
-            del left[partition]
+            del unassigned[partition]
         if len(kept[member]) > share:
-            more -= 1
-    for partition in sorted(left):
+            remainder -= 1
+    for partition in sorted(unassigned):
         least_loaded = min(members, key=lambda member: len(kept[member]))
         kept[least_loaded].append(partition)
     return {member: sorted(kept[member]) for member in members}

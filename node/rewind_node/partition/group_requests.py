@@ -1,10 +1,13 @@
 """Consumer group requests from members and operators, handled by the leader of a data partition.
 
+A member *claims* a partition to become its only consumer, and gets an *epoch* as a fencing token. It then *settles*
+events: it reports them as acknowledged, failed or parked (dead-lettered).
+
 The leader logs each request that changes a group's state and answers once it is applied, because the state machine
-decides the outcome on every replica. A claim that has ended in the applied state is refused at once, because epochs
-never repeat. An unknown claim may be in entries that are still unapplied after an election, so its settlement is always
-logged. So is a settlement whose claim may be about to end, because the answer would renew its lease. Any other empty
-settlement is a heartbeat and is not logged.
+decides the outcome on every replica. A settlement under a claim that has ended in the applied state is refused at once,
+because epochs never repeat. An empty settlement is a heartbeat and is not logged, with two exceptions. One is an
+unknown claim, which may be in entries that are still unapplied after an election. The other is a claim that may be
+about to end, because an immediate answer would renew its lease.
 
 Redelivery delays use the wall clock that most nodes agree on, because they must outlast this leader. The lease uses the
 monotonic clock: a claim can be taken over once its owner has been unresponsive for `GROUP_LEASE_US`, counted at the
@@ -55,11 +58,11 @@ from rewind_node.partition.group_table import GroupKey, Outcome
 WAITING_MAX = 4096  # operations that are not applied yet; each has a client that waits for it
 
 Change = ClaimGroup | SettleGroup | ResetGroup | DeleteGroup | ReplayParked
-Obstacle = Callable[[], tuple[Code, str] | None]
+Blocker = Callable[[], tuple[Code, str] | None]
 
 
 @dataclass(slots=True)
-class Waiting:
+class PendingRequest:
     """A client's request whose operation is not applied yet."""
 
     client: Client
@@ -68,29 +71,31 @@ class Waiting:
 
     @property
     def key(self) -> GroupKey:
-        """The group it is about."""
+        """The context and name of the request's group."""
         return self.operation.context, self.operation.group
 
 
 class GroupRequestHandler:
     """The handler of consumer group requests during one term of leadership.
 
-    `obstacle` returns why nothing can be logged now, or None. `inherited`: the last log index when leadership began.
+    `blocker` returns why nothing can be logged now, or None. `inherited_index` is the last log index when leadership
+    began.
     """
 
     def __init__(
-        self, index: EventIndex, outbox: Outbox, obstacle: Obstacle, now_us: Callable[[], int], inherited: int
+        self, index: EventIndex, outbox: Outbox, blocker: Blocker, now_us: Callable[[], int], inherited_index: int
     ) -> None:
-        self._inherited = inherited
+        self._inherited_index = inherited_index
         self._index = index
         self._outbox = outbox
-        self._obstacle = obstacle
+        self._blocker = blocker
         self._now_us = now_us
         self._since_us = now_us()
-        self._heard_us: dict[GroupKey, int] = {}  # when a claim was granted, or of its owner's last request
-        self.unproposed: list[Waiting] = []  # operations that wait to be logged
-        self._logged: dict[int, list[Waiting]] = {}  # by entry
-        self._ending: set[GroupKey] = set()  # groups of which a claim is being granted or ended
+        # When each claim's lease was last renewed, by its grant or its owner's request.
+        self._renewed_us: dict[GroupKey, int] = {}
+        self.unproposed: list[PendingRequest] = []  # operations that wait to be logged
+        self._logged: dict[int, list[PendingRequest]] = {}  # the requests in each unapplied entry, by its index
+        self._ending: set[GroupKey] = set()  # groups with an unapplied claim, reset or deletion
         self._waiting = 0
         self.coordinator = Coordinator(self._since_us)
         self._level = feature_levels.FIRST
@@ -119,7 +124,7 @@ class GroupRequestHandler:
         if state is not None:
             from_epoch = state.epoch
             if state.owner not in (NO_MEMBER, message.member) and self.is_alive(key):
-                silent_ms = (self._now_us() - self._heard(key)) // 1000
+                silent_ms = (self._now_us() - self._last_renewal_us(key)) // 1000
                 text = f"member {state.owner.hex()} holds the partition and was heard {silent_ms} ms ago; ask again"
                 self._fail(client, message, Code.HELD, text)
                 return
@@ -148,22 +153,22 @@ class GroupRequestHandler:
                 self._fail(client, message, Code.NOT_READY, text)
                 return
         state = self._index.groups.find(*key)
-        if state is not None and self._is_over(state, settle):
+        if state is not None and self._is_fenced(state, settle):
             text = f"the claim with epoch {message.epoch} is over; the newest is {state.epoch}"
             self._fail(client, message, Code.FENCED, text)
             return
         known = state is not None and state.epoch == message.epoch
-        up_to_date = self._index.applied >= self._inherited
-        if known or not up_to_date:  # its claim may be unapplied, and then the answer renews its lease
-            self._heard_us[key] = self._now_us()
-        stands = known and up_to_date and key not in self._ending
-        news = (settle.settled, settle.attempts, settle.parks, settle.replayed, settle.release, settle.waits)
-        if stands and not any(news):
+        up_to_date = self._index.applied >= self._inherited_index
+        if known or not up_to_date:  # an unknown claim may be unapplied, and then the answer renews its lease
+            self._renewed_us[key] = self._now_us()
+        claim_is_valid = known and up_to_date and key not in self._ending
+        outcomes = (settle.settled, settle.attempts, settle.parks, settle.replayed, settle.release, settle.waits)
+        if claim_is_valid and not any(outcomes):
             self._answer(client, message, key, Outcome(), 0)
         else:
             self._log(client, message, settle)
 
-    def _is_over(self, state: GroupState, settle: Settle) -> bool:
+    def _is_fenced(self, state: GroupState, settle: Settle) -> bool:
         released = state.owner == NO_MEMBER and not settle.release
         return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
 
@@ -188,36 +193,36 @@ class GroupRequestHandler:
 
     # The lease.
 
-    def _heard(self, key: GroupKey) -> int:
-        return max(self._heard_us.get(key, 0), self._since_us)
+    def _last_renewal_us(self, key: GroupKey) -> int:
+        return max(self._renewed_us.get(key, 0), self._since_us)
 
     def is_alive(self, key: GroupKey) -> bool:
         """Return whether the lease of a group's owner is still valid at this leader."""
-        return self._now_us() - self._heard(key) < GROUP_LEASE_US
+        return self._now_us() - self._last_renewal_us(key) < GROUP_LEASE_US
 
     # Logging operations.
 
     def _log(self, client: Client, message: Change, operation: Operation) -> None:
         key = (operation.context, operation.group)
-        obstacle = self._obstacle()
-        if obstacle is None and self._waiting >= WAITING_MAX:
-            obstacle = (Code.OVERLOADED, f"{WAITING_MAX} requests about groups wait to be committed; retry later")
-        ends = isinstance(operation, Claim | Reset | Delete)
-        if obstacle is None and ends and key in self._ending:
-            obstacle = (Code.HELD, "another claim, reset or deletion of the group is in progress; ask again")
-        if obstacle is not None:
-            self._fail(client, message, *obstacle)
+        blocker = self._blocker()
+        if blocker is None and self._waiting >= WAITING_MAX:
+            blocker = (Code.OVERLOADED, f"{WAITING_MAX} requests about groups wait to be committed; retry later")
+        ends_claim = isinstance(operation, Claim | Reset | Delete)
+        if blocker is None and ends_claim and key in self._ending:
+            blocker = (Code.HELD, "another claim, reset or deletion of the group is in progress; ask again")
+        if blocker is not None:
+            self._fail(client, message, *blocker)
             return
-        if ends:
-            self._ending.add(key)  # so that an entry grants one claim of a group at most, and its index is an epoch
+        if ends_claim:
+            self._ending.add(key)  # an entry must grant at most one claim of a group, because its index is the epoch
         self._waiting += 1
-        self.unproposed.append(Waiting(client, message, operation))
+        self.unproposed.append(PendingRequest(client, message, operation))
 
     def close_turn(self, propose: Callable[[bytes], int]) -> None:
         """Log this turn's operations. `propose` appends a body to the log and returns its entry's index."""
-        gathered, self.unproposed = self.unproposed, []
-        body, waiting = b"", list[Waiting]()
-        for each in gathered:
+        unproposed, self.unproposed = self.unproposed, []
+        body, waiting = b"", list[PendingRequest]()
+        for each in unproposed:
             record = pack_operation(each.operation)
             if body and len(body) + len(record) > ENTRY_BODY_BYTES_TARGET:
                 self._logged[propose(body)] = waiting
@@ -251,7 +256,7 @@ class GroupRequestHandler:
         if outcome.code is not Code.OK:
             self._fail(client, message, outcome.code, outcome.text)
         elif isinstance(message, ClaimGroup):
-            self._heard_us[key] = self._now_us()
+            self._renewed_us[key] = self._now_us()
             self._outbox.send(client, self._claim_is(message, key, index))
         elif isinstance(message, SettleGroup):
             state = self._index.groups.find(*key)
@@ -262,7 +267,7 @@ class GroupRequestHandler:
             self._outbox.send(client, answer)
         else:
             if isinstance(message, DeleteGroup):
-                self._heard_us.pop(key, None)
+                self._renewed_us.pop(key, None)
             self._outbox.send(client, GroupDone(message.request, outcome.concerned))
 
     def _claim_is(self, message: ClaimGroup, key: GroupKey, epoch: int) -> ClaimIs:

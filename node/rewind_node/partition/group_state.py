@@ -1,7 +1,10 @@
 """The state of one consumer group in one partition: its owner, and its settled, failed and parked positions.
 
-Only logged operations change it, so it is the same on all replicas at the same applied index. An operation takes effect
-as a whole, or raises `RefusedError` and changes nothing.
+A position is *settled* once its event is acknowledged or *parked* (dead-lettered). All positions up to the *checkpoint*
+are settled.
+
+Only logged operations change the state, so it is the same on all replicas at the same applied index. An operation takes
+effect as a whole, or raises `RefusedError` and changes nothing.
 
 Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither it nor each other; a failed position is
 not settled; a parked position is settled; a delay belongs to a failed position that awaits redelivery, or to a replay.
@@ -42,7 +45,10 @@ class Failures(NamedTuple):
 
 
 class Parked(NamedTuple):
-    """A parked (dead-lettered) event. `replay`: 0 unless a replay is requested; then 1, plus 1 per owner crash."""
+    """A parked (dead-lettered) event.
+
+    `replay` is 0 until a replay is requested. It is then 1, and increases with each owner that crashes in the replay.
+    """
 
     attempts: int
     reason: str
@@ -64,7 +70,7 @@ class Timer(NamedTuple):
 class GroupState:
     """One group in one partition. `epoch` is the index of the entry with the newest claim or reset.
 
-    `sequence` and `blocked_below` are those of the owner's newest `Waits`.
+    `sequence` and `blocked_below` come from the owner's newest `Waits`, its report of delays and backlogs.
     """
 
     checkpoint: int
@@ -96,8 +102,8 @@ class GroupState:
 
     def lag(self, head: int) -> int:
         """Return how many positions up to `head` are not settled."""
-        passed_over = sum(backlog.last_version - backlog.version + 1 for backlog in self.backlogs)
-        return min(head - self.checkpoint - self.settled_count + passed_over, head - self.settled_through)
+        in_backlogs = sum(backlog.last_version - backlog.version + 1 for backlog in self.backlogs)
+        return min(head - self.checkpoint - self.settled_count + in_backlogs, head - self.settled_through)
 
     def delays(self, time_us: int) -> list[Delay]:
         """Return the remaining delays of the positions that await redelivery."""
@@ -105,7 +111,7 @@ class GroupState:
 
     def is_settled(self, position: int) -> bool:
         """Return whether a position needs no delivery. Of a backlog only the first event is known by its position."""
-        return _covers(self.checkpoint, self.settled, position) and position not in _firsts(self.backlogs)
+        return _covers(self.checkpoint, self.settled, position) and position not in _backlog_starts(self.backlogs)
 
     # Claims.
 
@@ -114,11 +120,11 @@ class GroupState:
 
         A new owner has nothing in flight, so failed positions wait until it reports that it redelivers them.
         """
-        vanished = self.owner not in (NO_MEMBER, claim.member)
-        if vanished and self.epoch != claim.from_epoch:
+        owner_lost = self.owner not in (NO_MEMBER, claim.member)
+        if owner_lost and self.epoch != claim.from_epoch:
             raise RefusedError(Code.HELD, f"member {self.owner.hex()} has claimed the partition meanwhile; ask again")
         self.owner, self.epoch, self.max_attempts = claim.member, index, claim.max_attempts
-        if vanished:
+        if owner_lost:
             self._charge_delivery(head)
             self._charge_replay()
         self.failed = {position: Failures(failures.attempts, True) for position, failures in self.failed.items()}
@@ -141,8 +147,9 @@ class GroupState:
     def _charge_delivery(self, head: int) -> None:
         """Count an attempt against the event that may have crashed the lost owner, and park it at the limit.
 
-        Only an event's first count is a guess: after that it waits, and is counted again only if an owner has reported
-        delivering it. So owners that crash before they deliver anything cause no event to be parked.
+        Only the first attempt counted against an event is a guess. The event then awaits redelivery, and is counted
+        again only if an owner has reported delivering it. So owners that crash before they deliver anything cause no
+        event to be parked.
         """
         position = self._lowest_in_flight(head)
         if position is None or (position not in self.failed and len(self.failed) >= GROUP_WINDOW):
@@ -156,12 +163,14 @@ class GroupState:
 
     def _lowest_in_flight(self, head: int) -> int | None:
         """Return the lowest unsettled position that was not waiting for redelivery, or None."""
-        announced = [position for position, failures in self.failed.items() if not failures.waiting]
-        firsts = [each for each in _firsts(self.backlogs) if each >= self.blocked_below and each not in self.failed]
-        return min((*announced, *firsts, *self._lowest_uncovered(head)), default=None)
+        redelivering = [position for position, failures in self.failed.items() if not failures.waiting]
+        backlog_starts = [
+            each for each in _backlog_starts(self.backlogs) if each >= self.blocked_below and each not in self.failed
+        ]
+        return min((*redelivering, *backlog_starts, *self._lowest_uncovered(head)), default=None)
 
     def _lowest_uncovered(self, head: int) -> list[int]:
-        """Like `_lowest_in_flight`, among the positions that no settled range covers; a list of one or none."""
+        """Return the lowest position in flight that no settled range covers, as a list of one or none."""
         position = max(self.checkpoint + 1, self.blocked_below)
         for first, last in (*self.settled, (head + 1, head + 1)):
             while position < first:
@@ -190,14 +199,14 @@ class GroupState:
         """Apply the outcomes of deliveries, and return the positions that `PARKED_MAX` kept from being parked."""
         if settle.epoch != self.epoch or (self.owner == NO_MEMBER and not settle.release):
             raise RefusedError(Code.FENCED, f"the claim with epoch {settle.epoch} is over; the newest is {self.epoch}")
-        told = [*(span[1] for span in settle.settled), *(each.position for each in settle.attempts)]
+        reported = [*(span[1] for span in settle.settled), *(each.position for each in settle.attempts)]
         waits = settle.waits if settle.waits is not None and settle.waits.sequence > self.sequence else None
         backlogs = self.backlogs if waits is None or waits.backlogs is None else list(waits.backlogs)
-        firsts = _firsts(backlogs)
-        highest = max((*told, *firsts, *(park.position for park in settle.parks)), default=0)
+        backlog_starts = _backlog_starts(backlogs)
+        highest = max((*reported, *backlog_starts, *(park.position for park in settle.parks)), default=0)
         if highest > head:
             raise RefusedError(Code.BEYOND_HEAD, f"position {highest} is beyond the newest event, {head}")
-        parks, unparked = self._parks_with_room(settle.parks, firsts)
+        parks, unparked = self._parks_that_fit(settle.parks, backlog_starts)
         checkpoint, settled = _union(
             self.checkpoint, self.settled, settle.settled, ((park.position, park.position) for park in parks)
         )
@@ -205,9 +214,11 @@ class GroupState:
         for position, attempts, waiting in settle.attempts:
             if position not in failed or failed[position].attempts <= attempts:
                 failed[position] = Failures(min(ATTEMPTS_MAX, attempts), waiting)
-        firsts -= {park.position for park in parks}
+        backlog_starts -= {park.position for park in parks}
         failed = {
-            each: kept for each, kept in failed.items() if each in firsts or not _covers(checkpoint, settled, each)
+            each: kept
+            for each, kept in failed.items()
+            if each in backlog_starts or not _covers(checkpoint, settled, each)
         }
         if len(settled) > max(GROUP_WINDOW, len(self.settled)) or len(failed) > max(GROUP_WINDOW, len(self.failed)):
             raise RefusedError(Code.TOO_LARGE, f"more than {GROUP_WINDOW} positions are unsettled among settled ones")
@@ -230,33 +241,33 @@ class GroupState:
 
     def _drop_timers(self) -> None:
         """Drop the timers of positions that no longer wait."""
-        self.timers = {position: timer for position, timer in self.timers.items() if self._waits(position)}
+        self.timers = {position: timer for position, timer in self.timers.items() if self._awaits_delivery(position)}
 
-    def _waits(self, position: int) -> bool:
+    def _awaits_delivery(self, position: int) -> bool:
         if position in self.failed:
             return self.failed[position].waiting
         return position in self.parked and self.parked[position].replay > 0
 
-    def _parks_with_room(self, parks: Sequence[Park], firsts: set[int]) -> tuple[list[Park], list[int]]:
+    def _parks_that_fit(self, parks: Sequence[Park], backlog_starts: set[int]) -> tuple[list[Park], list[int]]:
         """Return the parks that fit under `PARKED_MAX`, and the positions that do not.
 
         An acknowledged position is in neither list. One that is already parked, whose replay has failed, always fits.
-        `firsts`: the first positions of backlogs.
+        `backlog_starts`: the first positions of backlogs.
         """
-        taken: dict[int, Park] = {}
+        accepted: dict[int, Park] = {}
         unparked: list[int] = []
-        room = PARKED_MAX - len(self.parked)
+        free_slots = PARKED_MAX - len(self.parked)
         for park in parks:
-            if park.position in self.parked or park.position in taken:
-                taken[park.position] = park
-            elif park.position not in firsts and _covers(self.checkpoint, self.settled, park.position):
+            if park.position in self.parked or park.position in accepted:
+                accepted[park.position] = park
+            elif park.position not in backlog_starts and _covers(self.checkpoint, self.settled, park.position):
                 continue
-            elif room:
-                taken[park.position] = park
-                room -= 1
+            elif free_slots:
+                accepted[park.position] = park
+                free_slots -= 1
             else:
                 unparked.append(park.position)
-        return list(taken.values()), unparked
+        return list(accepted.values()), unparked
 
     def _park(self, park: Park) -> None:
         self.parked[park.position] = Parked(min(ATTEMPTS_MAX, park.attempts), park.reason, 0)
@@ -320,22 +331,22 @@ class GroupState:
                 sequence,
                 blocked_below,
             )
-        except Exception as error:  # its checksum was right, so this is a bug or a later version's
+        except Exception as error:  # the checksum was right, so this is a bug or a later version's format
             raise DamagedError(f"a group's state cannot be read: {error}") from error
 
 
-def _firsts(backlogs: Iterable[Backlog]) -> set[int]:
+def _backlog_starts(backlogs: Iterable[Backlog]) -> set[int]:
     """Return the positions of the backlogs' first events, where they are known."""
     return {backlog.position for backlog in backlogs if backlog.exact}
 
 
-def _first(span: Range) -> int:
+def _range_start(span: Range) -> int:
     return span[0]
 
 
 def _covers(checkpoint: int, spans: Sequence[Range], position: int) -> bool:
-    place = bisect_right(spans, position, key=_first)
-    return position <= checkpoint or (place > 0 and position <= spans[place - 1][1])
+    number = bisect_right(spans, position, key=_range_start)
+    return position <= checkpoint or (number > 0 and position <= spans[number - 1][1])
 
 
 def _union(checkpoint: int, *runs: Iterable[Range]) -> tuple[int, list[Range]]:

@@ -19,7 +19,11 @@ Heads = Callable[[int], int]  # context → its newest position
 
 
 class Outcome(NamedTuple):
-    """The result of an operation. `unparked` is returned in `SettledIs`, `concerned` in `GroupDone`."""
+    """The result of an operation.
+
+    `unparked` are the positions that could not be parked, for `SettledIs`. `concerned` is the number of groups or
+    events affected, for `GroupDone`.
+    """
 
     code: Code = Code.OK
     text: str = ""
@@ -35,7 +39,7 @@ class GroupTable:
 
     def __init__(self, rows: Iterable[GroupRow] = ()) -> None:
         self._states = {(row.context, row.group): GroupState.unpack(row.state) for row in rows}
-        self._changed: set[GroupKey] = set()  # since the last checkpoint
+        self._changed: set[GroupKey] = set()  # the groups changed since the last checkpoint
 
     def items(self) -> Iterable[tuple[GroupKey, GroupState]]:
         """Return all groups, read-only."""

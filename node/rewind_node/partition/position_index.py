@@ -24,8 +24,8 @@ class PositionIndex:
         self._partition = partition
         self._store = store
         self._heads: dict[int, int] = {}  # newest position by context
-        self._fresh: dict[int, list[PositionRow]] = {}  # by context, ascending
-        self._frozen: dict[int, list[PositionRow]] = {}
+        self._fresh: dict[int, list[PositionRow]] = {}  # the rows applied since the last checkpoint began, by context
+        self._frozen: dict[int, list[PositionRow]] = {}  # the rows of the checkpoint in progress
 
     def head(self, context: int) -> int:
         """Return the newest applied position of a context, 0 for none."""
@@ -46,14 +46,14 @@ class PositionIndex:
         drop the iterator before the next write.
         """
         position = after if reverse else after + 1
-        held = (self._frozen.get(context, _NO_ROWS), self._fresh.get(context, _NO_ROWS))
-        lowest = next((rows[0].first_position for rows in held if rows), None)
+        in_memory = (self._frozen.get(context, _NO_ROWS), self._fresh.get(context, _NO_ROWS))
+        lowest = next((rows[0].first_position for rows in in_memory if rows), None)
         stored: Iterator[PositionRow] = iter(())
         if reverse or lowest is None or position < lowest:
             stored = self._store.position_rows(self._partition, context, position, reverse=reverse)
         if reverse:
-            return chain(*(_from(rows, position, reverse=True) for rows in reversed(held)), stored)
-        return chain(stored, *(_from(rows, position, reverse=False) for rows in held))
+            return chain(*(_rows_from(rows, position, reverse=True) for rows in reversed(in_memory)), stored)
+        return chain(stored, *(_rows_from(rows, position, reverse=False) for rows in in_memory))
 
     # Checkpoints.
 
@@ -69,11 +69,11 @@ class PositionIndex:
         self._frozen = {}
 
 
-def _from(rows: list[PositionRow], position: int, *, reverse: bool) -> Iterator[PositionRow]:
+def _rows_from(rows: list[PositionRow], position: int, *, reverse: bool) -> Iterator[PositionRow]:
     """Yield rows in ascending or reverse order, starting with the one that holds `position`."""
-    place = bisect_right(rows, position, key=_first_position)
+    found = bisect_right(rows, position, key=_first_position)
     if reverse:
-        return (rows[number] for number in range(place - 1, -1, -1))
-    if place and rows[place - 1].last_position >= position:
-        place -= 1
-    return (rows[number] for number in range(place, len(rows)))
+        return (rows[number] for number in range(found - 1, -1, -1))
+    if found and rows[found - 1].last_position >= position:
+        found -= 1
+    return (rows[number] for number in range(found, len(rows)))

@@ -20,7 +20,7 @@ from rewind_node.partition.applying import EventIndex
 from rewind_node.partition.selection import LoggedRun, Selection
 from rewind_node.storage.store import PositionRow, Store
 
-RECENT_BYTES_MAX = 8 * 1024 * 1024  # of cached entries, about a second's appends; unpacked they take four times that
+RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
 ENTRY_COST_BYTES = 16 * 1024  # the fixed cost of reading an entry, about 30 µs, expressed in bytes
 
 
@@ -44,14 +44,14 @@ class Range:
 
     after: int
     through: int
-    last_timestamp: int = 0  # of the last event that was examined, matching or not
-    rows: list[bytes] = field(default_factory=list)  # packed
-    size: int = 0  # of the rows, in bytes
+    last_timestamp: int = 0  # the timestamp of the last event examined, matching or not
+    rows: list[bytes] = field(default_factory=list)  # packed `EventRow`s
+    size: int = 0  # the bytes in `rows`
     events: int = 0
     cost: int = 0
-    stuck: bool = False  # the first row is over its limit
+    stuck: bool = False  # nothing was read, because the first row is over its limit
 
-    def takes(self, row: tuple[int, bytes], limits: Limits) -> bool:
+    def try_add(self, row: tuple[int, bytes], limits: Limits) -> bool:
         """Add a row (event count, packed bytes) unless it exceeds the byte limit; return whether it was added."""
         count, packed = row
         if len(packed) > (limits.bytes_max - self.size if self.rows else limits.first_bytes_max):
@@ -84,7 +84,7 @@ class RangeReader:
         if after < index.position(context) if not reverse else after > 0:
             for runs, cost in self._entries(index, context, after, reverse=reverse):
                 found.cost += cost
-                if not _take(found, runs, selection, limits, reverse=reverse) or found.is_full(limits):
+                if not _add_matches(found, runs, selection, limits, reverse=reverse) or found.is_full(limits):
                     break
         return found
 
@@ -116,31 +116,31 @@ class RangeReader:
         """Yield each entry's runs and read cost, starting with the entry that holds the first requested event."""
         head = index.position(context)
         start = min(after, head)
-        border = start if reverse else start + 1  # the next position that must come
+        expected = start if reverse else start + 1
         first = True
         for row in index.positions.rows(context, start, reverse=reverse):
             # The first row may hold positions before the range; each one after it begins where the one before ends.
             beginning = row.last_position if reverse else row.first_position
-            if not row.first_position <= border <= row.last_position or (beginning != border and not first):
+            if not row.first_position <= expected <= row.last_position or (beginning != expected and not first):
                 break
             yield self._runs(index.partition, context, row)
             first = False
-            border = row.first_position - 1 if reverse else row.last_position + 1
-        if border != (0 if reverse else head + 1):
-            raise DamagedError(f"context {context} has a hole at position {border} of partition {index.partition}")
+            expected = row.first_position - 1 if reverse else row.last_position + 1
+        if expected != (0 if reverse else head + 1):
+            raise DamagedError(f"context {context} has a hole at position {expected} of partition {index.partition}")
 
     def _runs(self, partition: int, context: int, row: PositionRow) -> tuple[list[LoggedRun], int]:
         key = (partition, row.index)
-        kept = self._recent.get(key)
-        if kept is not None:
+        cached = self._recent.get(key)
+        if cached is not None:
             self._recent.move_to_end(key)
-            return kept[1], ENTRY_COST_BYTES
+            return cached[1], ENTRY_COST_BYTES
         data = self._store.entry(partition, row.index)
         runs = _unpack(data, context, row)
-        self._keep(key, len(data), runs)
+        self._add_to_cache(key, len(data), runs)
         return runs, ENTRY_COST_BYTES + len(data)
 
-    def _keep(self, key: tuple[int, int], size: int, runs: list[LoggedRun]) -> None:
+    def _add_to_cache(self, key: tuple[int, int], size: int, runs: list[LoggedRun]) -> None:
         self._recent[key] = (size, runs)
         self._recent_bytes += size
         while self._recent_bytes > RECENT_BYTES_MAX:
@@ -148,14 +148,14 @@ class RangeReader:
             self._recent_bytes -= dropped
 
 
-def _take(found: Range, runs: list[LoggedRun], selection: Selection, limits: Limits, *, reverse: bool) -> bool:
+def _add_matches(found: Range, runs: list[LoggedRun], selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in reversed(runs) if reverse else runs:
         if logged.position > found.through if reverse else logged.last_position <= found.through:
             continue
         low, high = (1, found.through) if reverse else (found.through + 1, logged.last_position)
         row = selection.pick(logged, low, high)
-        if row is not None and not found.takes(row, limits):
+        if row is not None and not found.try_add(row, limits):
             return False
         found.through = logged.position - 1 if reverse else logged.last_position
         found.last_timestamp = logged.timestamp + (0 if reverse else found.through - logged.position)
@@ -175,15 +175,15 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> list[LoggedRun]:
     ):
         raise DamagedError(f"the index of position {row.first_position} leads to another entry than {row.index}")
     runs: list[LoggedRun] = []
-    place = 0
+    offset = 0
     for record in iterate_body(entry.body):
         if record.kind != RecordKind.RUN:
             continue
         run = unpack_run(record.payload)
-        if run.offset != place:
-            raise DamagedError(f"entry {entry.index} has a run at {run.offset}, not at {place}")
-        runs.append(LoggedRun(entry.first_position + place, entry.timestamp + place, run, record.events))
-        place += size_of(run.counts, len(run.streams))
-    if place != entry.event_count:
-        raise DamagedError(f"entry {entry.index} holds {place} events, its header says {entry.event_count}")
+        if run.offset != offset:
+            raise DamagedError(f"entry {entry.index} has a run at {run.offset}, not at {offset}")
+        runs.append(LoggedRun(entry.first_position + offset, entry.timestamp + offset, run, record.events))
+        offset += size_of(run.counts, len(run.streams))
+    if offset != entry.event_count:
+        raise DamagedError(f"entry {entry.index} holds {offset} events, its header says {entry.event_count}")
     return runs

@@ -23,11 +23,15 @@ from rewind_cluster.raft.outbox import HardState, Output
 from rewind_cluster.raft.raft import Raft
 from rewind_node.storage.store import ReplicaState, Store
 
-APPLY_ENTRIES_MIN = 32  # a follower's batch if no reader waits: with cold caches, one entry costs as much as ten
-APPLY_BYTES_MIN = 256 * 1024  # or fewer, of this size
-APPLY_BYTES_MAX = 4 * 1024 * 1024  # of entries applied in one turn: a replica that catches up must not stall the others
-READS_MAX = 10_000  # waiting at one replica; beyond it reads are refused as `OVERLOADED`
-BEHIND_ENTRIES_MAX = 10_000  # unapplied at a new leader: half a second's work, much longer than a leadership transfer
+# A follower without readers applies entries in batches of this many, because with cold caches one entry costs as much
+# as ten.
+APPLY_ENTRIES_MIN = 32
+APPLY_BYTES_MIN = 256 * 1024  # a batch of this size is applied even if it has fewer entries
+APPLY_BYTES_MAX = 4 * 1024 * 1024  # applied per turn, because a replica that catches up must not stall the others
+READS_MAX = 10_000  # pending reads per replica; further reads are refused as `OVERLOADED`
+# A new leader with more unapplied entries transfers leadership: they are half a second's work, much longer than a
+# transfer.
+BEHIND_ENTRIES_MAX = 10_000
 TAIL_SLICE_BYTES = 4 * 1024 * 1024
 REPAIR_BYTES_MAX = 1024 * 1024
 REPAIR_ENTRIES_MAX = 512
@@ -38,7 +42,11 @@ P = ParamSpec("P")
 
 @dataclass(slots=True)
 class PendingRead:
-    """A read that waits for a read-index round (0: none), then for that round's index, and until it is `ready`."""
+    """A queued read.
+
+    It waits for read-index round `round` (0 for none), then until that round's `index` is applied, and then until
+    `ready` returns True.
+    """
 
     round: int
     deadline_us: int
@@ -60,20 +68,21 @@ class Replica(ABC):
         self.applied = state.applied
         self.damage: str | None = None
         self.raft = _load_raft(partition, store, state, options, pick, now_us)
-        self.led_term = 0  # in which this replica leads and takes requests, as `follow_role` left it; 0 for none
-        self.last_transfer = 0, 0  # membership index and term of its last leadership transfer before losing its vote
+        self.led_term = 0  # the term in which this replica serves as leader, or 0; set by `follow_role`
+        # The membership index and term at the last transfer that this leader began because it is losing its vote.
+        self.last_transfer = 0, 0
         self.awaiting_sync: list[Output] = []  # Raft outputs that wait for the store to commit
         self._must_commit = False  # `awaiting_sync` contains writes that must be made durable
         self._state_changed = False  # the replica state must be written to the store again
         self._stored_applied = state.applied  # the applied index in the stored state
         self._reads: list[PendingRead] = []
-        self._reads_left = False  # more of them can be served, in the next turn
-        self._applies_late = False  # as a follower with entries to acknowledge and no readers
-        self.logged_bytes = 0  # since this replica was loaded
-        self.reads_accepted = 0  # likewise
+        self._reads_left = False  # more reads are ready, and will be served in the next turn
+        self._apply_deferred = False  # a follower without readers acknowledges entries before it applies any
+        self.logged_bytes = 0  # counted since this replica was loaded
+        self.reads_accepted = 0  # counted since this replica was loaded
         self._applied_bytes = 0  # `logged_bytes` when entries were last applied
         self._has_transferred = False
-        self.senders: dict[ReplicaId, str] = {}  # nodes of members that the membership here does not name yet
+        self.senders: dict[ReplicaId, str] = {}  # the nodes of senders that the local membership does not list yet
 
     # The interface for subclasses.
 
@@ -104,7 +113,7 @@ class Replica(ABC):
 
     @property
     def wants_turn(self) -> bool:
-        """Whether something waits for the next turn to be proposed."""
+        """Whether records are waiting to be proposed in the next turn."""
         return False
 
     @abstractmethod
@@ -170,7 +179,7 @@ class Replica(ABC):
             self._has_transferred = self.raft.transfer(None, now_us)
 
     def record_sender(self, sender: ReplicaId, node: str) -> None:
-        """Note the node of a replica that the membership here does not name yet, so that it can be answered."""
+        """Record the node of a sender that the local membership does not list yet, so that it can be answered."""
         if sender in self.raft.membership.members:
             self.senders.pop(sender, None)
             return
@@ -186,9 +195,9 @@ class Replica(ABC):
         """Propose this turn's records, and return the messages that can be sent before the fsync."""
         if self.led_term:
             self.close_turn(wall_us)
-        return self._take()
+        return self._collect_output()
 
-    def _take(self) -> list[Envelope]:
+    def _collect_output(self) -> list[Envelope]:
         output = self.raft.take()
         if output.reads:
             self._confirm_reads(output.reads)
@@ -208,11 +217,11 @@ class Replica(ABC):
         must_commit, self._must_commit = self._must_commit, False
         if must_commit:
             self._put_log()
-        self._applies_late = must_commit and not self.raft.led_term and not self.raft.listens(now_us)
-        if not self._applies_late:
+        self._apply_deferred = must_commit and not self.raft.led_term and not self.raft.listens(now_us)
+        if not self._apply_deferred:
             self._advance(now_us)
         if self._state_changed and not self.guard(self.put_state):
-            self._withhold()
+            self._drop_unsynced()
         self._reads_left = bool(self._reads) and self._serve_reads(now_us)
         return must_commit
 
@@ -223,14 +232,14 @@ class Replica(ABC):
         next needs a turn even if nothing arrives: the clock's time in microseconds, or 0 for at once.
         """
         if (
-            self._applies_late
+            self._apply_deferred
             and not self.awaiting_sync
             and (
                 self.raft.commit - self.applied >= APPLY_ENTRIES_MIN
                 or self.logged_bytes - self._applied_bytes >= APPLY_BYTES_MIN
             )
         ):
-            self._applies_late = False
+            self._apply_deferred = False
             self._advance(now_us)
             if self._state_changed:
                 self.guard(self.put_state)
@@ -238,7 +247,7 @@ class Replica(ABC):
             self.awaiting_sync
             or self._reads_left
             or (self.led_term and self.wants_turn)
-            or (self.applied < self.raft.commit and self.damage is None and not self._applies_late)
+            or (self.applied < self.raft.commit and self.damage is None and not self._apply_deferred)
         ):
             return 0
         return self.raft.deadline_us
@@ -261,7 +270,7 @@ class Replica(ABC):
         if self._stored_applied != self.checkpointed:
             self._state_changed = True
 
-    def _withhold(self) -> None:
+    def _drop_unsynced(self) -> None:
         """Drop the messages that wait for this turn's writes, because the writes failed."""
         self.awaiting_sync.clear()
         self._state_changed = False
@@ -278,7 +287,7 @@ class Replica(ABC):
                         self.logged_bytes += len(entry.data)
         except DamagedError as error:
             self.quarantine(str(error))
-            self._withhold()
+            self._drop_unsynced()
 
     def persisted(self) -> list[Envelope]:
         """Return the messages that can be sent now that the store has committed."""
@@ -288,7 +297,7 @@ class Replica(ABC):
             envelopes += output.late
             self.raft.persisted(output.token)
         if self.raft.has_output:
-            envelopes += self._take()
+            envelopes += self._collect_output()
         return envelopes
 
     def put_state(self) -> None:
@@ -331,22 +340,22 @@ class Replica(ABC):
             return False
         return True
 
-    def quarantine(self, why: str) -> None:
+    def quarantine(self, reason: str) -> None:
         """Stop this replica from voting, leading and serving, because it is corrupt.
 
         The node then repairs the stored data, see `rewind_node.partition.repair`, and reloads the replica.
         """
         if self.damage is None:
-            self.damage = why
-        self.close(f"this replica is under repair: {why}")
+            self.damage = reason
+        self.close(f"this replica is under repair: {reason}")
 
-    def close(self, why: str) -> None:
+    def close(self, reason: str) -> None:
         """Stop taking part in Raft, and fail all pending requests."""
         self.raft.quarantine()
         self.follow_role()
         reads, self._reads = self._reads, []
         for read in reads:
-            read.fail(why)
+            read.fail(reason)
 
     def committed_entries(self, first: int, last: int) -> list[bytes]:
         """Return committed entries for another replica's repair, as many as one message may hold."""
@@ -355,7 +364,7 @@ class Replica(ABC):
             return []
         return [entry.data for entry in self.raft.log.slice(first, last, REPAIR_BYTES_MAX)][:REPAIR_ENTRIES_MAX]
 
-    def tail(self) -> Iterator[Entry]:
+    def unapplied_entries(self) -> Iterator[Entry]:
         """Yield the entries after the applied ones."""
         log = self.raft.log
         index = self.applied
@@ -397,15 +406,15 @@ class Replica(ABC):
             self.quarantine(self.damage)
             return False
         reads, self._reads = self._reads, []
-        for place, read in enumerate(reads):
+        for number, read in enumerate(reads):
             if self.answers_full:
-                self._reads += reads[place:]
+                self._reads += reads[number:]
                 return True
             try:
                 if not self._serve_read(read, now_us):
                     self._reads.append(read)
             except DamagedError as error:
-                self._reads += reads[place:]
+                self._reads += reads[number:]
                 self.quarantine(str(error))
                 return False
         return False
@@ -420,11 +429,11 @@ class Replica(ABC):
             return False
         return True
 
-    def _fail_fresh_reads(self, why: str) -> None:
+    def _fail_fresh_reads(self, reason: str) -> None:
         failed = [read for read in self._reads if read.round]
         self._reads = [read for read in self._reads if not read.round]
         for read in failed:
-            read.fail(why)
+            read.fail(reason)
 
 
 def _load_raft(

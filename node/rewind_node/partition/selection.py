@@ -32,7 +32,7 @@ class LoggedRun:
 
     @property
     def whole(self) -> bytes:
-        """The row of all its events, packed; made once, however many readers want it."""
+        """The packed row of all its events, built once for all readers."""
         if self._whole is None:
             run = self.run
             self._whole = pack_row(
@@ -43,7 +43,7 @@ class LoggedRun:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """A filter. `types` None and `prefix` "" take all; with both, an event must pass both."""
+    """An event filter: an event must match both fields. `types` None and `prefix` "" match every event."""
 
     types: frozenset[str] | None = None
     prefix: str = ""
@@ -76,7 +76,7 @@ class Selection:
             if not any(wanted):
                 return []
             if not all(wanted):
-                by_event = _spread(wanted, logged.run)
+                by_event = _per_event(wanted, logged.run)
                 offsets = [offset for offset in within if by_event[offset]]
         if self.types is not None and offsets:
             types, wanted_types = unpack_types(logged.events, count), self.types
@@ -84,7 +84,7 @@ class Selection:
         return offsets
 
 
-def _spread(values: list[Any], run: RecordBatch) -> list[Any]:
+def _per_event(values: list[Any], run: RecordBatch) -> list[Any]:
     """Expand one value per part into one value per event."""
     if run.counts is None:
         return values
@@ -97,7 +97,7 @@ def _cut(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
     ids, types, datas, metadatas = unpack_events(logged.events)
     if len(types) != count:
         raise DamagedError(f"a run of {count} events holds {len(types)}")
-    streams = _spread(list(run.streams), run)
+    streams = _per_event(list(run.streams), run)
     versions = run.first_versions
     if run.counts is not None:
         pairs = zip(run.first_versions, run.counts, strict=True)

@@ -1,5 +1,8 @@
 """The client sessions of one partition, which deduplicate appends by sequence number and remember their answers.
 
+A client numbers the appends of a session. Its *low-water mark* (`low`) is the lowest number that it may still retry;
+answers below that are forgotten. A *run* is a range of consecutive numbers that were logged in one record.
+
 The table is a function of the log alone: every replica that has applied the same index holds the same sessions,
 low-water marks and answers, regardless of its clock. It is kept in memory and, run by run, in the store.
 
@@ -17,12 +20,12 @@ from rewind_cluster.records import Marking, RecordBatch
 from rewind_node.connections.clients import Answer
 from rewind_node.storage.store import SessionRun
 
-SESSIONS_MAX = 4096  # per partition; with a full window each they take some 100 MB, with a usual one a few
+SESSIONS_MAX = 4096  # per partition; that is some 100 MB if all windows are full, and usually a few MB
 SessionKey = tuple[int, int]  # session, first sequence number of a run
 _OK = int(Code.OK)
 
 
-class HasNumbers(Protocol):
+class SequenceRange(Protocol):
     """A range of a session's sequence numbers."""
 
     @property
@@ -36,10 +39,10 @@ class HasNumbers(Protocol):
         ...
 
 
-R = TypeVar("R", bound=HasNumbers)
+R = TypeVar("R", bound=SequenceRange)
 
 
-class Numbered(Generic[R]):
+class SequenceRanges(Generic[R]):
     """Non-overlapping runs of one session's sequence numbers, searchable by any number.
 
     `last` is the highest number ever added.
@@ -86,7 +89,7 @@ class Session:
         self.low = 1
         self.last = 0
         self.runs: deque[SessionRun] = deque()
-        self._numbers: Numbered[SessionRun] | None = None  # built on demand, because only retries need it
+        self._numbers: SequenceRanges[SessionRun] | None = None  # built on demand, because only retries need it
 
     def add(self, run: SessionRun) -> None:
         """Add the newest run."""
@@ -101,7 +104,7 @@ class Session:
         if not self.low <= sequence <= self.last:
             return None
         if self._numbers is None:
-            self._numbers = Numbered()
+            self._numbers = SequenceRanges()
             for run in self.runs:
                 if run.count:
                     self._numbers.add(run)
@@ -139,8 +142,8 @@ class SessionTable:
         opening = self._put[index, 0] = SessionRun(index, 0, 0, index, 0, session.low, [])
         session.add(opening)
         while len(self._sessions) > SESSIONS_MAX:
-            evicted, gone = self._sessions.popitem(last=False)
-            for run in gone.runs:
+            evicted, evicted_session = self._sessions.popitem(last=False)
+            for run in evicted_session.runs:
                 self._drop((evicted, run.first_sequence))
 
     def settle(self, run: SessionRun) -> SessionRun | None:
@@ -173,7 +176,7 @@ class SessionTable:
         return put, deleted
 
 
-def done(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
+def appended_outcome(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
     """Return the outcome of a committed run of appends, which is in the record at `offset` of `entry`."""
     session, first_sequence, low, place, streams, versions, counts, parts = run
     last_versions = versions if counts is None else run.last_versions
@@ -181,8 +184,8 @@ def done(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
     return SessionRun(session, first_sequence, len(parts or streams), entry.index, offset, low, answer)
 
 
-def marked(marking: Marking, entry: Entry, offset: int) -> SessionRun:
-    """Return the outcome of an append that only sets marks: that of an append without parts."""
+def marks_outcome(marking: Marking, entry: Entry, offset: int) -> SessionRun:
+    """Return the outcome of an append that only sets marks, which looks like that of an append without events."""
     answer = [_OK, [], 0, entry.timestamp, None, [0]]
     return SessionRun(marking.session, marking.sequence, 1, entry.index, offset, marking.low, answer)
 

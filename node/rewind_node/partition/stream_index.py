@@ -1,8 +1,10 @@
 """The index from a partition's streams to its log: stored segments, plus the rows applied since the checkpoint.
 
-Rows accumulate in memory as entries are applied. A checkpoint writes them to the store in key order, one slice per
-turn, see `rewind_node.storage.segment_tree`. A crash loses only rows that the log can rebuild: the checkpoint's applied
-index is written with its last row, and later entries are applied again.
+A *row* points from a range of a stream's versions to the record in the log that holds them. Rows accumulate in a
+*fresh* table in memory as entries are applied, like an LSM tree's memtable. A checkpoint *freezes* that table and
+writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.segment_tree`. A crash loses
+only rows that the log can rebuild: the checkpoint's applied index is written with its last row, and later entries are
+applied again.
 
 Rows are packed at once, in their stored format. Most runs create streams with one event each, so all their rows are the
 same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.
@@ -22,18 +24,18 @@ from rewind_node.storage.segments import SegmentWriter
 from rewind_node.storage.store import Store, StreamRow
 from rewind_node.storage.stream_blocks import ROW, new_row
 
-BUCKET_NAMES = 2048  # on average; sorting as many takes less than a millisecond
-SAMPLES_A_BUCKET = 8  # so that few buckets are much larger than the average, whatever the names
+BUCKET_NAMES = 2048  # the average size of a bucket; sorting one takes less than a millisecond
+SAMPLES_PER_BUCKET = 8  # enough that few buckets are much larger than the average, whatever the names
 
 VERSION_MAX = (1 << 64) - 1
-ROWS_AT_ONCE = 256  # passed to the segment writer in one call
-DEALT_FOR_A_ROW = 8  # names distributed to buckets in the time that writing one row takes
+ROWS_AT_ONCE = 256  # rows passed to the segment writer in one call
+NAMES_DISTRIBUTED_PER_ROW = 8  # names distributed to buckets in the time that writing one row takes
 
 
-Held = bytes | list[bytes]  # a stream's row, packed, or its rows where there are several
-Table = dict[str, Held]  # by stream
-Slice = tuple[Sequence[bytes], Sequence[bytes]]  # the streams of some rows, and the rows
-_NOTHING: Table = {}
+StreamRows = bytes | list[bytes]  # a stream's packed row, or a list if it has several
+Table = dict[str, StreamRows]  # stream name → its rows
+Slice = tuple[Sequence[bytes], Sequence[bytes]]  # parallel lists of stream names and rows
+_EMPTY: Table = {}
 _CONTINUING = ROW.pack(2, 0, 0, 0, 0)  # packed rows that sort at or after this one do not begin their stream
 
 
@@ -48,20 +50,20 @@ class SampleSort:
 
     def __init__(self, names: Collection[str]) -> None:
         self._rest = iter(names)
-        step = max(1, BUCKET_NAMES // SAMPLES_A_BUCKET)
-        self._bounds = sorted(islice(names, 0, None, step))[SAMPLES_A_BUCKET::SAMPLES_A_BUCKET]
+        step = max(1, BUCKET_NAMES // SAMPLES_PER_BUCKET)
+        self._bounds = sorted(islice(names, 0, None, step))[SAMPLES_PER_BUCKET::SAMPLES_PER_BUCKET]
         self._buckets: list[list[str]] = [[] for _ in range(len(self._bounds) + 1)]
-        self.dealt = False
+        self.distributed = False
 
-    def deal(self, count_max: int) -> int:
-        """Distribute up to `count_max` names and return how many. Fewer means that all are done, and sets `dealt`."""
+    def distribute(self, count_max: int) -> int:
+        """Distribute up to `count_max` names and return how many. Fewer than that sets `distributed`."""
         names = list(islice(self._rest, count_max))
         _deal(names, self._bounds, self._buckets)
-        self.dealt = len(names) < count_max
+        self.distributed = len(names) < count_max
         return len(names)
 
     def in_order(self) -> Iterator[str]:
-        """Return the names in order; consume them only once `dealt` is set. Each bucket is sorted lazily."""
+        """Return the names in order; consume them only once `distributed` is set. Each bucket is sorted lazily."""
         return chain.from_iterable(map(sorted, self._buckets))
 
 
@@ -87,21 +89,21 @@ def _new_table() -> Table:
 
     Without the hashes, each collision and each resize reads names from all over memory.
     """
-    table: dict[Any, Held] = {None: b""}
+    table: dict[Any, StreamRows] = {None: b""}
     del table[None]
     return table
 
 
-def _rows(held: Held) -> list[bytes]:
-    return [held] if isinstance(held, bytes) else held
+def _rows(in_memory: StreamRows) -> list[bytes]:
+    return [in_memory] if isinstance(in_memory, bytes) else in_memory
 
 
-def _slices_of_several(names: Sequence[bytes], held: Sequence[Held]) -> Iterator[Slice]:
-    """Yield the rows of streams, each with its stream. One stream may have as many as a checkpoint."""
-    items = ((name, row) for name, rows in zip(names, held, strict=True) for row in _rows(rows))
-    while some := list(islice(items, ROWS_AT_ONCE)):
-        of_streams, rows = zip(*some, strict=True)
-        yield of_streams, rows
+def _slices_of_several(names: Sequence[bytes], in_memory: Sequence[StreamRows]) -> Iterator[Slice]:
+    """Yield slices for streams that have several rows, which may be as many as a whole checkpoint."""
+    items = ((name, row) for name, rows in zip(names, in_memory, strict=True) for row in _rows(rows))
+    while batch := list(islice(items, ROWS_AT_ONCE)):
+        streams, rows = zip(*batch, strict=True)
+        yield streams, rows
 
 
 def _pack_rows(run: RecordBatch, index: int, offset: int, length: int) -> list[bytes]:
@@ -116,17 +118,17 @@ def _pack_rows(run: RecordBatch, index: int, offset: int, length: int) -> list[b
 def _put_first_rows(fresh: Table, frozen: Table, streams: Sequence[str], rows: list[bytes]) -> list[tuple[str, bytes]]:
     """Put into `fresh` the rows of streams that have none in memory, and return the others, each with its stream."""
     others = []
-    for place, stream in enumerate(streams):
+    for number, stream in enumerate(streams):
         if stream in fresh or stream in frozen:
-            others.append((stream, rows[place]))
+            others.append((stream, rows[number]))
         else:
-            fresh[stream] = rows[place]
+            fresh[stream] = rows[number]
     return others
 
 
-def _unpacked(rows: list[bytes], places: range) -> Iterator[StreamRow]:
+def _unpacked(rows: list[bytes], numbers: range) -> Iterator[StreamRow]:
     """Return some of the rows, each unpacked only when it is asked for."""
-    return map(new_row, map(ROW.unpack, map(rows.__getitem__, places)))
+    return map(new_row, map(ROW.unpack, map(rows.__getitem__, numbers)))
 
 
 def _first_version(row: bytes) -> int:
@@ -150,17 +152,17 @@ def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
 
 
 class StreamIndex:
-    """The rows of one partition's streams. `segments`: those that are stored."""
+    """The index rows of one partition's streams. `segments` holds those that are on disk."""
 
     def __init__(self, partition: int, store: Store, applied: int) -> None:
         self.row_count = 0  # rows in memory that no checkpoint has begun to write
-        self._row_counts: dict[int, int] = {}  # the same by context
+        self._row_counts: dict[int, int] = {}  # `row_count` by context
         self.added = 0  # rows added since this counter was last reset
         self.segments = StreamSegments(partition, store.engine, applied)
-        self._fresh: dict[int, Table] = {}  # by context
+        self._fresh: dict[int, Table] = {}  # context → the rows applied since the last checkpoint began
         self._frozen: dict[int, Table] = {}
         self._writing: list[_Writing] = []
-        self._names: dict[tuple[int, int], list[str]] = {}  # by context and table: its streams, sorted for a listing
+        self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
 
     def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
@@ -174,61 +176,61 @@ class StreamIndex:
         if fresh is None:
             fresh = self._fresh[context] = _new_table()
             self._row_counts[context] = 0
-        frozen = self._frozen.get(context, _NOTHING)
+        frozen = self._frozen.get(context, _EMPTY)
         rows = _pack_rows(run, index, offset, length)
         count = len(rows)
         self._row_counts[context] += count
         self.row_count += count
         self.added += count
         for stream, row in _put_first_rows(fresh, frozen, run.streams, rows):
-            held = fresh.get(stream)
-            version = _last_version(_rows(held or frozen[stream])[-1])
+            in_memory = fresh.get(stream)
+            version = _last_version(_rows(in_memory or frozen[stream])[-1])
             if version + 1 != _first_version(row):
                 raise _version_mismatch(stream, version, row)
-            if isinstance(held, list):
-                held.append(row)
+            if isinstance(in_memory, list):
+                in_memory.append(row)
             else:
-                fresh[stream] = row if held is None else [held, row]
+                fresh[stream] = row if in_memory is None else [in_memory, row]
 
     def head(self, context: int, stream: str) -> int:
         """Return the version of a stream's last applied event, 0 for none."""
-        held = self._fresh.get(context, _NOTHING).get(stream) or self._frozen.get(context, _NOTHING).get(stream)
-        if held is not None:
-            return _last_version(_rows(held)[-1])
+        in_memory = self._fresh.get(context, _EMPTY).get(stream) or self._frozen.get(context, _EMPTY).get(stream)
+        if in_memory is not None:
+            return _last_version(_rows(in_memory)[-1])
         row = self.segments.row_at(context, stream, VERSION_MAX)
         return 0 if row is None else row.last_version
 
-    def knows_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
-        """Return whether no event of any of these streams has been applied. `checksums`: of their names."""
+    def contains_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
+        """Return whether no event of any of these streams has been applied. `checksums` are those of the names."""
         for tables in (self._fresh, self._frozen):
-            if not tables.get(context, _NOTHING).keys().isdisjoint(streams):
+            if not tables.get(context, _EMPTY).keys().isdisjoint(streams):
                 return False
         return self.segments.contains_none_of(context, streams, checksums)
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
         """Yield a stream's rows.
 
-        Forward those that hold a version beyond `after`; in reverse from the one that holds version `after` down.
-        Finish or drop it before the next write.
+        Forward, these are the rows with a version beyond `after`. In reverse, they begin with the row that holds
+        version `after`. Exhaust or drop the iterator before the next write.
         """
         after = min(after, VERSION_MAX)
-        held = [
+        in_memory = [
             _rows(table[stream])
-            for table in (self._frozen.get(context, _NOTHING), self._fresh.get(context, _NOTHING))
+            for table in (self._frozen.get(context, _EMPTY), self._fresh.get(context, _EMPTY))
             if stream in table
         ]
         if reverse:
-            for rows in reversed(held):
-                place = bisect_right(rows, after, key=_first_version)
-                yield from _unpacked(rows, range(place - 1, -1, -1))
+            for rows in reversed(in_memory):
+                number = bisect_right(rows, after, key=_first_version)
+                yield from _unpacked(rows, range(number - 1, -1, -1))
             yield from self.segments.rows(context, stream, after, reverse=True)
         else:
-            if not held or after + 1 < _first_version(held[0][0]):
+            if not in_memory or after + 1 < _first_version(in_memory[0][0]):
                 yield from self.segments.rows(context, stream, after, reverse=False)
-            for rows in held:
-                place = max(0, bisect_right(rows, after, key=_first_version) - 1)
-                place += _last_version(rows[place]) <= after
-                yield from _unpacked(rows, range(place, len(rows)))
+            for rows in in_memory:
+                number = max(0, bisect_right(rows, after, key=_first_version) - 1)
+                number += _last_version(rows[number]) <= after
+                yield from _unpacked(rows, range(number, len(rows)))
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
         """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on."""
@@ -267,8 +269,10 @@ class StreamIndex:
         Raises `DamagedError` where a stream's rows do not continue those that are stored.
         """
         for writing in self._writing:
-            if not writing.sorting.dealt:
-                count_max -= writing.sorting.deal(count_max * DEALT_FOR_A_ROW) // DEALT_FOR_A_ROW
+            if not writing.sorting.distributed:
+                count_max -= (
+                    writing.sorting.distribute(count_max * NAMES_DISTRIBUTED_PER_ROW) // NAMES_DISTRIBUTED_PER_ROW
+                )
             if count_max > 0 and not writing.written:
                 count_max = self._write(writing, count_max)
             if count_max <= 0:
@@ -289,14 +293,14 @@ class StreamIndex:
         """Yield a table's rows, each with its stream, in the order of their keys and some at a time."""
         while streams := list(islice(in_order, ROWS_AT_ONCE)):
             names = list(map(str.encode, streams))
-            held = list(map(table.__getitem__, streams))
-            has_several = list in set(map(type, held))
-            first_rows = [_rows(rows)[0] for rows in held] if has_several else cast("list[bytes]", held)
+            in_memory = list(map(table.__getitem__, streams))
+            has_several = list in set(map(type, in_memory))
+            first_rows = [_rows(rows)[0] for rows in in_memory] if has_several else cast("list[bytes]", in_memory)
             if max(first_rows) >= _CONTINUING:
                 for stream, row in zip(streams, first_rows, strict=True):
                     self._check_continued(context, stream, row)
             if has_several:
-                yield from _slices_of_several(names, held)
+                yield from _slices_of_several(names, in_memory)
             else:
                 yield names, first_rows
 
@@ -308,7 +312,7 @@ class StreamIndex:
             if version + 1 != first_version:
                 raise _version_mismatch(stream, version, row)
 
-    def thaw(self, applied: int) -> None:
+    def finish_checkpoint(self, applied: int) -> None:
         """Finish the checkpoint and publish its rows, which are all stored. `applied`: the index that they reflect."""
         self.segments.publish([(writing.context, writing.writer) for writing in self._writing], applied)
         self._frozen = {}

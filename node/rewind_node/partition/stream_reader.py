@@ -1,7 +1,8 @@
-"""Reading the applied state of one partition: records, versions, names.
+"""Reads of single streams from a partition's applied state, and deduplication of appends by event ID.
 
-Whatever is read is verified: the header's and the record's checksum, and that the record holds what its index row
-promises. A mismatch is `DamagedError`, never served.
+A record holds a run of appends, and a *part* is the events of one append to one stream. Every read verifies the
+checksums of header and record, and that the record matches its index row. A mismatch raises `DamagedError`, and is
+never served.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,7 +29,7 @@ FINGERPRINT_BYTES = ID_BYTES + 16  # a pending refusal keeps these, not the even
 class Chunk(NamedTuple):
     """Some of a stream's appends, in the order asked for. `more`: the stream goes on beyond them.
 
-    `opened_bytes`: of all records that had to be opened to get at them.
+    `opened_bytes` is the size of all records that were read to get them.
     """
 
     appends: list[ChunkRow]
@@ -75,12 +76,13 @@ def read_part(data: bytes, offset: int, length: int, stream: str, first_version:
 class StoredRuns:
     """A cache of the records that one operation opened last, because the next read is often in one of them.
 
-    Of most records one part is read. So a record is unpacked and kept only when a second part is asked for.
+    Usually only one part of a record is read, so a record is unpacked and cached only when a second part is requested.
     """
 
     def __init__(self) -> None:
         self.opened_bytes = 0
-        self._runs: dict[tuple[int, int], StoredRun | None] = {}  # by entry and offset, the least recently used first
+        # Keyed by entry index and offset, least recently used first.
+        self._runs: dict[tuple[int, int], StoredRun | None] = {}
 
     def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
         """Return the append that an index row leads to, verified."""
@@ -137,14 +139,14 @@ class StreamReader:
         start = after if after is not None else (head if reverse else 0)
         appends: list[ChunkRow] = []
         runs = StoredRuns()
-        left = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
-        enough = left - count_max
+        remaining = min(start, head) if reverse else head - start  # events from `start` to the end of the stream
+        enough = remaining - count_max
         for row, beyond in self._rows(context, stream, start, head, reverse=reverse):
             appends.append(runs.part(self._store, self._partition, stream, row))
-            left = beyond
-            if left <= enough or runs.opened_bytes >= bytes_max:
+            remaining = beyond
+            if remaining <= enough or runs.opened_bytes >= bytes_max:
                 break
-        return Chunk(appends, head, left > 0, runs.opened_bytes)
+        return Chunk(appends, head, remaining > 0, runs.opened_bytes)
 
     def _rows(
         self, context: int, stream: str, start: int, head: int, *, reverse: bool
@@ -152,7 +154,7 @@ class StreamReader:
         """Yield a stream's index rows, each with the number of events beyond it. A gap or an overlap is corruption."""
         if reverse and start < 1:
             return
-        version = min(start, head) if reverse else start + 1  # of the next event
+        version = min(start, head) if reverse else start + 1  # the version of the next event
         is_first = True  # the first row may begin before `start`
         for row in self._index.streams.rows(context, stream, start, reverse=reverse):
             first = row.first_version
@@ -170,16 +172,16 @@ class StreamReader:
 
         Raises `DuplicateIdError` where the first event that differs has the same ID.
         """
-        places: list[tuple[int, int, int]] = []
+        last_events: list[tuple[int, int, int]] = []
         for part in parts:
-            found = self._place_of(context, part, runs)
+            found = self._find_stored(context, part, runs)
             if found is None:
                 return None
-            places.append(found)
-        versions, positions, timestamps = map(list, zip(*places, strict=True))
+            last_events.append(found)
+        versions, positions, timestamps = map(list, zip(*last_events, strict=True))
         return [int(Code.OK), versions, positions, timestamps, None, None if len(parts) == 1 else [len(parts)]]
 
-    def _place_of(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
+    def _find_stored(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
         """Return version, position and timestamp of the last event of a part, if all of its events are stored."""
         stream, expected, wanted = part
         head = self._index.head(context, stream)
@@ -191,9 +193,9 @@ class StreamReader:
             append = runs.part(self._store, self._partition, stream, row)
             skipped = version + 1 - append.first_version
             taken = min(row.last_version, last_version) - version
-            held = fingerprints(unpack_events(append.events).slice(skipped, skipped + taken))
+            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + taken))
             start = (version - expected) * FINGERPRINT_BYTES
-            if not _are_same(held, wanted[start : start + len(held)]):
+            if not _are_same(stored, wanted[start : start + len(stored)]):
                 return None
             version += taken
             if version == last_version:
@@ -202,13 +204,13 @@ class StreamReader:
         return None
 
 
-def _are_same(held: bytes, wanted: bytes) -> bool:
+def _are_same(stored: bytes, wanted: bytes) -> bool:
     """Compare fingerprints. Raises `DuplicateIdError` where the first two that differ have the same ID."""
-    for at in range(0, len(held), FINGERPRINT_BYTES):
-        event_id = held[at : at + ID_BYTES]
+    for at in range(0, len(stored), FINGERPRINT_BYTES):
+        event_id = stored[at : at + ID_BYTES]
         if not wanted.startswith(event_id, at):
             return False
-        if not wanted.startswith(held[at : at + FINGERPRINT_BYTES], at):
+        if not wanted.startswith(stored[at : at + FINGERPRINT_BYTES], at):
             raise DuplicateIdError(event_id)
     return True
 

@@ -28,11 +28,11 @@ from rewind_cluster.records import (
 )
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.partition.applying import Applied, EventIndex
-from rewind_node.partition.sessions import SESSIONS_MAX, Numbered, done
+from rewind_node.partition.sessions import SESSIONS_MAX, SequenceRanges, appended_outcome
 from rewind_node.storage.store import SessionRun
 
-Waiter = tuple[SendEpoch, int, int]  # appends that await an answer: their batch, and the first and last sequence number
-Ended = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if its session was evicted
+Waiter = tuple[SendEpoch, int, int]  # appends that await an answer: send epoch, first and last sequence number
+Resolved = tuple[Waiter, SessionRun | None]  # a waiter and its outcome, or None if its session was evicted
 
 
 class Pending(msgspec.Struct, eq=False):
@@ -64,7 +64,7 @@ class TailSession:
     def __init__(self, low: int, last: int) -> None:
         self.low = low
         self.owner: str | None = None
-        self.pending: Numbered[Pending] = Numbered(last)
+        self.pending: SequenceRanges[Pending] = SequenceRanges(last)
 
 
 class UncommittedState:
@@ -81,7 +81,7 @@ class UncommittedState:
         self.positions: dict[int, int] = {}
         self.answered = index.applied  # committed appends have been answered up to this entry
         self._sessions: dict[int, TailSession] = {}
-        self._marks: dict[int, dict[str, int]] = {}  # by context: a full copy of its marks, made on first use
+        self._marks: dict[int, dict[str, int]] = {}  # a full copy of each context's marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
         self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # by the entry's index
         for entry in tail:
@@ -89,7 +89,7 @@ class UncommittedState:
 
     def _restore(self, entry: Entry) -> None:
         waiters = Waiters()
-        self.enter(entry, waiters)
+        self.track(entry, waiters)
         if entry.kind is not EntryKind.RECORDS:
             return
         for record in iterate_body(entry.body):
@@ -114,17 +114,18 @@ class UncommittedState:
     def _restore_numbers(self, waiters: Waiters, low: int, pending: Pending) -> None:
         waiters.pending.append(pending)
         tail = self.session(pending.session)
-        if tail is not None:  # else evicted since: its appends remain, and its numbers are refused from now on
+        # Otherwise the session was evicted: its appends remain, and its numbers are refused from now on.
+        if tail is not None:
             tail.low = max(tail.low, low)
             tail.pending.add(pending)
 
-    def enter(self, entry: Entry, waiters: Waiters) -> None:
+    def track(self, entry: Entry, waiters: Waiters) -> None:
         """Track an entry that has been appended to the log."""
         self._waiters[entry.index] = (waiters, entry)
         self.tail_bytes += len(entry.data)
 
     def records(self, entry: Entry) -> list[Record] | None:
-        """Return an entry's records, where they are known without reading its body again."""
+        """Return an entry's records if this leader proposed it, which saves decoding its body; otherwise None."""
         waiters = self._waiters.get(entry.index)
         return None if waiters is None else waiters[0].records or None
 
@@ -150,28 +151,28 @@ class UncommittedState:
             tail = self._sessions[number] = TailSession(low, last)
         return tail
 
-    def committed(self, index: int) -> list[Ended]:
+    def committed(self, index: int) -> list[Resolved]:
         """Return the waiters and outcomes of the newly committed appends, up to entry `index`.
 
         The outcomes are known before the entries are applied. Retries that arrive in between, and all other waiters,
         are answered when the entry is applied.
         """
-        ended: list[Ended] = []
+        resolved: list[Resolved] = []
         for number in range(self.answered + 1, index + 1):
             if number not in self._waiters:
                 continue  # Raft's own entry: a no-op or a membership
             waiters, entry = self._waiters[number]
-            for place, record in enumerate(waiters.records):
+            for record_number, record in enumerate(waiters.records):
                 if record.kind == RUN:
-                    waiting = waiters.pending[place].waiters
-                    settled = done(unpack_run(record.payload), entry, record.offset)
+                    waiting = waiters.pending[record_number].waiters
+                    settled = appended_outcome(unpack_run(record.payload), entry, record.offset)
                     for waiter in waiting:
-                        ended.append((waiter, settled))  # noqa: PERF401 - nearly always one
+                        resolved.append((waiter, settled))  # noqa: PERF401 - nearly always one
                     waiting.clear()
         self.answered = index
-        return ended
+        return resolved
 
-    def applied(self, entry: Entry, applied: Applied) -> tuple[list[Ended], list[tuple[Client, int]]]:
+    def applied(self, entry: Entry, applied: Applied) -> tuple[list[Resolved], list[tuple[Client, int]]]:
         """Remove an applied entry's effects from the tail.
 
         Returns the remaining waiters for appends with their outcomes, and the waiters for sessions.
@@ -185,16 +186,16 @@ class UncommittedState:
         heads = self.heads[entry.context]
         for run in applied.runs:
             _forget_heads(heads, run.streams, run.last_versions)
-        ended: list[Ended] = []
+        resolved: list[Resolved] = []
         for pending, settled in zip(waiters.pending, applied.settled, strict=True):
             tail = self._sessions.get(pending.session)
             if tail is not None:
                 tail.pending.remove(pending)
             if pending.waiters:
-                ended += zip(pending.waiters, repeat(settled))
+                resolved += zip(pending.waiters, repeat(settled))
         if len(self._sessions) > SESSIONS_MAX:
             self._sessions = {number: tail for number, tail in self._sessions.items() if tail.pending}
-        return ended, waiters.sessions
+        return resolved, waiters.sessions
 
     def resign(self) -> list[Waiters]:
         """Return all waiters, because this replica no longer leads."""
@@ -220,7 +221,7 @@ class Draft(msgspec.Struct, eq=False):
     waiters: Waiters = msgspec.field(default_factory=Waiters)
 
     def add(self, record: bytes, count: int, kind: int, payload: tuple[Any, ...], pending: Pending) -> None:
-        """Put a record of `count` events at the end. Applying the entry will not have to read it again."""
+        """Append a record of `count` events, and keep its decoded form for when the entry is applied."""
         self.records.append(record)
         self.waiters.records.append(Record(self.body_bytes, len(record), kind, payload, b""))
         self.waiters.pending.append(pending)
@@ -228,7 +229,7 @@ class Draft(msgspec.Struct, eq=False):
         self.body_bytes += len(record)
 
     def add_marks(self, marking: Marking, waiters: list[Waiter]) -> Pending:
-        """Put a record of marks at the end, and return what it will settle."""
+        """Append a record of marks, and return its pending sequence number."""
         pending = Pending(marking.session, marking.sequence, marking.sequence, waiters)
         self.add(pack_record(RecordKind.MARK, marking), 0, RecordKind.MARK, marking, pending)
         return pending

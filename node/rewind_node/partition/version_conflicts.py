@@ -30,7 +30,7 @@ class Mismatch(NamedTuple):
     expected: int
     actual: int
     of_mark: bool = False
-    duplicate_id: str = ""  # in hex: an event of the request is stored with other content
+    duplicate_id: str = ""  # the ID, in hex, of an event of the request that is stored with other content
 
 
 def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch | None:
@@ -45,7 +45,7 @@ def stale_mark(wanted: Mapping[str, int], marks: Mapping[str, int]) -> Mismatch 
 
 @dataclass(slots=True)
 class Conflict:
-    """A pending refusal. Once the turn closes, it waits for read-index round `round` and for log index `after`."""
+    """A pending refusal. It waits until read-index round `round` has succeeded and log index `after` is applied."""
 
     context: int
     session: int
@@ -71,9 +71,9 @@ class Conflict:
 
     def answer(self, reader: StreamReader, runs: StoredRuns, marks: Mapping[str, int]) -> Answer:
         """Return the original result if the events are already stored and `marks` have advanced, else the refusal."""
-        may_stand = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
+        may_be_stored = self.parts and all(value <= marks.get(name, 0) for name, value in self.marks.items())
         try:
-            earlier = reader.earlier_answer(self.context, self.parts, runs) if may_stand else None
+            earlier = reader.earlier_answer(self.context, self.parts, runs) if may_be_stored else None
         except DuplicateIdError as error:
             earlier, self.mismatch = None, self.mismatch._replace(duplicate_id=error.event_id.hex())
         return [self.sequence, *(earlier or wrong_version(*self.mismatch, logged=False))]
@@ -82,8 +82,9 @@ class Conflict:
 class Conflicts:
     """The pending refusals of one partition, by session and sequence number.
 
-    Usually there are none, so the leader, which checks at every step, reads the fields directly: `highest` holds each
-    session's upper bound on numbers with a pending refusal, and `fresh` those added since the last `close_turn`.
+    Usually there are none. The leader checks for them at every step, so it reads the fields directly, without a call:
+    `open` holds them all, `highest` holds each session's upper bound on numbers with a pending refusal, and `fresh`
+    those added since the last `close_turn`.
     """
 
     def __init__(self) -> None:
@@ -106,7 +107,7 @@ class Conflicts:
 
     def ready(self, applied: int) -> list[Conflict]:
         """Return the conflicts whose read-index round has succeeded and whose entries are applied."""
-        return [j for j in self.open.values() if 0 < j.round <= self.round and j.after <= applied]
+        return [each for each in self.open.values() if 0 < each.round <= self.round and each.after <= applied]
 
     def end(self, conflict: Conflict) -> None:
         """End a conflict: its answer is known."""

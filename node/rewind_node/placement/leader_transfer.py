@@ -28,13 +28,13 @@ from rewind_node.placement.replica_progress import (
     complete_replicas,
     is_cut_off,
     may_change,
-    unheard_by,
+    unreachable_from,
 )
 from rewind_node.placement.reporting import unheard_nodes
 from rewind_node.state import State
 
 STEADY_US = 60_000_000  # a node that is connected and caught up for this long counts as stable
-INTERVAL_US = 1_000_000  # between two transfers by a node: each stalls its partition for about 10 ms
+INTERVAL_US = 1_000_000  # the minimum time between a node's transfers; each stalls its partition for about 10 ms
 
 
 def keeps_leadership(state: State, node: str) -> bool:
@@ -44,7 +44,7 @@ def keeps_leadership(state: State, node: str) -> bool:
 
 
 def is_electable(state: State, raft: Raft, voter: ReplicaId) -> bool:
-    """Return whether a voter hears enough of the others to win an election."""
+    """Return whether a voter can reach enough of the others to win an election."""
     return not any(is_cut_off(state, raft, voter, voters) for voters in raft.membership.voter_sets)
 
 
@@ -58,37 +58,41 @@ def choose_transfer_target(state: State, raft: Raft, number: int) -> ReplicaId |
     A voter that lacks the latest entries only because they have not been sent yet counts as caught up. `number` breaks
     ties, so that a caller that increments it spreads its leaderships over several nodes.
     """
-    able = []
+    eligible = []
     for voter in sorted(answering_replicas(state, raft).intersection(raft.membership.voters)):
         progress = raft.progress(voter)
         if progress is not None and _is_eligible(state, raft, voter):
-            waits = progress.state is ProgressState.REPLICATE and not progress.inflight
-            able.append((progress.match, voter, waits))
-    if not able:
+            is_idle = progress.state is ProgressState.REPLICATE and not progress.inflight
+            eligible.append((progress.match, voter, is_idle))
+    if not eligible:
         return None
-    most, *_ = max(able)
-    near = [voter for match, voter, waits in able if match == most or (waits and match >= most - CAUGHT_UP_LAG_MAX)]
-    cuts = {voter: len(unheard_by(state, raft, voter)) for voter in near}
-    targets = [voter for voter in near if cuts[voter] == min(cuts.values())]
+    best_match, *_ = max(eligible)
+    caught_up = [
+        voter
+        for match, voter, is_idle in eligible
+        if match == best_match or (is_idle and match >= best_match - CAUGHT_UP_LAG_MAX)
+    ]
+    unreachable = {voter: len(unreachable_from(state, raft, voter)) for voter in caught_up}
+    targets = [voter for voter in caught_up if unreachable[voter] == min(unreachable.values())]
     return targets[number % len(targets)]
 
 
-def rank_transfer_targets(state: State, raft: Raft, wished: Collection[ReplicaId]) -> list[ReplicaId]:
+def rank_transfer_targets(state: State, raft: Raft, candidates: Collection[ReplicaId]) -> list[ReplicaId]:
     """Return the eligible transfer targets: caught-up ones first, then by replicas reached, then in the given order."""
     complete = complete_replicas(state, raft)
-    able = [target for target in wished if _is_eligible(state, raft, target)]
-    return sorted(able, key=lambda target: (target not in complete, len(unheard_by(state, raft, target))))
+    eligible = [target for target in candidates if _is_eligible(state, raft, target)]
+    return sorted(eligible, key=lambda target: (target not in complete, len(unreachable_from(state, raft, target))))
 
 
 class LeaderBalancer:
-    """The preferred leader of each partition, and since when each other node has been able to lead it."""
+    """Moves each leadership to the partition's preferred leader, once that node has been stable for a while."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._index = -1  # of the map that the order was made from
+        self._index = -1  # the map index from which `_order` was computed
         self._order: dict[int, tuple[str, ...]] = {}  # eligible nodes, the preferred leader first
-        self._even = False
-        self._able_us: dict[tuple[int, str], int] = {}  # by partition and node
+        self._balanced = False
+        self._eligible_since_us: dict[tuple[int, str], int] = {}  # since when a node could lead, by partition and node
         self._next_us = 0
 
     def work(self) -> None:
@@ -97,38 +101,40 @@ class LeaderBalancer:
         if state.map is None or state.now_us < self._next_us:
             return
         if self._index != state.map.index:
-            self._begin()
-        if not self._even:
-            self._deal()
+            self._reset_order()
+        if not self._balanced:
+            self._balance_order()
             return
         self._next_us = state.now_us + INTERVAL_US
-        self._look()
+        self._transfer_one()
 
-    def _begin(self) -> None:
+    def _reset_order(self) -> None:
         cluster_map = self._state.map
         assert cluster_map is not None
         self._index = cluster_map.index
         order = {}
         for partition in cluster_map.partitions:
             placement = cluster_map.placement(partition)
-            able = tuple(node for node in placement.nodes if cluster_map.state(node) is NodeState.ACTIVE)
-            if able:
-                order[partition] = able[:1] if placement.index else able  # an explicit placement names its leader first
+            eligible = tuple(node for node in placement.nodes if cluster_map.state(node) is NodeState.ACTIVE)
+            if eligible:
+                order[partition] = (
+                    eligible[:1] if placement.index else eligible
+                )  # an explicit placement names its leader first
         if {partition: set(nodes) for partition, nodes in order.items()} != {
             partition: set(nodes) for partition, nodes in self._order.items()
         }:
-            self._order, self._even = order, False
+            self._order, self._balanced = order, False
 
-    def _deal(self) -> None:
+    def _balance_order(self) -> None:
         cluster_map = self._state.map
         assert cluster_map is not None
         active = [node for node in cluster_map.nodes if cluster_map.state(node) is NodeState.ACTIVE]
         transfers = next_leader_transfers(self._order, active)
-        for partition, first in transfers.items():
-            self._order[partition] = (first, *(node for node in self._order[partition] if node != first))
-        self._even = not transfers
+        for partition, preferred in transfers.items():
+            self._order[partition] = (preferred, *(node for node in self._order[partition] if node != preferred))
+        self._balanced = not transfers
 
-    def _look(self) -> None:
+    def _transfer_one(self) -> None:
         """Transfer the first partition whose preferred leader is another node that has been stable long enough."""
         state = self._state
         led = {
@@ -136,19 +142,19 @@ class LeaderBalancer:
             for partition, replica in state.replicas.items()
             if (partition in self._order or partition == CONTROL) and replica.leading
         }
-        self._able_us = {
-            (partition, node): self._able_us.get((partition, node), state.now_us)
+        self._eligible_since_us = {
+            (partition, node): self._eligible_since_us.get((partition, node), state.now_us)
             for partition, replica in led.items()
-            for node in self._able_nodes(replica)
+            for node in self._eligible_nodes(replica)
         }
         for partition, replica in led.items():
-            first = self._first_of_control() if partition == CONTROL else self._order[partition][0]
-            able_us = state.now_us - self._able_us.get((partition, first), state.now_us)
-            if first != state.me.id and able_us >= STEADY_US and may_change(replica, state.now_us):
-                self._hand_over(replica, first)
+            preferred = self._preferred_controller() if partition == CONTROL else self._order[partition][0]
+            eligible_us = state.now_us - self._eligible_since_us.get((partition, preferred), state.now_us)
+            if preferred != state.me.id and eligible_us >= STEADY_US and may_change(replica, state.now_us):
+                self._transfer(replica, preferred)
                 return
 
-    def _first_of_control(self) -> str:
+    def _preferred_controller(self) -> str:
         """Return the preferred leader of partition 0, which this node leads now.
 
         Leadership stays here while replicas move or a node is unresponsive, because a new controller would reset the
@@ -160,27 +166,28 @@ class LeaderBalancer:
         if cluster_map.level < feature_levels.PLACES or not is_quiet:
             return state.me.id
         counts = Counter(nodes[0] for nodes in self._order.values())
-        able = [node for partition, node in self._able_us if partition == CONTROL]
+        eligible = [node for partition, node in self._eligible_since_us if partition == CONTROL]
         targets = sorted(
-            node for node in able if keeps_leadership(state, node) and not state.peers.reports[node].unheard
+            node for node in eligible if keeps_leadership(state, node) and not state.peers.reports[node].unheard
         )
         return min([state.me.id, *targets], key=counts.__getitem__)
 
-    def _able_nodes(self, replica: Replica) -> set[str]:
+    def _eligible_nodes(self, replica: Replica) -> set[str]:
         """Return the nodes that could lead a partition from now on."""
         state, raft = self._state, replica.raft
         voters = complete_replicas(state, raft).intersection(raft.membership.voters)
-        able = [raft.membership.members[voter].node for voter in voters if is_electable(state, raft, voter)]
-        return set(filter(self._is_up, able))
+        eligible = [raft.membership.members[voter].node for voter in voters if is_electable(state, raft, voter)]
+        return set(filter(self._is_up, eligible))
 
     def _is_up(self, node: str) -> bool:
         peers = self._state.peers
         report = peers.reports.get(node)
         return report is not None and report.state == "up" and node not in peers.full and peers.is_up(node)
 
-    def _hand_over(self, replica: Replica, node: str) -> None:
+    def _transfer(self, replica: Replica, node: str) -> None:
         state = self._state
         members = replica.raft.membership.members
-        target = max(each for each, member in members.items() if member.node == node and member.voter)  # its newest
+        # The node's newest replica.
+        target = max(each for each, member in members.items() if member.node == node and member.voter)
         state.touch(replica).raft.transfer(target, state.now_us)
         state.log.info("handing over to the node that should lead", partition=replica.partition, to=state.name_of(node))

@@ -33,18 +33,18 @@ def follow_placements(state: State) -> None:
             _follow_placement(state, replica)
 
 
-def end_joint_memberships(state: State, seen: dict[int, tuple[int, int]]) -> None:
+def end_joint_memberships(state: State, attempts: dict[int, tuple[int, int]]) -> None:
     """Leave joint consensus as soon as it is committed, because appends need more voters while it lasts.
 
-    `seen`: the moving partitions, each with the term and the membership index of the last attempt.
+    `attempts` has the moving partitions, each with the term and the membership index of its last attempt.
     """
-    for partition, tried in seen.items():
+    for partition, tried in attempts.items():
         replica = state.touched.get(partition)
         if replica is None or not replica.raft.membership.joint:
             continue
-        present = replica.raft.term, replica.raft.membership_index
-        if present != tried and may_change(replica, state.now_us):
-            seen[partition] = present
+        current = replica.raft.term, replica.raft.membership_index
+        if current != tried and may_change(replica, state.now_us):
+            attempts[partition] = current
             _follow_placement(state, replica)
 
 
@@ -71,8 +71,8 @@ def take_step(state: State, replica: Replica, change: Membership, targets: Seque
     loses_vote = raft.replica in raft.membership.voters and raft.replica not in change.voters
     index, term = replica.last_transfer
     if loses_vote and (index != raft.membership_index or term == raft.term):
-        wished = [target for target in (*targets, *change.voters) if target in change.voters]
-        if any(raft.transfer(target, state.now_us) for target in rank_transfer_targets(state, raft, wished)):
+        candidates = [target for target in (*targets, *change.voters) if target in change.voters]
+        if any(raft.transfer(target, state.now_us) for target in rank_transfer_targets(state, raft, candidates)):
             replica.last_transfer = raft.membership_index, raft.term
             return True
     try:

@@ -11,7 +11,7 @@ from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 
-CAUGHT_UP_LAG_MAX = 100  # entries: what a follower that no append waits for may lack until the next heartbeat
+CAUGHT_UP_LAG_MAX = 100  # in entries: a follower that no append waits for may lag this much until the next heartbeat
 
 
 def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
@@ -46,7 +46,7 @@ def answering_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     return answering
 
 
-def unheard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
+def unreachable_from(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
     """Return the replicas that respond to this node, but that the given replica cannot reach."""
     members = raft.membership.members
     nodes = state.peers.cut_off_from(members[replica].node)
@@ -57,7 +57,7 @@ def unheard_by(state: State, raft: Raft, replica: ReplicaId) -> set[ReplicaId]:
 
 def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[ReplicaId]) -> bool:
     """Return whether a network partition keeps a replica from being elected by these voters."""
-    unheard = unheard_by(state, raft, replica)
+    unheard = unreachable_from(state, raft, replica)
     if not unheard:
         return False
     return len(answering_replicas(state, raft).intersection(voters) - unheard) < majority(len(voters))
@@ -73,8 +73,8 @@ def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
 def may_change(replica: Replica, now_us: int) -> bool:
     """Return whether a replica leads, can propose a membership, and knows which replicas respond."""
     raft = replica.raft
-    able = replica.leading and not raft.transferring and raft.committed_in_term
-    return able and raft.membership_index <= raft.commit and raft.knows_responsive_voters(now_us)
+    can_propose = replica.leading and not raft.transferring and raft.committed_in_term
+    return can_propose and raft.membership_index <= raft.commit and raft.knows_responsive_voters(now_us)
 
 
 def must_delay_joint_config(state: State, raft: Raft, change: Membership) -> bool:
@@ -102,5 +102,5 @@ def has_space(state: State, replica: Replica) -> bool:
     if not state.peers.full:
         return True
     members = replica.raft.membership
-    roomy = {voter for voter in members.voters if members.members[voter].node not in state.peers.full}
-    return all(len(voters & roomy) >= majority(len(voters)) for voters in members.voter_sets)
+    with_space = {voter for voter in members.voters if members.members[voter].node not in state.peers.full}
+    return all(len(voters & with_space) >= majority(len(voters)) for voters in members.voter_sets)

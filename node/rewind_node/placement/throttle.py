@@ -9,9 +9,9 @@ from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
 
-BUSY_US = 500_000  # since clients last had work done: a follower may hear of appends only with each heartbeat
-QUIET_US = 10_000_000  # without client work: after this, a long turn is unlikely to delay anyone
-COST_US_MAX = 50_000  # of a slice: a turn that took longer was held up by something else
+BUSY_US = 500_000  # clients count as active this long, because a follower may learn of appends only with each heartbeat
+QUIET_US = 10_000_000  # after this long without client work, a long turn is unlikely to delay anyone
+COST_US_MAX = 50_000  # the most that a slice is charged; a longer turn was delayed by something else
 SMOOTHING = 8  # turns in the moving average
 
 
@@ -25,9 +25,9 @@ class DutyCycle:
     def __init__(self, now_us: int) -> None:
         self.next_us = now_us
         self._served_us = now_us - QUIET_US
-        self._usual_us = 0  # of a turn without a slice
+        self._average_turn_us = 0  # the average duration of a turn without a slice
 
-    def served(self, now_us: int) -> None:
+    def record_client_work(self, now_us: int) -> None:
         """Record that work was done for clients."""
         self._served_us = now_us
 
@@ -35,14 +35,14 @@ class DutyCycle:
         """Return whether clients have been idle for `QUIET_US`."""
         return now_us - self._served_us >= QUIET_US
 
-    def passed(self, turn_us: int) -> None:
+    def record_plain_turn(self, turn_us: int) -> None:
         """Record the duration of a turn without a slice."""
-        self._usual_us += (turn_us - self._usual_us) // SMOOTHING
+        self._average_turn_us += (turn_us - self._average_turn_us) // SMOOTHING
 
-    def spent(self, began_us: int, turn_us: int, percent: int) -> None:
+    def record_slice_turn(self, began_us: int, turn_us: int, percent: int) -> None:
         """Record a turn with a slice, which is charged the time beyond the average turn, and at least a quarter."""
         if began_us - self._served_us < BUSY_US:
-            cost_us = min(max(turn_us - self._usual_us, turn_us // 4), COST_US_MAX)
+            cost_us = min(max(turn_us - self._average_turn_us, turn_us // 4), COST_US_MAX)
             self.next_us = began_us + cost_us * 100 // percent
 
 
@@ -51,21 +51,23 @@ class RebalanceThrottle:
 
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.active = False
-        self.deadline_us = FOREVER_US  # when a slice needs a turn
+        self.deadline_us = FOREVER_US  # when the next slice is due
         self._state = state
         self._replica_deletion = replica_deletion
-        self._share = DutyCycle(state.now_us)
+        self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
-        self._reads = 0  # reads and pushed events, at the last poll
-        self._ends: dict[tuple[int, int], int] = {}  # last log indexes then, by partition and last term
-        self._sliced = False  # in this turn
+        self._reads = 0  # the number of reads and pushed events at the last poll
+        self._last_indexes: dict[
+            tuple[int, int], int
+        ] = {}  # last log indexes at the last poll, by partition and last term
+        self._sliced = False  # whether this turn has done a slice
 
     def poll(self) -> None:
         """Poll for pending work and for client activity; called ten times a second."""
         state = self._state
         data = [each for partition, each in state.replicas.items() if partition != CONTROL]
         if self._has_served(data):
-            self._share.served(state.now_us)
+            self._duty_cycle.record_client_work(state.now_us)
         self._senders = [
             each
             for each in data
@@ -75,26 +77,28 @@ class RebalanceThrottle:
 
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
-        reads, ends = self._reads, self._ends
+        reads, last_indexes = self._reads, self._last_indexes
         rafts = {
             (each.partition, each.raft.log.last_term): each.raft
             for each in replicas
             if each.partition not in self._state.backlogs
         }
         self._reads = self._state.metrics.events_pushed + sum(each.reads_accepted for each in replicas)
-        self._ends = {key: raft.log.last_index for key, raft in rafts.items()}
+        self._last_indexes = {key: raft.log.last_index for key, raft in rafts.items()}
         return self._reads > reads or any(
-            self._ends[key] > max(end, rafts[key].membership_index) for key, end in ends.items() if key in rafts
+            self._last_indexes[key] > max(end, rafts[key].membership_index)
+            for key, end in last_indexes.items()
+            if key in rafts
         )
 
     def work(self) -> bool:
         """Do a slice of each kind of work if one is allowed; return whether the store must commit in this turn."""
-        wait = self._state.now_us < self._share.next_us
-        going = None if wait else self._replica_deletion.due
-        if going is not None:
-            self._replica_deletion.delete_slice(going)
-        self._sliced = any([going is not None, self._send(wait=wait), self._take(wait=wait)])
-        return going is not None
+        wait = self._state.now_us < self._duty_cycle.next_us
+        deleting = None if wait else self._replica_deletion.due
+        if deleting is not None:
+            self._replica_deletion.delete_slice(deleting)
+        self._sliced = any([deleting is not None, self._send(wait=wait), self._receive(wait=wait)])
+        return deleting is not None
 
     def _send(self, *, wait: bool) -> bool:
         for replica in self._senders:
@@ -104,29 +108,30 @@ class RebalanceThrottle:
             self._state.touch(replica)
         return bool(due)
 
-    def _take(self, *, wait: bool) -> bool:
-        state, taken = self._state, False
+    def _receive(self, *, wait: bool) -> bool:
+        state, received = self._state, False
         for partition, backlog in list(state.backlogs.items()):
             replica = state.replicas[partition]
             votes = replica.raft.replica in replica.raft.membership.voters
-            if backlog and (votes or backlog.ends_copy or not wait):  # at the end appends may wait for it any moment
-                (backlog.deliver_all if votes or self._share.is_quiet(state.now_us) else backlog.deliver_slice)(
+            # A finished learner may be promoted at any moment, and appends then wait for it.
+            if backlog and (votes or backlog.ends_copy or not wait):
+                (backlog.deliver_all if votes or self._duty_cycle.is_quiet(state.now_us) else backlog.deliver_slice)(
                     state.now_us
                 )
                 state.touch(replica)
-                taken = taken or not backlog.ends_copy
+                received = received or not backlog.ends_copy
             if votes:
                 del state.backlogs[partition]
-        return taken
+        return received
 
     def turn_took(self, turn_us: int) -> None:
         """Record the duration of this turn, and schedule the next slice."""
         state = self._state
         assert state.map is not None
         if self._sliced:
-            self._share.spent(state.now_us, turn_us, state.map.settings.copy_share)
+            self._duty_cycle.record_slice_turn(state.now_us, turn_us, state.map.settings.copy_share)
         else:
-            self._share.passed(turn_us)
+            self._duty_cycle.record_plain_turn(turn_us)
         waiting = [backlog for backlog in state.backlogs.values() if backlog]
         if any(backlog.ends_copy for backlog in waiting):
             self.deadline_us = 0
@@ -135,6 +140,6 @@ class RebalanceThrottle:
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)
         ):
-            self.deadline_us = self._share.next_us
+            self.deadline_us = self._duty_cycle.next_us
         else:
             self.deadline_us = FOREVER_US

@@ -19,8 +19,8 @@ KINDS: dict[str, Callable[[int], str]] = {
 
 def sort(names: list[str], slice_names: int) -> list[str]:
     sorting = SampleSort(dict.fromkeys(names))
-    while not sorting.dealt:
-        sorting.deal(slice_names)
+    while not sorting.distributed:
+        sorting.distribute(slice_names)
     return list(sorting.in_order())
 
 
@@ -35,8 +35,8 @@ def test_names_come_in_order_and_none_is_lost(kind: str, count: int) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_bucket_is_much_larger_than_the_others(kind: str) -> None:
     sorting = SampleSort(dict.fromkeys(KINDS[kind](number) for number in range(32 * BUCKET_NAMES)))
-    while not sorting.dealt:
-        sorting.deal(10_000)
+    while not sorting.distributed:
+        sorting.distribute(10_000)
 
     assert max(map(len, sorting._buckets)) <= 4 * BUCKET_NAMES
 
@@ -44,5 +44,5 @@ def test_no_bucket_is_much_larger_than_the_others(kind: str) -> None:
 def test_a_slice_distributes_no_more_names_than_its_limit() -> None:
     sorting = SampleSort([f"{number}" for number in range(100)])
 
-    assert (sorting.deal(60), sorting.dealt) == (60, False)
-    assert (sorting.deal(60), sorting.dealt) == (40, True)
+    assert (sorting.distribute(60), sorting.distributed) == (60, False)
+    assert (sorting.distribute(60), sorting.distributed) == (40, True)

@@ -80,7 +80,7 @@ def test_a_full_node_deletes_a_replica_that_has_moved_without_the_grace_period(e
 
 
 def test_data_is_kept_until_the_map_says_that_the_group_has_settled_without_it(elastic, monkeypatch):
-    monkeypatch.setattr(Controller, "_settled", lambda _: [])
+    monkeypatch.setattr(Controller, "_converged", lambda _: [])
     n1, n2, n3, n4 = elastic.hosts
     index = place(elastic, n1, n2, n4)
     elastic.until(lambda: elastic.await_leader(1).state.converged.get(1) == index)
@@ -222,7 +222,7 @@ def test_two_future_voters_that_have_missed_a_heartbeat_are_not_counted_on(elast
 
 
 def test_a_replica_whose_node_came_back_while_it_was_no_member_can_lead_again(elastic, monkeypatch):
-    monkeypatch.setattr(Controller, "_settled", lambda _: [])  # so it keeps its ID
+    monkeypatch.setattr(Controller, "_converged", lambda _: [])  # so it keeps its ID
     leader, n4 = elastic.await_leader(1), elastic.hosts[3]
     away, stays = (host for host in elastic.hosts[:3] if host is not leader)
     raft, transfer_target = leader.state.replicas[1].raft, away.state.replicas[1].raft.replica

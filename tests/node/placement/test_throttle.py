@@ -91,7 +91,7 @@ def test_a_catch_up_does_not_pause_while_clients_are_idle(move, slow):
     move.cluster.until(lambda: move.copied >= EVENTS, 2 * EVENTS)
     move.cluster.until(lambda: not move.slow.state.map.moving)
 
-    assert move.slow.core.throttle._share._served_us < began_us, "what the move has logged was no client's"
+    assert move.slow.core.throttle._duty_cycle._served_us < began_us, "what the move has logged was no client's"
 
 
 def test_voters_are_even_for_a_few_messages_only_and_the_controller_hears_of_the_end_at_once(move):
@@ -143,10 +143,10 @@ def test_a_replica_is_deleted_within_the_share_or_else_a_slice_each_turn(move, m
 
 def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
     share = DutyCycle(0)
-    share.served(0)
+    share.record_client_work(0)
     for _ in range(100):
-        share.passed(3000)
+        share.record_plain_turn(3000)
 
-    share.spent(0, 5000, 20)
+    share.record_slice_turn(0, 5000, 20)
 
     assert share.next_us == pytest.approx(10_000, rel=0.01)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rewind_node.trackers.catch_up import SAMPLES, Sizes, sample_of
+from rewind_node.trackers.catch_up import SAMPLES, Sizes, sample_indexes
 
 
 def bytes_of(host, partition):
@@ -34,7 +34,7 @@ def test_a_few_large_entries_behind_many_small_ones_count(cluster, named, restar
 
 @pytest.mark.parametrize("last", [0, 1, 46, 47, 48, 94, SAMPLES, SAMPLES + 1, 47_000])
 def test_a_sample_has_each_entry_once_at_most_and_reaches_over_the_whole_log(last):
-    sample = sample_of(last)
+    sample = sample_indexes(last)
 
     assert len(set(sample)) == len(sample) == min(last, SAMPLES)
     assert all(1 <= index <= last for index in sample)

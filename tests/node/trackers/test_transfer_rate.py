@@ -1,6 +1,6 @@
 """The rate of replica catch-up, from which the time left is estimated."""
 
-from rewind_node.trackers.catch_up import Copy, TransferRate
+from rewind_node.trackers.catch_up import CatchUpProgress, TransferRate
 
 SECOND_US = 1_000_000
 COPY = (3, "n4")
@@ -9,10 +9,10 @@ COPY = (3, "n4")
 def test_the_rate_is_measured_since_the_last_progress() -> None:
     pace = TransferRate()
 
-    pace.record({COPY: Copy(0, 1000)}, 10 * SECOND_US)
+    pace.record({COPY: CatchUpProgress(0, 1000)}, 10 * SECOND_US)
     assert pace.bytes_per_s == 0
-    pace.record({COPY: Copy(0, 1000)}, 11 * SECOND_US)  # no report has come since
-    pace.record({COPY: Copy(8, 1000)}, 12 * SECOND_US)
+    pace.record({COPY: CatchUpProgress(0, 1000)}, 11 * SECOND_US)  # no report has come since
+    pace.record({COPY: CatchUpProgress(8, 1000)}, 12 * SECOND_US)
 
     assert pace.bytes_per_s == 40
 
@@ -20,10 +20,10 @@ def test_the_rate_is_measured_since_the_last_progress() -> None:
 def test_recent_catch_ups_predict_the_rate_of_the_next() -> None:
     pace = TransferRate()
     for second in range(4):
-        pace.record({COPY: Copy(4 * second, 1000)}, second * SECOND_US)
+        pace.record({COPY: CatchUpProgress(4 * second, 1000)}, second * SECOND_US)
 
     pace.record({}, 5 * SECOND_US)
-    pace.record({(5, "n1"): Copy(7, 1000)}, 6 * SECOND_US)
+    pace.record({(5, "n1"): CatchUpProgress(7, 1000)}, 6 * SECOND_US)
 
     assert pace.bytes_per_s == 40
 
@@ -31,7 +31,7 @@ def test_recent_catch_ups_predict_the_rate_of_the_next() -> None:
 def test_growth_of_the_log_does_not_change_the_rate() -> None:
     pace = TransferRate()
 
-    pace.record({COPY: Copy(1, 6_000_000)}, SECOND_US)
-    pace.record({COPY: Copy(1, 6_003_000)}, 2 * SECOND_US)
+    pace.record({COPY: CatchUpProgress(1, 6_000_000)}, SECOND_US)
+    pace.record({COPY: CatchUpProgress(1, 6_003_000)}, 2 * SECOND_US)
 
     assert pace.bytes_per_s == 0

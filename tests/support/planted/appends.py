@@ -20,9 +20,9 @@ PLANTS = (
             Change(
                 Appender.answer_committed,
                 """
-                - if self._raft.commit > self._overlay.answered:
-                -     self._answer(self._overlay.committed(self._raft.commit))
-                + self._answer(self._overlay.committed(self._raft.log.last_index))
+                - if self._raft.commit > self._uncommitted.answered:
+                -     self._answer(self._uncommitted.committed(self._raft.commit))
+                + self._answer(self._uncommitted.committed(self._raft.log.last_index))
                 """,
             ),
         ),
@@ -35,7 +35,7 @@ PLANTS = (
         ("cuts", "crashes"),
         (
             Change(
-                Appender._take_single,
+                Appender._append_single,
                 """
                 + from rewind_node.partition.sessions import wrong_version
                 + self._outbox.answer(send_epoch, [sequence, *wrong_version(*validated.mismatch, logged=True)])
@@ -71,7 +71,7 @@ PLANTS = (
         ("stragglers", "lossy"),
         (
             Change(
-                Appender._answered,
+                Appender._deduplicate,
                 """
                   answer = None if applied is None else applied.answer(sequence)
                 + run = None if applied is None else applied.find(sequence)
@@ -105,14 +105,14 @@ PLANTS = (
         ("stragglers",),
         (
             Change(
-                Appender._answered,
+                Appender._deduplicate,
                 """
                 - if sequence < session.low:
                 + if False:
                 """,
             ),
             Change(
-                Appender._take_whole,
+                Appender._accept_run,
                 """
                 - if first < session.low:
                 + if False:
@@ -130,7 +130,7 @@ PLANTS = (
             Change(
                 DataPartition.lead,
                 """
-                - self.tail(),
+                - self.unapplied_entries(),
                 + (),
                 """,
             ),
@@ -185,9 +185,9 @@ PLANTS = (
         ("calm", "crashes"),
         (
             Change(
-                StreamReader._place_of,
+                StreamReader._find_stored,
                 """
-                - if not _are_same(held, wanted[start : start + len(held)]):
+                - if not _are_same(stored, wanted[start : start + len(stored)]):
                 + if False:
                 """,
             ),

@@ -47,7 +47,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                GroupRequestHandler._is_over,
+                GroupRequestHandler._is_fenced,
                 """
                 - return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
                 + return False
@@ -64,7 +64,7 @@ PLANTS = (
         ("crashes", "elections", "cuts", "stragglers"),
         (
             Change(
-                GroupRequestHandler._is_over,
+                GroupRequestHandler._is_fenced,
                 """
                 - return state.epoch > settle.epoch or (state.epoch == settle.epoch and released)
                 + return state.epoch != settle.epoch or released
@@ -324,7 +324,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                Coordinator._living,
+                Coordinator._live_members,
                 """
                 - return {member: each for member, each in members.items() if now_us - each.heard_us < MEMBER_EXPIRY_US}
                 + return dict(members)

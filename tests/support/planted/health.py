@@ -15,7 +15,7 @@ PLANTS = (
             Change(
                 readiness._takeover_reasons,
                 """
-                - if left:
+                - if remaining:
                 + if False:
                 """,
             ),

@@ -16,13 +16,13 @@ PLANTS = (
         ALL,
         (
             Change(
-                AppendValidator.marked,
+                AppendValidator.validate_with_marks,
                 """
-                - return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+                - return msgspec.structs.replace(validated, mismatch=stale or validated.mismatch)
                 + if stale and single.streams:
                 +     single.marks.clear()
-                +     return judged
-                + return msgspec.structs.replace(judged, mismatch=stale or judged.mismatch)
+                +     return validated
+                + return msgspec.structs.replace(validated, mismatch=stale or validated.mismatch)
                 """,
             ),
         ),

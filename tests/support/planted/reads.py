@@ -66,7 +66,7 @@ PLANTS = (
             Change(
                 Replica._fail_fresh_reads,
                 """
-                - read.fail(why)
+                - read.fail(reason)
                 + read.serve()
                 """,
             ),

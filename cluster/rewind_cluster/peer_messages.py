@@ -87,13 +87,15 @@ class PeerHelloRequired:
 class RaftBatch:
     """Raft messages of one turn, of all partitions; the frames after it are their entries, in order.
 
-    `full`: the sender's disk space is below its reserve.
+    `full`: the sender's disk space is below its reserve. `resolved`: the highest timestamp that the sender knows to be
+    promised by a `Cut`, 0 for none. The receiver stores its clock up to there before it replies to a heartbeat.
     """
 
     cluster_id: str
     clock: int
     full: bool
     envelopes: list[Any]
+    resolved: int = 0
 
 
 class ReplicaReport(Struct, array_like=True, frozen=True):

@@ -74,7 +74,7 @@ from rewind_cluster.raft.messages import (
     VoteReply,
     pack_envelope,
 )
-from rewind_cluster.ranges import FindTime, GetMarks
+from rewind_cluster.ranges import Cut, FindTime, GetMarks
 from rewind_node.core.client_protocol import DEADLINE_AHEAD_MAX_US
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.partition.replica import SENDERS_MAX
@@ -179,6 +179,7 @@ def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
         messages(CreateContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1", "", "a b"])),
         messages(DeleteContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1"]), number=MOSTLY_SMALL),
         messages(FindTime, **reads),
+        messages(Cut, context=MOSTLY_SMALL, partitions=st.lists(partitions, max_size=4), deadline_us=deadlines),
         messages(GetMarks, **reads, name=st.none() | STREAM_NAMES),
         messages(ListContexts, deadline_us=deadlines),
         messages(OpenSession, **common),

@@ -124,6 +124,9 @@ class Metrics:
     events_pushed: int = field(
         default=0, metadata=_counter("events_pushed_total", "Events sent to subscriptions by this node.")
     )
+    cuts: int = field(
+        default=0, metadata=_counter("cuts_total", "Requests for resolved timestamps that this node accepted.")
+    )
     subscriptions: int = field(
         default=0, metadata=_gauge("subscriptions", "Partitions of subscriptions served by this node.")
     )

@@ -71,6 +71,7 @@ class Cuts:
         if refusal := self._refusal(message):
             state.outbox.send(client, Failed(message.request, *refusal, "", 0))
             return
+        state.metrics.cuts += 1
         state.observe_client(message.clock)
         request = _Request(client, message, unfinished=1)  # held open until all its partitions are counted
         self._unanswered += 1

@@ -21,6 +21,7 @@ from rewind_cluster.client_messages import (
     VersionIs,
 )
 from rewind_cluster.group_messages import MEMBER_BYTES, ClaimGroup
+from rewind_cluster.ranges import WHOLE_LOG, Cut, CutIs
 from rewind_node.connections.frames import Caller
 
 NOT_FOR_NODES = {
@@ -143,6 +144,17 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     assert (existing.code, existing.text) == (missing.code, missing.text)
     assert "salaries" not in str(told)
     assert "payroll" not in str(told)
+
+
+def test_a_cut_of_whole_logs_needs_more_than_permissions_in_contexts(keyed):
+    user, admin = keyed.user("reader", "read *,administer default"), keyed.admin
+
+    denied, _ = user.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, user.deadline_us)
+    allowed, _ = admin.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, admin.deadline_us)
+
+    assert denied.code == Code.ACCESS_DENIED
+    assert isinstance(allowed, CutIs)
+    assert sorted(row.partition for row in allowed.rows) == [0, 1]
 
 
 def test_a_caller_that_reuses_a_route_does_not_inherit_its_state(keyed):

@@ -88,6 +88,7 @@ def test_a_row_lies_between_the_acknowledged_events_and_the_later_ones(cluster, 
     assert (row.partition, row.position) == (1, 2)
     assert stamp_of(before) <= row.timestamp < stamp_of(after)
     assert answer.clock >= row.timestamp
+    assert leader.state.metrics.cuts == 1
 
 
 def test_each_node_answers_once_for_each_data_partition_that_it_leads(start):

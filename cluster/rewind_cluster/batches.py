@@ -1,11 +1,12 @@
-"""Append requests: the runs (record batches) that an `AppendBatch` carries.
+"""Append requests: the runs (record batches) that a client's `AppendBatch` message carries.
 
 A run is two frames. The first is a msgpack array `[first sequence, opens, streams, expected, counts, parts]`, the
-second the packed events; see `rewind_cluster.columns` for the layout. Sequence numbers within a run are consecutive, so
-a resend that skips already answered appends takes several runs.
+second the packed events; see `rewind_cluster.columns` for the layout. Each append has a sequence number in its client's
+session, by which the leader deduplicates retries. The numbers within a run are consecutive, so a resend that skips
+already answered appends takes several runs.
 
-An append that sets marks is a run of its own, with a map of them after `parts`. It may have no parts, and then has no
-events. Nodes below feature level 4 would ignore the marks, so it is never sent to them.
+An append that sets tracking marks is a run of its own, with a map of the marks after `parts`. It may have no parts, and
+then has no events. Nodes below feature level 4 would ignore the marks, so it is never sent to them.
 """
 
 from collections.abc import Sequence
@@ -18,10 +19,11 @@ from rewind_cluster.columns import COLUMN_ITEMS_MAX, Column, Counts, Events, pac
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.wire import ENCODER, UINT_MAX, Frame
 
-BATCH_APPENDS_MAX = 4096  # appends in one message
-BATCH_EVENTS_MAX = COLUMN_ITEMS_MAX  # the mebibyte a client gathers has 32,768 at most, then one append of 4,096
-# All frames together: a mebibyte, an append of 8 MiB, and their streams' names. What a run becomes in a log, with a
-# version for each part, must fit into a frame between nodes.
+BATCH_APPENDS_MAX = 4096
+# A client batches up to 1 MiB, which is at most 32,768 events, plus one append of 4,096.
+BATCH_EVENTS_MAX = COLUMN_ITEMS_MAX
+# The limit for all frames together has room for 1 MiB of batched appends, one more append of 8 MiB, and their stream
+# names. A run's log record, which adds a version for each part, must still fit into a frame between nodes.
 BATCH_BYTES_MAX = 12 * 1024 * 1024
 FRAMES_PER_RUN = 2
 Positive = Annotated[int, msgspec.Meta(ge=1)]
@@ -62,7 +64,8 @@ class AppendRun(msgspec.Struct):
     last_sequence: int = 0
 
     def __post_init__(self) -> None:
-        self.append_count = len(self.streams if self.parts is None else self.parts) or 1  # of marks alone
+        # A run that only sets marks has no streams, but is one append.
+        self.append_count = len(self.streams if self.parts is None else self.parts) or 1
         self.event_count = len(self.streams) if self.counts is None else sum(self.counts)
         self.last_sequence = self.first_sequence + self.append_count - 1
 
@@ -84,8 +87,8 @@ class AppendRun(msgspec.Struct):
         return any(self.opens)
 
     def split(self, events: Events) -> list["AppendRun"]:
-        """Return each append as a run of its own. `events` are its own, unpacked."""
-        pieces = list(starts(self.counts, len(self.streams)))
+        """Split this run into one run per append. `events` are this run's events, unpacked."""
+        event_ranges = list(starts(self.counts, len(self.streams)))
         return [
             AppendRun(
                 self.first_sequence + number,
@@ -94,7 +97,7 @@ class AppendRun(msgspec.Struct):
                 self.expected[start:stop],
                 None if self.counts is None else self.counts[start:stop],
                 None if self.parts is None else [stop - start],
-                pack_events(events.slice(pieces[start][0], pieces[stop - 1][1])),
+                pack_events(events.slice(event_ranges[start][0], event_ranges[stop - 1][1])),
             )
             for number, (start, stop) in enumerate(starts(self.parts, self.append_count))
         ]
@@ -117,8 +120,8 @@ def unpack_runs(frames: Sequence[Frame]) -> list[AppendRun]:
         raise ProtocolError(f"a batch is over the limit of {BATCH_APPENDS_MAX} runs or {BATCH_BYTES_MAX} bytes")
     runs: list[AppendRun] = []
     appends = events = last_sequence = 0
-    for place in range(0, len(frames), FRAMES_PER_RUN):
-        run = _unpack_run(frames[place], frames[place + 1])
+    for offset in range(0, len(frames), FRAMES_PER_RUN):
+        run = _unpack_run(frames[offset], frames[offset + 1])
         appends += run.append_count
         events += run.event_count
         if appends > BATCH_APPENDS_MAX or events > BATCH_EVENTS_MAX:

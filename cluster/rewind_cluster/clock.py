@@ -6,15 +6,16 @@ Wrong wall clocks break neither Raft nor resolved timestamps.
 """
 
 COUNTER_BITS = 12
-CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # a client's clock may push ours by a minute, not by a year
+CLOCK_AHEAD_MAX_US = 60 * 1_000_000  # A client's wrong clock may advance ours by a minute at most.
 SET_BACK_MIN = 1_000_000 << COUNTER_BITS  # beyond that minute: more than the nodes' limits differ by
 CLIENT_STEP_MAX = 1 << 20  # per message: more events than other nodes stamp between two heartbeats
 TIMESTAMP_MAX = (1 << 64) - 1
-CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)  # the year 2103: later clocks are ignored, so timestamps cannot overflow
+# This is the year 2103. Later clocks are ignored, so that timestamps cannot overflow.
+CLOCK_MAX = TIMESTAMP_MAX - (1 << 60)
 
 
 class HybridClock:
-    """One per node. `wall_us` is microseconds since the epoch as the caller's wall clock says."""
+    """A node's hybrid logical clock. Callers pass their wall clock as `wall_us`, in microseconds since the epoch."""
 
     def __init__(self, latest: int = 0) -> None:
         self.latest = latest

@@ -7,9 +7,9 @@ decoded in one call, and validated and indexed with built-ins that process a who
 A run holds *appends*; an append has *parts*, one per stream; a part has *events*. `counts` gives the events of each
 part, or None where each has one; `parts` the parts of each append, or None where each has one.
 
-The events of a run are packed by the client and stay as they came, one msgpack array of four columns:
-`[ids, types, datas, metadatas]`: the ids as one run of 16 bytes each, types as text, data as bytes, metadata as nil or
-a packed map each, or nil for all where no event has any.
+The client packs a run's events, and nodes store them unchanged. They are one msgpack array of four columns, `[ids,
+types, datas, metadatas]`: the IDs concatenated, 16 bytes each; the types as strings; the data as bytes; and for each
+event its metadata as a packed map or nil. The last column is nil if no event has metadata.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,8 +26,8 @@ from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, TYPE_BYTES_MAX, check_type_text
 
 ID_BYTES = 16
-COLUMN_ITEMS_MAX = 65_536  # events in a run; bounds memory, because hostile input can pack an item into each byte
-_TEXTS_ONLY = {str}
+COLUMN_ITEMS_MAX = 65_536  # Events per run. This bounds memory, because hostile input can pack an item into each byte.
+_STRINGS_ONLY = {str}
 _INTEGERS_ONLY = {int}
 
 Item = TypeVar("Item")
@@ -52,7 +52,7 @@ class Events(NamedTuple):
         """Return the events from number `start` to before `stop`, counted from 0."""
         metadatas = None if self.metadatas is None else self.metadatas[start:stop]
         if metadatas is not None and not any(metadatas):
-            metadatas = None  # it was a neighbour that had some
+            metadatas = None  # Only events outside the slice have metadata.
         ids = self.ids[start * ID_BYTES : stop * ID_BYTES]
         return _new_events((ids, self.types[start:stop], self.datas[start:stop], metadatas))
 
@@ -67,16 +67,16 @@ class _Columns(msgspec.Struct, array_like=True, gc=False):
 
 
 _decode = msgspec.msgpack.Decoder(_Columns).decode
-_new_events = partial(tuple.__new__, Events)  # as `Events._make`, without a call of a Python function
+_new_events = partial(tuple.__new__, Events)  # Like `Events._make`, but without the cost of a Python call.
 
 
 def size_of(counts: Counts, length: int) -> int:
-    """Return how many events `length` parts hold, or how many parts `length` appends."""
+    """Return the total of `length` counts: the events of that many parts, or the parts of that many appends."""
     return length if counts is None else sum(counts)
 
 
 def starts(counts: Counts, length: int) -> Iterator[tuple[int, int]]:
-    """Yield where each of `length` parts starts and stops among the events, or each append among the parts."""
+    """Yield the (start, stop) offsets for `length` counts: each part's events, or each append's parts."""
     start = 0
     for number in range(length):
         stop = start + (1 if counts is None else counts[number])
@@ -85,7 +85,7 @@ def starts(counts: Counts, length: int) -> Iterator[tuple[int, int]]:
 
 
 def are_counts(counts: object, *, length: int | None = None, whole: int | None = None) -> bool:
-    """Return whether a received value is valid as counts: `length` items that sum to `whole`, where given."""
+    """Return whether a received value is valid `Counts`, with `length` items and the sum `whole` if those are given."""
     return counts is None or (
         type(counts) is list
         and set(map(type, counts)) == _INTEGERS_ONLY
@@ -116,10 +116,10 @@ def unpack_types(packed: bytes | memoryview, count: int) -> list[str]:
         unpacker.read_array_header()
         unpacker.skip()
         types: list[str] = unpacker.unpack()
-        fit = type(types) is list and len(types) == count and set(map(type, types)) == _TEXTS_ONLY
+        is_valid = type(types) is list and len(types) == count and set(map(type, types)) == _STRINGS_ONLY
     except Exception as error:
         raise DamagedError(f"events cannot be read: {error}") from error
-    if not fit:
+    if not is_valid:
         raise DamagedError(f"events do not have a column of {count} types")
     return types
 
@@ -162,7 +162,7 @@ def checked_ids(packed: bytes, count: int) -> bytes:
 
 
 def unpack_columns(packed: bytes, count: int) -> Events:
-    """Return `count` events that came over the wire, their shape verified but no rule, or raise `ProtocolError`."""
+    """Decode `count` received events, or raise `ProtocolError`. Only their shape is checked, not the limits."""
     try:
         events = _read(packed)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -172,7 +172,7 @@ def unpack_columns(packed: bytes, count: int) -> Events:
     return events
 
 
-def _forget(*_: object) -> None:
+def _discard(*_: object) -> None:
     return None
 
 
@@ -182,7 +182,7 @@ def check_metadata(packed: bytes) -> None:
         raise TooLargeError(f"an event's metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}")
     try:
         # Arrays are discarded: only the top-level keys matter, and 1 MiB of empty arrays would decode to 60 MiB.
-        metadata = wire.unpack(packed, list_hook=len, ext_hook=_forget)
+        metadata = wire.unpack(packed, list_hook=len, ext_hook=_discard)
     except Exception as error:
         raise InvalidArgumentError(f"an event's metadata cannot be read: {error}") from error
     if type(metadata) is not dict or not all(type(key) is str for key in metadata):

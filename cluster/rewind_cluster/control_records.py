@@ -18,9 +18,9 @@ class NodeState(StrEnum):
     """A node's administrative state."""
 
     ACTIVE = "active"
-    DRAINED = "drained"  # leads nothing and gets nothing new, but keeps its data
-    LEAVING = "leaving"  # being decommissioned: its replicas move to other nodes
-    REMOVED = "removed"  # permanently: no node accepts its ID
+    DRAINED = "drained"  # The node keeps its data, but leads no partition and gets no new replicas.
+    LEAVING = "leaving"  # The node is being decommissioned: its replicas move to other nodes.
+    REMOVED = "removed"  # Removal is permanent: no node accepts this ID again.
 
 
 class FeatureLevelChange(NamedTuple):
@@ -58,7 +58,7 @@ class PlacementConverged(NamedTuple):
 
 
 class SettingChange(NamedTuple):
-    """A setting has another value, as text: see `rewind_cluster.settings`."""
+    """A setting's new value, as text; see `rewind_cluster.settings`."""
 
     name: str
     value: str

@@ -1,4 +1,4 @@
-"""An entry: one record of a partition's Raft log, as it is stored and as it travels.
+"""An entry: one record of a partition's Raft log, in the format that is both stored and sent.
 
     offset  size  field
          0     1  kind                1 noop, 2 membership, 3 records
@@ -36,20 +36,20 @@ from rewind_cluster.errors import DamagedError
 
 HEADER = Struct(">BBHIQQQIIQ16s16s")
 CHECKSUM = Struct(">I")
-SEALED_BYTES = HEADER.size + CHECKSUM.size  # what the header's checksum covers
+SEALED_BYTES = HEADER.size + CHECKSUM.size  # The header checksum covers this many bytes.
 HEADER_BYTES = SEALED_BYTES + CHECKSUM.size
-_CHECKED_HEADER = Struct(HEADER.format + "4sI")  # with both checksums
+_CHECKED_HEADER = Struct(HEADER.format + "4sI")  # The header, followed by both checksums.
 ENTRY_FORMAT = 1
 DIGEST_BYTES = 16
-NO_DIGEST = bytes(DIGEST_BYTES)  # what the first entry names as its predecessor's
+NO_DIGEST = bytes(DIGEST_BYTES)  # The first entry's `previous_digest`.
 
 
 class EntryKind(IntEnum):
     """The kind of an entry's body."""
 
-    NOOP = 1  # a new leader's first entry
-    MEMBERSHIP = 2  # the group's voters and learners from here on
-    RECORDS = 3  # records, see `rewind_cluster.records`
+    NOOP = 1  # A new leader's first entry.
+    MEMBERSHIP = 2  # The Raft group's voters and learners from this entry on.
+    RECORDS = 3  # Appends and other records; see `rewind_cluster.records`.
 
 
 # For the hot path: in Python 3.11, looking up a member of an enum takes as long as a function call.
@@ -57,7 +57,7 @@ MEMBERSHIP, RECORDS = EntryKind.MEMBERSHIP, EntryKind.RECORDS
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One entry. `data` is the whole of it in bytes, `digest` that of its header."""
+    """One log entry. `data` is its complete encoding, and `digest` is the digest of its header."""
 
     kind: EntryKind
     context: int

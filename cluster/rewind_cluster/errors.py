@@ -3,7 +3,7 @@
     ClusterError
     ├── InvalidArgumentError   a name, number or text outside its rules: the caller's mistake
     │   └── TooLargeError      within the rules but over a named limit
-    ├── NotLeaderError         this replica does not lead, or is handing over: ask another one
+    ├── NotLeaderError         this replica does not lead, or is transferring leadership: ask another one
     ├── ChangeRefusedError     a membership change must wait for an earlier change or commit
     ├── ProtocolError          a frame that does not follow the protocol: the peer's mistake
     └── DamagedError           stored bytes that fail their checksum or contradict each other

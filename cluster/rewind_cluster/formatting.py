@@ -1,4 +1,4 @@
-"""Formatting of times, durations, sizes and lists, the same in the messages of nodes and of the commands."""
+"""Formatting of durations, sizes and lists, shared by nodes' messages and the command line's tables."""
 
 import re
 from collections.abc import Iterable
@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 GIGABYTE = 1_000_000_000
 MEGABYTE = 1_000_000
-DECIMALS_BELOW_GB = 100  # a larger size has three digits without them
+DECIMALS_BELOW_GB = 100  # Larger sizes have three digits even without a decimal.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
 # The forms of ISO 8601 that commands accept. `datetime.fromisoformat` alone would misread some others.
@@ -28,7 +28,7 @@ def shown_time(time_us: int) -> str:
     return (EPOCH + time_us * MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
-def shown_age(seconds: int) -> str:
+def format_age(seconds: int) -> str:
     """Return a time in its largest unit."""
     for size, unit in ((86_400, "d"), (3600, "h"), (60, "min")):
         if seconds >= size:
@@ -36,12 +36,12 @@ def shown_age(seconds: int) -> str:
     return f"{seconds} s"
 
 
-def shown_transfer_time(size: int, bytes_per_second: int) -> str:
+def format_transfer_time(size: int, bytes_per_second: int) -> str:
     """Return how long it takes to copy `size` bytes, rounded up to minutes."""
     return f"{-(-size // (bytes_per_second * 60)) or 1} min"
 
 
-def shown_bytes(count: int | None) -> str:
+def format_bytes(count: int | None) -> str:
     """Return a size in about three digits, "?" if it is unknown."""
     if count is None:
         return "?"
@@ -57,7 +57,7 @@ def listed(items: list[str]) -> str:
 
 
 def ranges(partitions: Iterable[int]) -> str:
-    """Return numbers in order, those that follow each other as a range."""
+    """Return sorted numbers with consecutive ones as ranges, such as "1-3, 7"."""
     runs: list[list[int]] = []
     for partition in sorted(partitions):
         if runs and runs[-1][-1] == partition - 1:

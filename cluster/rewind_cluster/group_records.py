@@ -36,9 +36,10 @@ class GroupOperation(IntEnum):
 
 
 class Claim(NamedTuple):
-    """A member claims the partition, if it is unowned, already its own, or held under the epoch `from_epoch`.
+    """A member's claim to own the partition.
 
-    `knows_waits`: the member honours delays and backlogs.
+    It succeeds if the partition is unowned, already this member's, or held under the epoch (fencing token)
+    `from_epoch`. `knows_waits`: the member supports redelivery delays and backlogs.
     """
 
     context: int
@@ -51,7 +52,7 @@ class Claim(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """Delivery results under the claim `epoch`; see `SettleGroup`. The delays count from `time_us`."""
+    """Acknowledgements and failures from the owner under `epoch`; see `SettleGroup`. Delays count from `time_us`."""
 
     context: int
     group: str
@@ -66,7 +67,7 @@ class Settle(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """The checkpoint is moved, and the claim ends."""
+    """An operator's reset of the group's checkpoint, which also ends the current claim."""
 
     context: int
     group: str
@@ -82,7 +83,7 @@ class Delete(NamedTuple):
 
 
 class Replay(NamedTuple):
-    """Parked positions, None for all, are to be delivered once more, or forgotten."""
+    """A request to redeliver parked (dead-lettered) events, or to `discard` them. `positions` None means all."""
 
     context: int
     group: str
@@ -97,18 +98,22 @@ _SHAPES: dict[int, tuple[type[Any], tuple[type, ...]]] = {
     GroupOperation.SETTLE: (Settle, (int, str, int, list, list, list, list, bool)),
     GroupOperation.RESET: (Reset, (int, str, int)),
     GroupOperation.DELETE: (Delete, (int, str, int)),
-    GroupOperation.REPLAY: (Replay, (int, str, list, bool, bool)),  # positions, and whether all are meant, see below
+    GroupOperation.REPLAY: (
+        Replay,
+        (int, str, list, bool, bool),
+    ),  # A flag after the positions means "all"; see `pack_operation`.
 }
-_LATER_KINDS: dict[type[Any], tuple[type, ...]] = {Claim: (bool,), Settle: (list, int)}  # which older records lack
-_CODES = {made: GroupOperation(code) for code, (made, _) in _SHAPES.items()}
+# Trailing fields that older records lack.
+_OPTIONAL_FIELD_TYPES: dict[type[Any], tuple[type, ...]] = {Claim: (bool,), Settle: (list, int)}
+_CODES = {operation_type: GroupOperation(code) for code, (operation_type, _) in _SHAPES.items()}
 
 
 def pack_operation(operation: Operation) -> bytes:
     """Return the record of an operation."""
     fields: tuple[Any, ...] = operation
     if isinstance(operation, Replay):
-        every = operation.positions is None
-        fields = (operation.context, operation.group, [] if every else operation.positions, every, operation.discard)
+        is_all = operation.positions is None
+        fields = (operation.context, operation.group, [] if is_all else operation.positions, is_all, operation.discard)
     elif isinstance(operation, Settle) and operation.waits is None:
         fields = operation[:-2]
     elif isinstance(operation, Claim) and not operation.knows_waits:
@@ -127,18 +132,18 @@ def unpack_operation(payload: Sequence[Any]) -> Operation:
         raise DamagedError(f"a group's record cannot be read: {error}") from error
 
 
-def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) -> Operation:
+def _unpack(operation_type: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) -> Operation:
     if len(payload) > len(kinds):
-        kinds += _LATER_KINDS.get(made, ())
-    fields = check_shape(made.__name__, payload, *kinds)[: len(kinds)]
+        kinds += _OPTIONAL_FIELD_TYPES.get(operation_type, ())
+    fields = check_shape(operation_type.__name__, payload, *kinds)[: len(kinds)]
     if any(type(field) is int and not 0 <= field <= UINT_MAX for field in fields):
-        raise ProtocolError(f"{made.__name__} holds a number below 0")
+        raise ProtocolError(f"{operation_type.__name__} holds a number below 0")
     if not 1 <= fields[0] <= CONTEXT_NUMBER_MAX:
         raise ProtocolError(
-            f"{made.__name__} is about the context {fields[0]}, beyond the limit of {CONTEXT_NUMBER_MAX}"
+            f"{operation_type.__name__} is about the context {fields[0]}, beyond the limit of {CONTEXT_NUMBER_MAX}"
         )
     check_group_name(fields[1])
-    if made is Settle:
+    if operation_type is Settle:
         context, group, epoch, settled, attempts, parks, replayed, release, *later = fields
         return Settle(
             context,
@@ -152,8 +157,8 @@ def _unpack(made: type[Any], kinds: tuple[type, ...], payload: Sequence[Any]) ->
             unpack_waits(later[0]) if later else None,
             later[1] if later else 0,
         )
-    if made is Replay:
-        context, group, positions, every, discard = fields
-        return Replay(context, group, None if every else unpack_numbers(positions), discard)
-    operation: Operation = made(*fields)
+    if operation_type is Replay:
+        context, group, positions, is_all, discard = fields
+        return Replay(context, group, None if is_all else unpack_numbers(positions), discard)
+    operation: Operation = operation_type(*fields)
     return operation

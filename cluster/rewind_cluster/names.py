@@ -1,7 +1,7 @@
-"""Names, limits and slots: what every node and client must agree on before anything is stored.
+"""Names, limits and hash slots: the rules that every node and client must agree on.
 
 Both sides validate: the client to report a mistake at once, the node because it trusts no frame. Each limit is given
-with the reason for its size.
+with the reason for its size. A stream's name hashes to one of `SLOTS` slots, and each partition owns a range of slots.
 """
 
 import re
@@ -17,30 +17,30 @@ CONTEXT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 HASH_TAG = re.compile(r"\{([^}]+)\}")
 
-STREAM_BYTES_MAX = 255  # with partition, context and version it stays well below LMDB's key limit of 511 bytes
+STREAM_BYTES_MAX = 255  # With partition, context and version, a key stays well below LMDB's limit of 511 bytes.
 TYPE_BYTES_MAX = 255
 METADATA_BYTES_MAX = 64 * 1024
-DATA_BYTES_MAX = 1024 * 1024  # per event; larger payloads belong in a blob store, with their address in the event
-# Levels of arrays and objects in metadata, and in data that is read as JSON; `{"a": [1]}` has two. msgpack 1.0 packs
-# 511, and Python's stack has room for this many beside the caller's frames. Events that 0.2.0 stored may have more.
+DATA_BYTES_MAX = 1024 * 1024  # Per event. Larger payloads belong in a blob store, with their address in the event.
+# The nesting depth of metadata, and of data that is read as JSON; `{"a": [1]}` has depth 2. msgpack 1.0 packs up to 511
+# levels, and Python's stack has room for this many beside the caller's frames. Events stored by 0.2.0 may be deeper.
 NESTING_MAX = 500
-APPEND_EVENTS_MAX = 4096  # the counter of a timestamp has 12 bits
+APPEND_EVENTS_MAX = 4096  # Each event gets its own timestamp, whose counter has 12 bits.
 APPEND_BYTES_MAX = 8 * 1024 * 1024
-MESSAGE_BYTES_MAX = 16 * 1024 * 1024  # one frame: an append of the largest size with room for its headers
+MESSAGE_BYTES_MAX = 16 * 1024 * 1024  # One frame must hold the largest append and its headers.
 PARTITIONS_MAX = 1024
-CLIENT_ID_MAX = 64  # characters: each session's record in the log holds one
-CLUSTER_ID_SHOWN_MAX = 64  # characters of a foreign cluster ID that a message quotes: ours have 32
-TYPES_MAX = 256  # that one filter names: with the longest names 64 KiB, and a context rarely has more
-CONTEXTS_MAX = 10_000  # all of them are in every node's memory and in the map
-CONTEXT_NUMBER_MAX = (1 << 32) - 1  # as entries and keys hold it; that of a deleted context is never used again
-MARKS_MAX = 4096  # of a context in one partition: they are in each replica's memory, and one answer lists them
-APPEND_MARKS_MAX = 256  # an append has one for each source of what it is made of
-MARK_VALUE_MAX = (1 << 63) - 1  # fits any database's signed 64-bit integer
-SHOWN_CHARACTERS_MAX = 100  # of a value in an error text: enough to recognise it, and the text stays a line or two
+CLIENT_ID_MAX = 64  # Characters. Each session's record in the log holds a client ID.
+CLUSTER_ID_SHOWN_MAX = 64  # A message quotes this many characters of a foreign cluster ID. Ours have 32.
+TYPES_MAX = 256  # Event types in one filter. The longest names then take 64 KiB, and a context rarely has more.
+CONTEXTS_MAX = 10_000  # Every node keeps all contexts in memory, in its map.
+CONTEXT_NUMBER_MAX = (1 << 32) - 1  # Entries and keys store 32 bits. A deleted context's number is never reused.
+MARKS_MAX = 4096  # Per context and partition. Each replica keeps all marks in memory, and one reply lists them.
+APPEND_MARKS_MAX = 256  # An append sets one mark for each source that its events are derived from.
+MARK_VALUE_MAX = (1 << 63) - 1  # A mark fits any database's signed 64-bit integer.
+SHOWN_CHARACTERS_MAX = 100  # An error quotes this much of a value: enough to recognise it in a line or two.
 
 SLOTS = 1 << 16
-NO_STREAM = 0
-CONTROL = 0  # the partition of the control group
+NO_STREAM = 0  # The version of a stream that has no events.
+CONTROL = 0  # The metadata partition, which holds no events.
 DEFAULT_CONTEXT = "default"
 
 _SHORT = reprlib.Repr()
@@ -111,7 +111,7 @@ def check_type_name(name: object) -> str:
     return check_type_text(name) if type(name) is str else _check_text("event type", name, TYPE_BYTES_MAX)
 
 
-@lru_cache(maxsize=4096)  # an application has few types and sends each of them all the time
+@lru_cache(maxsize=4096)  # An application has few event types, and sends them all the time.
 def check_type_text(name: str) -> str:
     """Like `check_type_name`, but cached, for a value that is known to be a `str`."""
     return _check_text("event type", name, TYPE_BYTES_MAX)
@@ -119,12 +119,12 @@ def check_type_text(name: str) -> str:
 
 def _check_text(what: str, text: object, bytes_max: int) -> str:
     if type(text) is str and text.isascii() and text.isprintable() and 0 < len(text) <= bytes_max:
-        return text  # nearly all are: ASCII without control characters
+        return text  # The fast path: nearly all names are printable ASCII.
     if not isinstance(text, str) or not text:
         # The value is untrusted, and may be too deep or too long to show.
         found = "empty" if isinstance(text, str) else f"of type {type(text).__name__}"
         raise InvalidArgumentError(f"{what} is {found}, not a text of 1 to {bytes_max} bytes")
-    text = str.__str__(text)  # a plain copy: a subclass may override how it is encoded, hashed or compared
+    text = str.__str__(text)  # Make a plain copy, because a subclass may override encoding, hashing or comparison.
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
@@ -144,7 +144,7 @@ def checksums_of(names: Sequence[str]) -> list[int]:
 
 @native_implementation(SLOTS)
 def are_in_slots(checksums: Sequence[int], start: int, stop: int) -> bool:
-    """Return whether streams without tags have slots from `start` to before `stop`, by their names' checksums."""
+    """Return whether all streams, given as the checksums of names without tags, have `start <= slot < stop`."""
     slots = [checksum % SLOTS for checksum in checksums]
     return start <= min(slots) and max(slots) < stop
 

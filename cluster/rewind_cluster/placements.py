@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from rewind_cluster.control_records import PlacementChange, PlacementConverged
 from rewind_cluster.raft.messages import ReplicaId
 
-IDS_PER_RECORD = 1 << 32  # far above the replica IDs of bootstrap and learners, and enough for any placement
+# A new replica's ID is its record's index times this, plus its rank: far above bootstrap's and learners' IDs.
+IDS_PER_RECORD = 1 << 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +35,13 @@ class Placement:
 class PartitionPlacement:
     """One partition's intended placement, and the last one that has converged (`settled`)."""
 
-    def __init__(self, founded: Placement) -> None:
-        self.intended = founded
-        self.settled = founded
+    def __init__(self, initial: Placement) -> None:
+        self.intended = initial
+        self.settled = initial
         self.by_hand = False
-        self._ids = dict(founded.replicas)  # of all nodes that may have data of the partition
-        self._former: set[tuple[str, ReplicaId]] = set()  # replicas being recreated, until the placement converges
+        self._ids = dict(initial.replicas)  # The replica ID of each node that may have data of the partition.
+        # Replicas that are being recreated, kept until the placement converges.
+        self._being_recreated: set[tuple[str, ReplicaId]] = set()
 
     @property
     def moving(self) -> bool:
@@ -52,11 +54,11 @@ class PartitionPlacement:
 
     def needs(self, node: str, replica: ReplicaId) -> bool:
         """Return whether a node's replica is still needed: it is until the group has converged without it."""
-        return self._ids.get(node) == replica or (node, replica) in self._former
+        return self._ids.get(node) == replica or (node, replica) in self._being_recreated
 
     def place(self, index: int, change: PlacementChange) -> None:
         """Apply a new placement."""
-        self._former.update((node, self._ids[node]) for node in change.anew if node in self._ids)
+        self._being_recreated.update((node, self._ids[node]) for node in change.anew if node in self._ids)
         replicas: dict[str, ReplicaId] = {}
         for rank, node in enumerate(change.nodes):
             known = None if node in change.anew else self._ids.get(node)
@@ -70,4 +72,4 @@ class PartitionPlacement:
         if change.place == self.intended.index:
             self.settled = self.intended
             self._ids = dict(self.settled.replicas)
-            self._former.clear()
+            self._being_recreated.clear()

@@ -21,18 +21,19 @@ from rewind_cluster.columns import Column, Counts, Events, are_counts, size_of, 
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.wire import Frame, Number, message
 
-WINDOW_BYTES_MAX = 1024 * 1024  # flow control: the most unconsumed bytes that a node sends to one subscription
-CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024  # of one connection's together: as much as a node keeps for a slow one
-SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # heartbeat interval of an idle subscription
+WINDOW_BYTES_MAX = 1024 * 1024  # Flow control: a node sends one subscription at most this many unconsumed bytes.
+# All windows of one connection together: as much as a node buffers for a slow client.
+CLIENT_WINDOWS_BYTES_MAX = 8 * 1024 * 1024
+SIGN_OF_LIFE_INTERVAL_US = 1_000_000  # The heartbeat interval of an idle subscription.
 WHOLE_LOG = 0  # in place of a context in `Cut`
 
 
 @message(CLIENT_CODEC, 24)
 class Subscribe:
-    """Asks for every event of a context in one partition, those after position `after`, past and to come.
+    """A request for a context's past and future events in one partition, after position `after`.
 
-    `subscription` is a number that the connection has not used. `types` and `prefix` of the stream's name filter: None
-    and "" take all. At most `window_bytes` are sent and not consumed, or one row that is larger.
+    `subscription` is a number that the connection has not used. `types` filters by event type and `prefix` by stream
+    name; None and "" match all. At most `window_bytes` are sent and not yet consumed, or one row if that is larger.
     """
 
     subscription: int
@@ -63,7 +64,7 @@ class EventsAre:
 
 @message(CLIENT_CODEC, 26)
 class Consumed:
-    """Everything up to `through` was consumed. MUST be sent at the latest when nothing received is left to consume."""
+    """An acknowledgement up to `through`, for flow control. MUST be sent at the latest when the buffer is empty."""
 
     subscription: int
     through: int
@@ -89,8 +90,8 @@ class SubscriptionEnded:
 class ReadAll:
     """Asks for a context's events in one partition, by position.
 
-    Forward those after position `after` (None: from the start), in reverse from position `after` (None: the newest)
-    down. `types` and `prefix` filter as in `Subscribe`; `fresh`, `at_least` as in `ReadStream`.
+    It reads forward from after position `after` (None: from the start), or in reverse from position `after` (None: from
+    the newest). `types` and `prefix` filter as in `Subscribe`. `fresh` and `at_least` are as in `ReadStream`.
     """
 
     request: int
@@ -109,11 +110,9 @@ class ReadAll:
 
 @message(CLIENT_CODEC, 37)
 class AllIs:
-    """A range of a context; the second frame holds its rows, perhaps none.
+    """The reply to `ReadAll`: a range of a context. The second frame holds its rows, perhaps none.
 
-    `position` is the context's newest in this partition when it was read. `more`: ask again after `through`.
-    `last_timestamp` is that of the last event that the range covers (in reverse: the oldest), even if a filter removed
-    it; 0 for an empty range.
+    `position` is the context's newest in this partition when it was read. If `more`, ask again after `through`.
     """
 
     request: int
@@ -161,7 +160,7 @@ class FindTime:
 
 @message(CLIENT_CODEC, 81)
 class TimeIs:
-    """The position `after` which all events are stamped later than was asked, and the context's newest `position`."""
+    """The reply to `FindTime`: all events `after` this position are later. `position` is the context's newest."""
 
     request: int
     after: int
@@ -171,7 +170,7 @@ class TimeIs:
 
 @message(CLIENT_CODEC, 82)
 class GetMarks:
-    """Asks for the positions that a context's marks track in one partition: that of `name`, or with None of all."""
+    """Asks for the values of a context's tracking marks in one partition: the mark `name`, or all if it is None."""
 
     request: int
     partition: int
@@ -184,7 +183,7 @@ class GetMarks:
 
 @message(CLIENT_CODEC, 83)
 class MarksAre:
-    """Values by name. A mark that was never set is left out."""
+    """The reply to `GetMarks`: values by name. A mark that was never set is left out."""
 
     request: int
     marks: dict[str, Any]

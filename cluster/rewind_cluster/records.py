@@ -1,10 +1,12 @@
 """Log records: the contents of an entry's body, such as clients' appends.
 
-A body is a sequence of records, concatenated. A record is a msgpack array `[kind, checksum, payload, events]`:
-`payload` is a msgpack array of its own, packed; `events` is empty except where the record is a run of appends, whose
-events it holds as the client packed them, see `rewind_cluster.columns`; `checksum` is the XXH3-64 of both. Readers
-accept longer arrays than they know. A record without a position (a session, a refusal) commits atomically with the
-appends in the same entry.
+A body is a sequence of records, concatenated. A record is a msgpack array `[kind, checksum, payload, events]`.
+`payload` is a nested, packed msgpack array. `events` is empty unless the record is a run of appends; then it holds
+their events as the client packed them, see `rewind_cluster.columns`. `checksum` is the XXH3-64 of both. Readers accept
+longer arrays than they know. A record without a position (a session, a refusal) commits atomically with the appends in
+the same entry.
+
+A *session* is like Kafka's producer ID: with an append's sequence number, it lets a leader deduplicate retries.
 """
 
 import re
@@ -23,38 +25,38 @@ from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX, check_marks
 
 RUN_FIELDS = 8
-NUMBERS = 4  # the integer fields that a run begins with, before its columns
-VERSION_MAX = 1 << 63  # unreachable in practice; the later versions of a run still fit in 64 bits
+RUN_INTEGER_FIELDS = 4  # A run begins with this many integer fields, before its columns.
+VERSION_MAX = 1 << 63  # This is unreachable in practice, and leaves room for a run's later versions in 64 bits.
 _INTEGERS_ONLY = {int}
-_TEXTS_ONLY = {str}
+_STRINGS_ONLY = {str}
 _HEX_ID = re.compile("[0-9a-f]{32}")
 REFUSAL_FIELDS = 6
 MARKING_FIELDS = 4
-NO_SESSION = 0  # a session's ID is the index of an entry
+NO_SESSION = 0  # A session's ID is the index of an entry, so it is never 0.
 
 
 class RecordKind(IntEnum):
     """The kind of a record. A replica stops with a clear error at an unknown one."""
 
-    RUN = 1  # appends of one session
-    SESSION = 2  # a session was opened; its ID is the entry's index; holds the client's ID, if any
-    REFUSAL = 3  # an append was permanently refused under its sequence number
-    GROUP = 4  # an operation of a consumer group: see `rewind_cluster.group_records`
-    MARK = 5  # an append has set marks; from level 4 on
-    CONTEXT = 16  # partition 0: a context was created
-    NODE = 17  # partition 0: a node joined, or its names, addresses or level changed
-    LEVEL = 18  # this and all later kinds are in partition 0: see `rewind_cluster.control_records`
+    RUN = 1  # Appends of one session.
+    SESSION = 2  # A session was opened. Its ID is the entry's index, and the payload is the client's ID, if any.
+    REFUSAL = 3  # An append was permanently refused under its sequence number.
+    GROUP = 4  # A consumer group operation; see `rewind_cluster.group_records`.
+    MARK = 5  # An append has set tracking marks. From feature level 4 on.
+    CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
+    NODE = 17  # A node joined, or its name, addresses or feature level changed.
+    LEVEL = 18  # For this and the next four kinds, see `rewind_cluster.control_records`.
     STATE = 19
     PLACE = 20
     SETTLED = 21
     SETTING = 22
-    USER = 24  # these three: see `rewind_cluster.access.users`
+    USER = 24  # For this and the next two kinds, see `rewind_cluster.access.users`.
     TOKEN = 25
     SECURE = 26
-    CONTEXT_DELETION = 27
+    CONTEXT_DELETION = 27  # See `rewind_cluster.control_records`.
 
 
-RUN = int(RecordKind.RUN)  # for the hot path: a plain integer is quicker to look up, compare and pack
+RUN = int(RecordKind.RUN)  # For the hot path: a plain integer is quicker to look up, compare and pack.
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -77,7 +79,7 @@ class RecordBatch(NamedTuple):
 
     session: int
     first_sequence: int
-    low: int  # the session's low-water mark: the client has the results of all lower sequence numbers
+    low: int  # The session's low-water mark: the client has the results of all lower sequence numbers.
     offset: int
     streams: Sequence[str]
     first_versions: Sequence[int]
@@ -105,8 +107,9 @@ class RecordBatch(NamedTuple):
 class Refusal(NamedTuple):
     """The session's append `sequence` was refused: `stream` had version `actual`, not `expected`.
 
-    `of_mark`, from level 4 on: `stream` names a mark, which was to be set to `expected` and stood at `actual`.
-    `duplicate_id`: in hex, the ID of one of its events that is stored with other content. Older nodes ignore it.
+    If `of_mark` (from feature level 4 on), `stream` names a tracking mark, which could not be advanced to `expected`
+    because it was at `actual`. `duplicate_id` is the hex ID of an event in the append that is already stored with other
+    content. Older nodes ignore it.
     """
 
     session: int
@@ -193,12 +196,12 @@ def unpack_run(payload: Sequence[Any]) -> RecordBatch:
         raise DamagedError(f"a record of appends is no array of {RUN_FIELDS} or more")
     run = RecordBatch._make(payload[:RUN_FIELDS])
     if (
-        set(map(type, run[:NUMBERS])) != _INTEGERS_ONLY
+        set(map(type, run[:RUN_INTEGER_FIELDS])) != _INTEGERS_ONLY
         or min(run.session, run.first_sequence, run.low, run.offset) < 0
         or type(run.streams) is not list
         or type(run.first_versions) is not list
         or not len(run.first_versions) == len(run.streams) > 0
-        or set(map(type, run.streams)) != _TEXTS_ONLY
+        or set(map(type, run.streams)) != _STRINGS_ONLY
         or not _can_be_keys(run.streams)
         or set(map(type, run.first_versions)) != _INTEGERS_ONLY
         or not 1 <= min(run.first_versions) <= max(run.first_versions) <= VERSION_MAX
@@ -211,10 +214,10 @@ def unpack_run(payload: Sequence[Any]) -> RecordBatch:
 
 def _can_be_keys(streams: list[str]) -> bool:
     """Return whether the store can hold rows of these streams. Their leader has checked the other rules for names."""
-    whole = "".join(streams)
-    if "\0" in whole:
+    joined = "".join(streams)
+    if "\0" in joined:
         return False
-    if whole.isascii():
+    if joined.isascii():
         return max(map(len, streams)) <= STREAM_BYTES_MAX
     return max(len(stream.encode()) for stream in streams) <= STREAM_BYTES_MAX
 

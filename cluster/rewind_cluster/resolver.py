@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """The result of a name's latest lookup: numeric `HOST:PORT` endpoints, IPv4 first, and why it failed if it did.
+    """The result of a name's latest lookup: numeric `HOST:PORT` endpoints, IPv4 first, and the error if it failed.
 
-    If no name server answered, `endpoints` are those of the lookup before. `lookups` counts those that have finished.
+    If no name server answered, `endpoints` are those of the previous lookup. `lookups` counts the finished lookups.
     """
 
     endpoints: tuple[str, ...] = ()
@@ -24,7 +24,7 @@ class Resolution:
 
 @dataclass(slots=True)
 class _Name:
-    resolution: Resolution = field(default_factory=Resolution)  # replaced as a whole, by the thread
+    resolution: Resolution = field(default_factory=Resolution)  # The lookup thread replaces this as a whole.
     has_thread: bool = False
     forgotten: threading.Event = field(default_factory=threading.Event)
 
@@ -47,7 +47,7 @@ class Resolver:
             name.has_thread = True
             try:
                 threading.Thread(target=self._run, args=(address, name), name="rewind-resolver", daemon=True).start()
-            except RuntimeError as error:  # the system is out of threads; the next call tries again
+            except RuntimeError as error:  # The system is out of threads. The next call tries again.
                 name.has_thread = False
                 return Resolution(name.resolution.endpoints, f"its name cannot be looked up: {error}")
         return name.resolution
@@ -73,7 +73,7 @@ def _look_up(address: str, last: Resolution) -> Resolution:
     except OSError as error:
         endpoints = () if error.errno == socket.EAI_NONAME else last.endpoints
         return Resolution(endpoints, f"its name cannot be looked up: {error.strerror}", lookups)
-    except UnicodeError:  # a label is empty or too long
+    except UnicodeError:  # A label of the name is empty or too long.
         return Resolution((), "there can be no such name", lookups)
     hosts = {str(row[4][0]) for row in rows}
     return Resolution(tuple(sorted(f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip in hosts)), "", lookups)

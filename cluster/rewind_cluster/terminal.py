@@ -6,7 +6,7 @@ functions. All other text stays as it is, in any script, with its joiners, direc
 
 import re
 
-ERROR_CHARACTERS_MAX = 800  # the longest message, with a path and two names in it, has about 600
+ERROR_CHARACTERS_MAX = 800  # The longest message, with a path and two names in it, has about 600.
 
 # Beside the C0 controls: DEL and C1, line and paragraph separators, bidirectional overrides and isolates, surrogates.
 _BEYOND_C0 = r"\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff"

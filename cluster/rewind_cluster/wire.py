@@ -1,8 +1,8 @@
 """The message codec shared by the client protocol and the peer protocol.
 
 A message is one header frame and any number of opaque frames. The header is a msgpack array: the message's code, then
-its fields in the order of its class. A later version can add fields at the end, with a default: longer arrays than
-known are accepted, and shorter ones where what they lack has a default. Everything that is decoded is validated here: a
+its fields in the order of its class. A later version can add fields at the end, with a default. So arrays may be longer
+than this version knows, or shorter if the missing fields have defaults. Everything that is decoded is validated here: a
 frame either becomes a message or raises `ProtocolError`.
 """
 
@@ -19,12 +19,13 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import MESSAGE_BYTES_MAX
 
 PROTOCOL_VERSIONS = (1,)
-UINT_MAX = (1 << 64) - 1  # msgpack has no larger number
-TEXT_BYTES_MAX = 4096  # of any text in a header; names have tighter limits of their own
-LIST_ITEMS_MAX = 100_000  # of any list in a header: more than partitions, nodes or contexts of a cluster
-NUMBERS_MAX = 100  # items of a list of numbers in a header; such lists hold protocol versions
-WALKED_BYTES = 512  # shorter msgpack can allocate at most a few 100 KB, whatever lengths it declares
-READ_BYTES_MAX = 1024 * 1024  # the size of msgpack's initial buffer
+UINT_MAX = (1 << 64) - 1  # msgpack has no larger integer.
+TEXT_BYTES_MAX = 4096  # The limit for any string in a header. Names have tighter limits of their own.
+LIST_ITEMS_MAX = 100_000  # The limit for any list in a header: more than a cluster has partitions, nodes or contexts.
+NUMBERS_MAX = 100  # The limit for a list of numbers in a header. Such lists hold protocol versions.
+# Shorter input is not scanned: it can allocate at most a few 100 KB, whatever lengths it declares.
+SCAN_ABOVE_BYTES = 512
+READ_BYTES_MAX = 1024 * 1024  # The size of msgpack's initial buffer.
 
 Frame = bytes
 Number = Annotated[int, Meta(ge=0)]
@@ -32,7 +33,7 @@ Text = Annotated[str, Meta(max_length=TEXT_BYTES_MAX)]
 Items = Annotated[list[Any], Meta(max_length=LIST_ITEMS_MAX)]
 M = TypeVar("M")
 
-_FIELDS: dict[Any, Any] = {  # what may stand in a field, by its type; other types bring their own limits
+_FIELDS: dict[Any, Any] = {  # Each field type with its limits. Other types declare their own.
     int: Number,
     str: Text,
     bool: bool,
@@ -54,10 +55,10 @@ class Codec:
         self.classes: dict[int, type[Any]] = {}
         self._decoder: msgspec.msgpack.Decoder[Any] | None = None
 
-    def register(self, code: int, made: type[Any]) -> None:
+    def register(self, code: int, struct_type: type[Any]) -> None:
         """Register a message class under its code."""
         assert code not in self.classes
-        self.classes[code] = made
+        self.classes[code] = struct_type
         self._decoder = None
 
     def encode(self, message: object) -> Frame:
@@ -85,7 +86,7 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
     """Make a class a message of a protocol: a frozen `msgspec.Struct` with its fields, under this code."""
 
     def register(cls: type[M]) -> type[M]:
-        made = msgspec.defstruct(
+        struct_type = msgspec.defstruct(
             cls.__name__,
             [
                 (name, _FIELDS.get(hint, hint), getattr(cls, name, msgspec.NODEFAULT))
@@ -97,8 +98,8 @@ def message(codec: Codec, code: int) -> Callable[[type[M]], type[M]]:
             array_like=True,
             frozen=True,
         )
-        codec.register(code, made)
-        return cast("type[M]", made)
+        codec.register(code, struct_type)
+        return cast("type[M]", struct_type)
 
     return register
 
@@ -110,15 +111,15 @@ def unpack(packed: bytes, **hooks: Callable[..., Any]) -> Any:
     items cost a thousand times their bytes. Input that is long enough to matter is therefore scanned first, which
     allocates nothing and fails if items are missing. `hooks` are passed to msgpack.
     """
-    if len(packed) > WALKED_BYTES:
-        _walk(packed)
+    if len(packed) > SCAN_ABOVE_BYTES:
+        _scan(packed)
     return msgpack.unpackb(packed, **hooks)
 
 
-def _walk(packed: bytes) -> None:
-    walker = msgpack.Unpacker(max_buffer_size=len(packed), read_size=min(len(packed), READ_BYTES_MAX))
-    walker.feed(packed)
-    walker.skip()
+def _scan(packed: bytes) -> None:
+    scanner = msgpack.Unpacker(max_buffer_size=len(packed), read_size=min(len(packed), READ_BYTES_MAX))
+    scanner.feed(packed)
+    scanner.skip()
 
 
 def check_shape(what: str, value: object, *kinds: type) -> Sequence[Any]:

@@ -25,7 +25,7 @@ from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.access.operations import KEYS_MAX
 from rewind_cluster.access.users import token_digest
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.formatting import shown_age
+from rewind_cluster.formatting import format_age
 
 PREFIX = "rewind_"  # of a token, so that secret scanners recognise a leaked one
 TOKEN_BYTES = 32
@@ -195,7 +195,7 @@ def list_users(options: Options) -> None:
     def cells(row: Any) -> Iterable[Sequence[str]]:
         first = row["user"], ", ".join(row["grants"]) or "nothing"
         for key in reversed(row["keys"]):
-            yield *first, shown_age(key["age_s"]), _seen(key)
+            yield *first, format_age(key["age_s"]), _seen(key)
             first = "", "(an older key)"
 
     show(options, rows_of(options, "user list"), ("USER", "MAY", "KEY", "LAST SEEN"), cells)
@@ -206,7 +206,7 @@ def _seen(key: Any) -> str:
         return f"now, {key['connections']} connection{'s' * (key['connections'] > 1)} from {key['host']}"
     if key["seen_ago_s"] is None:
         return "not since nodes started"
-    return f"{shown_age(key['seen_ago_s'])} ago from {key['host']}"
+    return f"{format_age(key['seen_ago_s'])} ago from {key['host']}"
 
 
 @user.command()

@@ -13,7 +13,7 @@ from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
 from rewind_cluster import feature_levels
-from rewind_cluster.formatting import shown_bytes
+from rewind_cluster.formatting import format_bytes
 
 COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")
@@ -55,7 +55,7 @@ def _cells(row: dict[str, Any]) -> list[str]:
         str(row.get("labels", {}).get("zone", "-")),
         str(row["leads"]),
         str(row["replicas"]),
-        *("-" if row.get("level") == feature_levels.FIRST else shown_bytes(row.get(key)) for key in ("bytes", "room")),
+        *("-" if row.get("level") == feature_levels.FIRST else format_bytes(row.get(key)) for key in ("bytes", "room")),
         str(row.get("version") or "?"),
     ]
 

@@ -9,7 +9,7 @@ from rewind.cli.nodes import is_quiet, node_name
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
-from rewind_cluster.formatting import shown_bytes
+from rewind_cluster.formatting import format_bytes
 from rewind_cluster.status import PartitionStatus
 
 COLUMNS = ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK")
@@ -41,7 +41,7 @@ def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:
         str(row["partition"]),
         str(row["leader"] or "none"),
         ", ".join(names.get(replica.get("node_id", ""), replica["node"]) for replica in row["replicas"]),
-        shown_bytes(row.get("bytes")),
+        format_bytes(row.get("bytes")),
         str(row.get("work") or ""),
     ]
 

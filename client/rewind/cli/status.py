@@ -23,7 +23,7 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S
-from rewind_cluster.formatting import shown_age
+from rewind_cluster.formatting import format_age
 from rewind_cluster.names import CONTROL
 
 WATCH_S = 1.0
@@ -155,7 +155,7 @@ def render(found: Status, *, plain: bool) -> RenderableType:
 
 def _backup(found: Status) -> list[Text]:
     backup = found.get("backup")
-    return [_text(f"backup: until {backup['until']}, {shown_age(backup['age_s'])} ago")] if backup else []
+    return [_text(f"backup: until {backup['until']}, {format_age(backup['age_s'])} ago")] if backup else []
 
 
 def _nodes(found: Status, *, plain: bool) -> Table:

@@ -1,9 +1,9 @@
 """Connection attempts to a port that may require a key, and the diagnosis of failed handshakes.
 
 ZeroMQ reports little about a failed handshake, and its socket then reconnects forever or never (zeromq/libzmq#2227). So
-a client or node closes that socket and probes the port (`look`): sent the start of a greeting, the port replies with
-its full greeting, which names its mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). All credentials (`Way`) that fit
-the mechanism are tried. If none works, the result is a `HandshakeFailure`, and the cycle repeats after a pause.
+a client or node closes that socket and probes the port: it sends the start of a greeting, and the port replies with its
+full greeting, which names its security mechanism (ZMTP 3, https://rfc.zeromq.org/spec/23). All credentials that fit
+that mechanism are tried. If none works, the result is a `HandshakeFailure`, and the cycle repeats after a pause.
 
 A probe proves nothing, because anyone on the network path can forge the reply. It only selects among credentials that
 are allowed anyway.
@@ -21,12 +21,13 @@ import zmq
 
 from rewind_cluster.access.keys import KeyPair
 
-PAUSE_S = 1.0  # after a failed handshake: each costs the node up to a millisecond
-RETRY_S = 0.2  # after no reply, as from a proxy whose node is starting
-PROBE_TIMEOUT_S = 2.0  # timeout of each step of a probe
-SLOW_S = 2.5  # a handshake that fails later was not refused: the other end timed out
-QUIET_S = 0.4  # a handshake that takes longer continues, but the port is probed meanwhile
-# A greeting up to its major version. Its padding ends a line: servers of HTTP and the like wait for that, then answer.
+PAUSE_S = 1.0  # The pause after a failed handshake, because each costs the node up to a millisecond.
+RETRY_S = 0.2  # The pause after no reply at all, as from a proxy whose node is starting.
+PROBE_TIMEOUT_S = 2.0  # The timeout of each step of a probe.
+SLOW_S = 2.5  # A handshake that fails later than this was not refused: the other end timed out.
+QUIET_S = 0.4  # A handshake that takes longer than this continues, but the port is probed meanwhile.
+# The start of a greeting, up to its major version. Its padding contains line ends, because servers of HTTP and similar
+# protocols wait for one before they answer.
 SIGNATURE = b"\xff" + b"\r\n" * 4 + b"\x7f\x03"
 GREETING_BYTES = 64
 MECHANISM = slice(12, 32)
@@ -39,7 +40,7 @@ class Curve(NamedTuple):
     own: KeyPair
 
 
-Way = Curve | None  # None: plain
+Way = Curve | None  # How to connect: with these CURVE credentials, or unencrypted if None.
 
 
 class Port(Enum):
@@ -54,28 +55,30 @@ class Port(Enum):
 class HandshakeFailure(Enum):
     """The reason why no credentials work."""
 
-    WANTS_KEY = auto()
-    UNKNOWN_KEY = auto()  # the right cluster, but it does not know the caller's key
-    OTHER_KEY = auto()
-    PLAIN = auto()
-    FOREIGN = auto()  # it speaks no ZeroMQ
+    WANTS_KEY = auto()  # The port is encrypted, and the caller has no key.
+    UNKNOWN_KEY = auto()  # The port is of the right cluster, but does not know the caller's key.
+    OTHER_KEY = auto()  # The port has another key than the caller expects.
+    PLAIN = auto()  # The port is unencrypted, and the caller requires encryption.
+    FOREIGN = auto()  # The port does not speak ZeroMQ.
 
 
 class ConnectionAttempts:
     """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
 
-    def __init__(self, place: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
-        self._place = place
+    def __init__(self, address: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
+        self._address = address
         self._ways = ways
         self._wake = wake
-        self.way = ways()[0]  # of the current or next attempt; the last good one is tried first
+        self.way = ways()[0]  # The current or next attempt uses this. The last one that worked is tried first.
         self.handshake_failure: HandshakeFailure | None = None
-        self._port: Port | None = None  # result of the last probe, None without one since the last success
-        self._seen: list[Port] | None = None  # not None while a probe runs, which puts its result here
-        self._give_up_s = 0.0
+        self._port: Port | None = None  # The last probe's result; None if there was no probe since the last success.
+        # While a probe runs, the list that its thread puts the result into.
+        self._probe_result: list[Port] | None = None
+        self._probe_deadline_s = 0.0
         self._untried: list[Way] = []
         self._connected_s: float | None = None
-        self._seen_meanwhile: list[Port] | None = None
+        # The same, for the probe that runs during a slow handshake.
+        self._parallel_probe_result: list[Port] | None = None
 
     def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
         """Make a socket ready for the next attempt, before it connects."""
@@ -89,15 +92,15 @@ class ConnectionAttempts:
     def connected(self) -> None:
         """Record that a handshake has started."""
         self._connected_s = time.monotonic()
-        self._seen_meanwhile = None
+        self._parallel_probe_result = None
 
     def is_foreign_server(self) -> bool:
         """Return whether the pending handshake is waiting for a server that does not speak ZeroMQ."""
         if self._connected_s is None or time.monotonic() - self._connected_s < QUIET_S:
             return False
-        if self._seen_meanwhile is None:
-            self._seen_meanwhile = self._begin_look(0)
-        return Port.FOREIGN in self._seen_meanwhile
+        if self._parallel_probe_result is None:
+            self._parallel_probe_result = self._start_probe(0)
+        return Port.FOREIGN in self._parallel_probe_result
 
     def succeeded(self) -> None:
         """Record that the handshake has succeeded."""
@@ -111,7 +114,7 @@ class ConnectionAttempts:
         if denied:
             self._pause(HandshakeFailure.UNKNOWN_KEY)
         elif self._port is None or was_slow:
-            self._look(0)
+            self._schedule_probe(0)
         elif self._untried:
             self.way = self._untried.pop(0)
         else:
@@ -119,12 +122,12 @@ class ConnectionAttempts:
 
     def is_due(self) -> bool:
         """Process the probe's result, if any, and return whether the next attempt is due."""
-        if self._seen is None:
+        if self._probe_result is None:
             return True
-        if not self._seen and time.monotonic() < self._give_up_s:
+        if not self._probe_result and time.monotonic() < self._probe_deadline_s:
             return False
-        self._port = self._seen[0] if self._seen else Port.SILENT
-        self._seen = None
+        self._port = self._probe_result[0] if self._probe_result else Port.SILENT
+        self._probe_result = None
         ways = sorted(self._ways(), key=lambda way: way != self.way)
         if self._port is Port.SILENT:
             self.handshake_failure = None
@@ -138,25 +141,25 @@ class ConnectionAttempts:
 
     def _pause(self, handshake_failure: HandshakeFailure | None) -> None:
         self.handshake_failure = handshake_failure
-        self._look(RETRY_S if handshake_failure is None else PAUSE_S)
+        self._schedule_probe(RETRY_S if handshake_failure is None else PAUSE_S)
 
-    def _look(self, after_s: float) -> None:
-        self._seen = self._begin_look(after_s)
-        self._give_up_s = time.monotonic() + after_s + 2 * PROBE_TIMEOUT_S
+    def _schedule_probe(self, after_s: float) -> None:
+        self._probe_result = self._start_probe(after_s)
+        self._probe_deadline_s = time.monotonic() + after_s + 2 * PROBE_TIMEOUT_S
 
-    def _begin_look(self, after_s: float) -> list[Port]:
+    def _start_probe(self, after_s: float) -> list[Port]:
         """Start a probe in a thread, and return the list that will receive its result."""
-        seen: list[Port] = []
-        place, wake = self._place, self._wake
+        result: list[Port] = []
+        address, wake = self._address, self._wake
 
         def run() -> None:
             time.sleep(after_s)
-            seen.append(look(place))
+            result.append(look(address))
             wake()
 
-        with suppress(RuntimeError):  # out of threads: the probe times out
-            threading.Thread(target=run, name="rewind-look", daemon=True).start()
-        return seen
+        with suppress(RuntimeError):  # If the system is out of threads, the probe times out.
+            threading.Thread(target=run, name="rewind-probe", daemon=True).start()
+        return result
 
 
 _FAILURE_BY_PORT = {
@@ -166,17 +169,21 @@ _FAILURE_BY_PORT = {
 }
 
 
-def look(place: str) -> Port:
+def look(address: str) -> Port:
     """Probe `HOST:PORT` and return the kind of server that replies."""
-    host, _, port = place.rpartition(":")
+    host, _, port = address.rpartition(":")
     greeting = b""
-    give_up_s = time.monotonic() + 2 * PROBE_TIMEOUT_S
+    deadline_s = time.monotonic() + 2 * PROBE_TIMEOUT_S
     with (
         suppress(OSError, UnicodeError),
-        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as line,
+        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as connection,
     ):
-        line.sendall(SIGNATURE)
-        while len(greeting) < GREETING_BYTES and time.monotonic() < give_up_s and (more := line.recv(GREETING_BYTES)):
+        connection.sendall(SIGNATURE)
+        while (
+            len(greeting) < GREETING_BYTES
+            and time.monotonic() < deadline_s
+            and (more := connection.recv(GREETING_BYTES))
+        ):
             greeting += more
             if greeting[0] != SIGNATURE[0]:
                 return Port.FOREIGN

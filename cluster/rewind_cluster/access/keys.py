@@ -20,9 +20,9 @@ from rewind_cluster.errors import InvalidArgumentError
 
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
-LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # as it is, or in base64
-SECRETS_MAX = 2  # in a cluster key file: the one in use, and the next or previous one during a rotation
-FILE_BYTES_MAX = 64 * 1024  # a client's file with a hundred long addresses has half of it
+LIKE_A_SECRET = re.compile(r"[0-9A-Za-z+]{40,}")  # Matches a secret in hexadecimal or in base64.
+SECRETS_MAX = 2  # A cluster key file has the secret in use and, during a rotation, the next or previous one.
+FILE_BYTES_MAX = 64 * 1024  # Twice the size of a client's file with a hundred long addresses.
 OWNER_ONLY = 0o600
 FINGERPRINT_DIGITS = 8
 
@@ -45,9 +45,9 @@ class ClusterKey:
     """One cluster secret, and the key pairs derived from it."""
 
     secret: str = field(repr=False)
-    clients_port: KeyPair  # the same at all nodes, so a client needs one public key
+    clients_port: KeyPair  # This is the same at all nodes, so a client needs only one public key.
     peers_port: KeyPair = field(repr=False)
-    node: KeyPair = field(repr=False)  # with which a node dials the others
+    node: KeyPair = field(repr=False)  # A node authenticates with this pair when it connects to other nodes.
     administrator: KeyPair
 
     @classmethod
@@ -99,7 +99,7 @@ def parse_secret_text(text: str) -> dict[str, Any]:
         table = tomllib.loads("\n".join(text.removeprefix("\ufeff").splitlines()))
     except (ValueError, RecursionError):
         raise InvalidArgumentError("it is not the TOML that Rewind wrote: copy it again") from None
-    if not table:  # without its line ends, the whole file is one comment
+    if not table:  # A file that has lost its line ends is a single comment.
         raise InvalidArgumentError("it is empty, or has lost its line ends: copy it again")
     return table
 
@@ -111,8 +111,8 @@ def read_secret_file(path: Path) -> dict[str, Any]:
             data = file.read(FILE_BYTES_MAX)
     except (OSError, ValueError) as error:
         raise InvalidArgumentError(f"it cannot be read: {getattr(error, 'strerror', 'that is no path')}") from None
-    is_wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
-    return parse_secret_text(data.decode("utf-16" if is_wide else "utf-8", errors="replace"))
+    is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))
+    return parse_secret_text(data.decode("utf-16" if is_utf16 else "utf-8", errors="replace"))
 
 
 def is_exposed(path: Path) -> bool:

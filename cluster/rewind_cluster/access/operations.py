@@ -36,16 +36,16 @@ from rewind_cluster.clock import microseconds
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME
 
-USERS_MAX = 1000  # and as many tokens: all are in every node's memory
-GRANTS_MAX = 64  # grants per user, and contexts per token; a wildcard covers more
-KEYS_MAX = 4  # of a user at one time
-RETRY_WINDOW_S = 3600  # how long a request can be retried: the longest possible timeout
-WHAT_MAX = 500  # characters of a line in `rewind user log`; the record has all grants
+USERS_MAX = 1000  # Also the limit for tokens. Every node keeps all users and tokens in memory.
+GRANTS_MAX = 64  # Grants per user, and contexts per token. A wildcard covers more.
+KEYS_MAX = 4  # Keys per user.
+RETRY_WINDOW_S = 3600  # A request can be retried for this long, which is the longest possible timeout.
+AUDIT_TEXT_MAX = 500  # Characters of a line in `rewind user log`. The record itself has all grants.
 
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The context of a request: its user, host and time, and the values for any client file that it creates."""
+    """The current users, the request's user (`by`), host and time, and the values for a new credentials file."""
 
     access: Access
     by: str
@@ -56,10 +56,10 @@ class RequestContext:
 
     def audit_entry(self, what: str) -> AuditEntry:
         """Return the audit entry for the request."""
-        return AuditEntry(what[:WHAT_MAX], self.by, self.host)
+        return AuditEntry(what[:AUDIT_TEXT_MAX], self.by, self.host)
 
 
-def access_changes(verb: str, arguments: Mapping[str, Any], occasion: RequestContext) -> list[AccessChange]:
+def access_changes(verb: str, arguments: Mapping[str, Any], request: RequestContext) -> list[AccessChange]:
     """Return the changes that do what an administrator asks for, or raise `InvalidArgumentError`."""
     operation = VERBS[verb]
     _, *needed = signature(operation).parameters
@@ -67,70 +67,72 @@ def access_changes(verb: str, arguments: Mapping[str, Any], occasion: RequestCon
         raise InvalidArgumentError(f"{verb!r} takes these texts: {', '.join(needed)}")
     if not CONTEXT_NAME.match(arguments["name"]):
         raise InvalidArgumentError(f"the name {arguments['name']!r} is not 1 to 64 characters of A-Z a-z 0-9 . _ -")
-    return operation(occasion, **arguments)
+    return operation(request, **arguments)
 
 
-def _add(occasion: RequestContext, name: str, key: str, grants: str) -> list[AccessChange]:
-    access = occasion.access
+def _add(request: RequestContext, name: str, key: str, grants: str) -> list[AccessChange]:
+    access = request.access
     if name in access.users:
         if access.by_key.get(key) is access.users[name]:
             return []
         raise InvalidArgumentError(f"there is a user {name} already; for a new file: rewind user renew {name}")
     _check_count("users", len(access.users) + 1, USERS_MAX)
-    user = User(name, (_key(occasion, name, key),), _grants(grants))
-    return _changed(occasion, user, f"added {name}: {_spoken(user.grants)}")
+    user = User(name, (_new_key(request, name, key),), _grants(grants))
+    return _changed(request, user, f"added {name}: {_format_grants(user.grants)}")
 
 
-def _grant(occasion: RequestContext, name: str, grants: str) -> list[AccessChange]:
-    user, new = _user(occasion, name), _grants(grants)
+def _grant(request: RequestContext, name: str, grants: str) -> list[AccessChange]:
+    user, new = _user(request, name), _grants(grants)
     user = user._replace(grants=tuple(dict.fromkeys(user.grants + new)))
-    return _changed(occasion, user, f"granted {name}: {_spoken(new)}")
+    return _changed(request, user, f"granted {name}: {_format_grants(new)}")
 
 
-def _revoke(occasion: RequestContext, name: str, grants: str) -> list[AccessChange]:
-    user, gone = _user(occasion, name), _grants(grants)
-    what = f"revoked from {name}: {_spoken(gone)}"
-    if (missing := [grant for grant in gone if grant not in user.grants]) and not _was_done(occasion, what):
-        raise InvalidArgumentError(f"{name} has no grant `{missing[0]}`; it may {_spoken(user.grants)}")
-    return _changed(occasion, user._replace(grants=tuple(each for each in user.grants if each not in gone)), what)
+def _revoke(request: RequestContext, name: str, grants: str) -> list[AccessChange]:
+    user, revoked = _user(request, name), _grants(grants)
+    what = f"revoked from {name}: {_format_grants(revoked)}"
+    if (missing := [grant for grant in revoked if grant not in user.grants]) and not _was_done_recently(request, what):
+        raise InvalidArgumentError(f"{name} has no grant `{missing[0]}`; it may {_format_grants(user.grants)}")
+    return _changed(request, user._replace(grants=tuple(each for each in user.grants if each not in revoked)), what)
 
 
-def _renew(occasion: RequestContext, name: str, key: str) -> list[AccessChange]:
-    user = _user(occasion, name)
-    if occasion.access.by_key.get(key) is user:
+def _renew(request: RequestContext, name: str, key: str) -> list[AccessChange]:
+    user = _user(request, name)
+    if request.access.by_key.get(key) is user:
         return []
     if len(user.keys) >= KEYS_MAX:
         raise InvalidArgumentError(f"{name} has {KEYS_MAX} keys already; first: rewind user renew {name} --drop-old")
-    return _changed(occasion, user._replace(keys=(*user.keys, _key(occasion, name, key))), f"gave {name} a new key")
+    return _changed(request, user._replace(keys=(*user.keys, _new_key(request, name, key))), f"gave {name} a new key")
 
 
-def _replace(occasion: RequestContext, name: str, key: str) -> list[AccessChange]:
-    user = _user(occasion, name)
+def _replace(request: RequestContext, name: str, key: str) -> list[AccessChange]:
+    user = _user(request, name)
     what = f"replaced all keys of {name}"
-    if user.keys[0].file.key == key and (len(user.keys) == 1 or _was_done(occasion, what)):
+    if user.keys[0].file.key == key and (len(user.keys) == 1 or _was_done_recently(request, what)):
         return []
-    return _changed(occasion, user._replace(keys=(_key(occasion, name, key),)), what)
+    return _changed(request, user._replace(keys=(_new_key(request, name, key),)), what)
 
 
-def _drop(occasion: RequestContext, name: str, keys: str) -> list[AccessChange]:
-    user = _user(occasion, name)
-    left = tuple(each for each in user.keys if each.file.key not in _items(keys))
-    if not left:
+def _drop(request: RequestContext, name: str, keys: str) -> list[AccessChange]:
+    user = _user(request, name)
+    remaining = tuple(each for each in user.keys if each.file.key not in _items(keys))
+    if not remaining:
         raise InvalidArgumentError(f"{name} would have no key left; to end it: rewind user remove {name}")
-    return _changed(occasion, user._replace(keys=left), f"dropped {len(user.keys) - len(left)} of the keys of {name}")
+    return _changed(
+        request, user._replace(keys=remaining), f"dropped {len(user.keys) - len(remaining)} of the keys of {name}"
+    )
 
 
-def _remove(occasion: RequestContext, name: str) -> list[AccessChange]:
+def _remove(request: RequestContext, name: str) -> list[AccessChange]:
     what = f"removed {name}"
-    if name not in occasion.access.users and _was_done(occasion, what):
+    if name not in request.access.users and _was_done_recently(request, what):
         return []
-    return _changed(occasion, User(_user(occasion, name).name, (), ()), what)
+    return _changed(request, User(_user(request, name).name, (), ()), what)
 
 
-def _add_token(occasion: RequestContext, name: str, digest: str, contexts: str) -> list[AccessChange]:
+def _add_token(request: RequestContext, name: str, digest: str, contexts: str) -> list[AccessChange]:
     if not is_key(digest):
         raise InvalidArgumentError("a token's digest is not 64 hexadecimal digits")
-    tokens = occasion.access.tokens
+    tokens = request.access.tokens
     token = Token(name, bytes.fromhex(digest), tuple(map(check_pattern, _items(contexts))))
     if tokens.get(name) == token:
         return []
@@ -138,43 +140,43 @@ def _add_token(occasion: RequestContext, name: str, digest: str, contexts: str) 
         raise InvalidArgumentError(f"there is a token {name} already; choose another name, or remove that one")
     _check_count("tokens", len(tokens) + 1, USERS_MAX)
     _check_count("contexts", len(token.contexts), GRANTS_MAX)
-    return [TokenChange(token, occasion.audit_entry(f"added the token {name}: reads {contexts or 'no events'}"))]
+    return [TokenChange(token, request.audit_entry(f"added the token {name}: reads {contexts or 'no events'}"))]
 
 
-def _remove_token(occasion: RequestContext, name: str) -> list[AccessChange]:
+def _remove_token(request: RequestContext, name: str) -> list[AccessChange]:
     what = f"removed the token {name}"
-    if name not in occasion.access.tokens:
-        if _was_done(occasion, what):
+    if name not in request.access.tokens:
+        if _was_done_recently(request, what):
             return []
         raise InvalidArgumentError(f"there is no token {name}; see: rewind token list")
-    return [TokenChange(Token(name, b"", ()), occasion.audit_entry(what))]
+    return [TokenChange(Token(name, b"", ()), request.audit_entry(what))]
 
 
-def _changed(occasion: RequestContext, user: User, what: str) -> list[AccessChange]:
+def _changed(request: RequestContext, user: User, what: str) -> list[AccessChange]:
     _check_count("grants", len(user.grants), GRANTS_MAX)
-    return [] if occasion.access.users.get(user.name) == user else [UserChange(user, occasion.audit_entry(what))]
+    return [] if request.access.users.get(user.name) == user else [UserChange(user, request.audit_entry(what))]
 
 
-def _was_done(occasion: RequestContext, what: str) -> bool:
+def _was_done_recently(request: RequestContext, what: str) -> bool:
     """Return whether the same was done recently, so that this request may be a retry after a lost answer.
 
     A retry can come from another source address, and after other administrators' changes.
     """
-    since_us = (occasion.now_s - RETRY_WINDOW_S) * 1_000_000
-    recent = takewhile(lambda entry: microseconds(entry[0]) >= since_us, reversed(occasion.access.audit_entries))
-    return any(audit_entry.what == what[:WHAT_MAX] for _, audit_entry in recent)
+    since_us = (request.now_s - RETRY_WINDOW_S) * 1_000_000
+    recent = takewhile(lambda entry: microseconds(entry[0]) >= since_us, reversed(request.access.audit_entries))
+    return any(audit_entry.what == what[:AUDIT_TEXT_MAX] for _, audit_entry in recent)
 
 
-def _user(occasion: RequestContext, name: str) -> User:
-    if name not in occasion.access.users:
+def _user(request: RequestContext, name: str) -> User:
+    if name not in request.access.users:
         raise InvalidArgumentError(f"there is no user {name}; see: rewind user list")
-    return occasion.access.users[name]
+    return request.access.users[name]
 
 
-def _key(occasion: RequestContext, name: str, key: str) -> UserKey:
-    if not is_key(key) or key in occasion.access.by_key:
+def _new_key(request: RequestContext, name: str, key: str) -> UserKey:
+    if not is_key(key) or key in request.access.by_key:
         raise InvalidArgumentError("a user's key must be 64 hexadecimal digits, and new to the cluster")
-    return UserKey(ClientFile(name, key, occasion.cluster_keys, occasion.insecure), occasion.now_s)
+    return UserKey(ClientFile(name, key, request.cluster_keys, request.insecure), request.now_s)
 
 
 def _items(text: str) -> list[str]:
@@ -185,13 +187,13 @@ def _grants(text: str) -> tuple[Grant, ...]:
     return tuple(map(Grant.parse, _items(text)))
 
 
-def _spoken(grants: Iterable[Grant]) -> str:
+def _format_grants(grants: Iterable[Grant]) -> str:
     return ", ".join(map(str, grants)) or "do nothing"
 
 
-def _check_count(what: str, count: int, most: int) -> None:
-    if count > most:
-        raise InvalidArgumentError(f"{count} {what} are over the limit of {most}; remove some first")
+def _check_count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise InvalidArgumentError(f"{count} {what} are over the limit of {maximum}; remove some first")
 
 
 VERBS: dict[str, Callable[..., list[AccessChange]]] = {

@@ -15,10 +15,11 @@ from rewind_cluster.access.grants import Grant, fits
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.records import RecordKind
 
-ADMINISTRATOR = "(administrator)"  # the holder of the cluster key; no user can have this name
-SERVERS_REPORTED_MAX = 9  # of a file; nodes pass them on to each other every second, for every key in use
-ADDRESS_MAX = 260  # characters of one of them: the longest host name, and a port
-AUDIT_ENTRIES_MAX = 10_000  # the latest, kept in memory for `rewind user log`; the log has all
+ADMINISTRATOR = "(administrator)"  # The holder of the cluster key. No user can have this name.
+# Server addresses reported per credentials file. Nodes exchange them every second, for every key in use.
+SERVERS_REPORTED_MAX = 9
+ADDRESS_MAX = 260  # Characters of such an address: the longest host name and a port.
+AUDIT_ENTRIES_MAX = 10_000  # The latest entries are kept in memory for `rewind user log`. The Raft log has all.
 
 
 class AuditEntry(NamedTuple):
@@ -39,7 +40,7 @@ class ClientFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LoadedFile(ClientFile, frozen=True):
-    """A file as a client reports it in `Hello`, with the first of its `servers`; None from clients of 0.2.0."""
+    """A credentials file as reported in `Hello`, with its first `servers`. Clients of 0.2.0 report None for those."""
 
     servers: tuple[str, ...] | None = None
 
@@ -52,7 +53,7 @@ class UserKey(NamedTuple):
 
 
 class User(NamedTuple):
-    """A user. `keys`: the oldest first. One without keys has been removed."""
+    """A user, with the oldest key first. A user without keys has been removed."""
 
     name: str
     keys: tuple[UserKey, ...]
@@ -67,7 +68,7 @@ class Token(NamedTuple):
     contexts: tuple[str, ...]
 
     def may_read(self, context: str) -> bool:
-        """Return whether it shows the events of a context."""
+        """Return whether this token may read the events of a context."""
         return any(fits(pattern, context) for pattern in self.contexts)
 
 
@@ -108,24 +109,27 @@ ACCESS_KINDS: dict[type[Any], RecordKind] = {
 
 def unpack_access_change(kind: int, payload: Sequence[Any]) -> AccessChange | None:
     """Return the change in a record's payload, None for a record of another kind, or raise `ProtocolError`."""
-    made = next((made for made, its_kind in ACCESS_KINDS.items() if its_kind == kind), None)
+    change_type = next((change_type for change_type, its_kind in ACCESS_KINDS.items() if its_kind == kind), None)
     try:
-        return None if made is None else msgspec.convert(payload[: len(made._fields)], made)
+        return None if change_type is None else msgspec.convert(payload[: len(change_type._fields)], change_type)
     except msgspec.ValidationError as error:
         raise ProtocolError(f"a record about users has another shape: {error}") from error
 
 
 class Access:
-    """The users and tokens of a cluster. `index`: of their last record. `secure` is None until a record sets it."""
+    """The users and tokens of a cluster.
+
+    `index` is the log index of the last record about them. `secure` is None until a `SecureChange` sets it.
+    """
 
     def __init__(self) -> None:
         self.index = 0
         self.secure: bool | None = None
         self.users: dict[str, User] = {}
         self.by_key: dict[str, User] = {}
-        self.servers: dict[str, tuple[str, ...]] = {}  # by key: the addresses that were written into its file
+        self.servers: dict[str, tuple[str, ...]] = {}  # The server addresses that were written into each key's file.
         self.tokens: dict[str, Token] = {}
-        self.audit_entries: deque[tuple[int, AuditEntry]] = deque(maxlen=AUDIT_ENTRIES_MAX)  # each with its timestamp
+        self.audit_entries: deque[tuple[int, AuditEntry]] = deque(maxlen=AUDIT_ENTRIES_MAX)  # (timestamp, entry) pairs.
 
     def apply(self, index: int, timestamp: int, change: AccessChange, servers: tuple[str, ...] = ()) -> None:
         """Apply one change. `servers`: the addresses that a user's file gets at this point of the log."""
@@ -134,13 +138,13 @@ class Access:
         match change:
             case UserChange(user):
                 before = self.users.pop(user.name, None)
-                written = {}
+                servers_by_key = {}
                 for key in before.keys if before else ():
                     self.by_key.pop(key.file.key, None)
-                    written[key.file.key] = self.servers.pop(key.file.key, servers)
+                    servers_by_key[key.file.key] = self.servers.pop(key.file.key, servers)
                 for key in user.keys:
                     self.users[user.name] = self.by_key[key.file.key] = user
-                    self.servers[key.file.key] = written.get(key.file.key, servers)
+                    self.servers[key.file.key] = servers_by_key.get(key.file.key, servers)
             case TokenChange(token) if token.digest:
                 self.tokens[token.name] = token
             case TokenChange(token):

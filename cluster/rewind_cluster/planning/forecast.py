@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
-from rewind_cluster.formatting import listed, partition_list, shown_bytes, shown_transfer_time
+from rewind_cluster.formatting import format_bytes, format_transfer_time, listed, partition_list
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import obstacles_of
@@ -145,10 +145,10 @@ def _describe_moves(moves: list[ReplicaCopy], pace: int) -> str:
     else:
         shares = [f"{node} ({count})" for node, count in sorted(targets.items())]
         what = f"{len(partitions)} partitions go to {listed(shares)}"
-    told = f"{what}: {shown_bytes(sum(move.bytes for move in moves))}"
+    told = f"{what}: {format_bytes(sum(move.bytes for move in moves))}"
     if pace:
         slowest = max(sum(move.bytes for move in moves if move.target == target) for target in targets)
-        told += f", about {shown_transfer_time(slowest, pace)}"
+        told += f", about {format_transfer_time(slowest, pace)}"
     return told
 
 

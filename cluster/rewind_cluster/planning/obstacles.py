@@ -3,7 +3,7 @@
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import listed, shown_bytes
+from rewind_cluster.formatting import format_bytes, listed
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.raft.quorum import majority
 
@@ -118,7 +118,7 @@ def _obstacle(layout: Layout, partition: int, node: str) -> str:
     largest = max(up, key=lambda other: layout.room.get(other, 0))
     room, needed = max(layout.room.get(largest, 0), 0), layout.needed(partition)
     if largest in layout.situation.full or room < needed:
-        has, needs = shown_bytes(room), shown_bytes(needed)
+        has, needs = format_bytes(room), format_bytes(needed)
         return f"{names[largest]} has {has} of room and needs {needs}; free some, or start another node"
     return (
         f"{names[node]} is unresponsive and no other node is in its failure domain; start one there, or run: "

@@ -30,7 +30,7 @@ from rewind_cluster.control_records import (
     holds_level,
 )
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.formatting import listed, shown_bytes
+from rewind_cluster.formatting import format_bytes, listed
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
@@ -216,7 +216,7 @@ def _move(layout: Layout, partition: str, source: str, target: str) -> list[Chan
     room, needed = layout.room.get(new.id, 0), layout.needed(number)
     if room < needed:
         raise InvalidArgumentError(
-            f"{new.name} has {shown_bytes(max(room, 0))} of room, and partition {number} needs {shown_bytes(needed)}"
+            f"{new.name} has {format_bytes(max(room, 0))} of room, and partition {number} needs {format_bytes(needed)}"
         )
     return [PlacementChange(number, tuple(new.id if node == old.id else node for node in nodes), by_hand=True)]
 

@@ -18,7 +18,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import listed, partition_list, shown_age
+from rewind_cluster.formatting import format_age, listed, partition_list
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
@@ -52,7 +52,7 @@ def attention(
     lines += [_not_up(row, places_replicas=places_replicas) for row in needed.values() if row["state"] != "up"]
     lines += _network_faults(needed)
     lines += [
-        f"{row['name']} is drained since {shown_age(row['duty_s'] or 0)}: rewind node undrain {row['name']}"
+        f"{row['name']} is drained since {format_age(row['duty_s'] or 0)}: rewind node undrain {row['name']}"
         for row in nodes
         if row["duty"] == NodeState.DRAINED
     ]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.clock import microseconds
-from rewind_cluster.formatting import shown_age
+from rewind_cluster.formatting import format_age
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
 from rewind_cluster.settings import Settings
@@ -150,7 +150,7 @@ def check_timestamps(state: State) -> None:
     limit_us = (state.map.settings if state.map else Settings()).clock_lead_us
     if limit_us is not None and ahead_us > limit_us:
         lines.append(
-            f"event timestamps are {shown_age(ahead_s)} ahead of its clock: set the clock if it is behind; if it is "
+            f"event timestamps are {format_age(ahead_s)} ahead of its clock: set the clock if it is behind; if it is "
             "right, clocks were ahead earlier, and new events keep that time until the clocks reach it; "
             f"to accept that, run: rewind settings clock-lead {ahead_s // 86_400 + 1}d"
         )

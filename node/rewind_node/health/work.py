@@ -12,7 +12,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import listed, partition_list, shown_bytes, shown_transfer_time
+from rewind_cluster.formatting import format_bytes, format_transfer_time, listed, partition_list
 from rewind_cluster.planning.balancing import lacking_room
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, obstacles_of
@@ -169,7 +169,7 @@ class _WorkDescriber:
     def _copy_text(self, partition: int) -> str:
         percent = min(self._copied(partition, node) for node in self._incoming[partition])
         rate, time = self._layout.situation.pace, self._time_left([partition])
-        return f"partition {partition} at {percent} %" + (f" ({shown_bytes(rate)}/s, {time})" if time else "")
+        return f"partition {partition} at {percent} %" + (f" ({format_bytes(rate)}/s, {time})" if time else "")
 
     def _time_left(self, partitions: list[int]) -> str:
         """Return the estimated time to copy the rest of these partitions, "" if it is unknown."""
@@ -180,7 +180,7 @@ class _WorkDescriber:
         for partition in partitions:
             percent = min((self._copied(partition, node) for node in self._incoming.get(partition, ())), default=0)
             missing += self._layout.situation.sizes.get(partition, 0) * (100 - percent) // 100
-        return shown_transfer_time(missing, rate)
+        return format_transfer_time(missing, rate)
 
     def _describe_receivers(self, mentioned: set[int]) -> None:
         """Describe the nodes that receive replicas, in separate lines for copies that no earlier line has mentioned."""

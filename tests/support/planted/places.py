@@ -30,7 +30,7 @@ PLANTS = (
             Change(
                 PartitionPlacement.needs,
                 """
-                - return self._ids.get(node) == replica or (node, replica) in self._former
+                - return self._ids.get(node) == replica or (node, replica) in self._being_recreated
                 + return self.intended.replicas.get(node) == replica
                 """,
             ),

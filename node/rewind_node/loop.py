@@ -104,8 +104,9 @@ def run(
 
         now_us = monotonic_us()
         if now_us >= space_us:
-            node.set_storage_full(directory.reserve.is_breached(), directory.reserve.is_exhausted())
-            node.state.free_bytes = max(0, directory.reserve.free_bytes() - directory.reserve.reserve_bytes())
+            space = directory.reserve.measure()
+            node.set_storage_full(space.is_breached, space.is_exhausted)
+            node.state.free_bytes = space.usable_bytes
             node.set_out_of_descriptors(descriptors.look(transport.admit_clients))
             space_us = now_us + SPACE_INTERVAL_US
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)

@@ -174,7 +174,7 @@ def test_the_reserve_is_judged_as_on_a_real_disk(share: float, expected: tuple[b
 
     engine.free_bytes = int(DISK_RESERVE_BYTES_MIN * share)
 
-    assert (reserve.is_breached(), reserve.is_exhausted()) == expected
+    assert (reserve.measure().is_breached, reserve.measure().is_exhausted) == expected
 
 
 def test_a_flipped_bit_changes_one_bit_and_survives_a_crash() -> None:

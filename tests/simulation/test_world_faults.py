@@ -105,7 +105,7 @@ def test_healing_starts_what_is_down_and_late_and_ends_what_lasts(make_world: An
 
     assert all(host.up and not host.paused for host in (*world.hosts, *world.clients))
     assert world.hosts[2].engine.slowness == 1
-    assert not world.hosts[2].reserve.is_breached()
+    assert not world.hosts[2].reserve.measure().is_breached
     assert {machine.clock.jump_us for machine in (*world.hosts, *world.clients)} == {0}
 
 

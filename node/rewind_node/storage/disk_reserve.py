@@ -9,6 +9,7 @@ node accepts appends again after replicas have been moved off it.
 
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 DISK_RESERVE_SHARE = 20  # a twentieth of the file system: about what an operator can free in an emergency
@@ -17,6 +18,33 @@ DISK_RESERVE_BYTES_MAX = 256 << 20  # seconds of a busy node's writes; more woul
 # Free pages do not count on a file system with less than an eighth of the reserve left, because LMDB may have to extend
 # its file a little even so: pages that the last commit has freed are not reusable yet.
 GROWTH_SHARE = 8
+
+
+@dataclass(frozen=True, slots=True)
+class DiskSpace:
+    """One reading of the free space and the reserve."""
+
+    free_bytes: int
+    reserve_bytes: int
+
+    @property
+    def usable_bytes(self) -> int:
+        """The free space above the reserve, which appends may use."""
+        return max(0, self.free_bytes - self.reserve_bytes)
+
+    @property
+    def is_breached(self) -> bool:
+        """Whether free space is below the reserve, so that appends must be refused."""
+        return self.free_bytes < self.reserve_bytes
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether three quarters of the reserve are used, so that even a leader's entries are refused.
+
+        Until then a follower stores them, because an entry that never commits blocks all later ones, including a new
+        leader's first entry, and therefore reads.
+        """
+        return self.free_bytes < self.reserve_bytes // 4
 
 
 class DiskReserve:
@@ -38,14 +66,6 @@ class DiskReserve:
         share = status.f_blocks * status.f_frsize // DISK_RESERVE_SHARE
         return min(max(share, DISK_RESERVE_BYTES_MIN), DISK_RESERVE_BYTES_MAX)
 
-    def is_breached(self) -> bool:
-        """Return whether free space is below the reserve: appends are to be refused."""
-        return self.free_bytes() < self.reserve_bytes()
-
-    def is_exhausted(self) -> bool:
-        """Return whether three quarters of the reserve are used, so that even a leader's entries are refused.
-
-        Until then a follower stores them, because an entry that never commits blocks all later ones, including a new
-        leader's first entry, and therefore reads.
-        """
-        return self.free_bytes() < self.reserve_bytes() // 4
+    def measure(self) -> DiskSpace:
+        """Return the free space and the reserve, so that several decisions can share one reading."""
+        return DiskSpace(self.free_bytes(), self.reserve_bytes())

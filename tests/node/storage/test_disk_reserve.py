@@ -31,7 +31,7 @@ def test_the_reserve_is_breached_below_it(
     status = SimpleNamespace(f_blocks=64 * MIB // 4096, f_bavail=free // 4096, f_frsize=4096)
     monkeypatch.setattr(os, "statvfs", lambda _: status)
 
-    assert DiskReserve(tmp_path).is_breached() is breached
+    assert DiskReserve(tmp_path).measure().is_breached is breached
 
 
 def test_free_space_is_that_of_the_directory_s_file_system(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_deleted_rows_end_a_breach_until_their_pages_are_used_again(
     engine.create_table("old")
     engine.put("old", rows)
     engine.commit()
-    assert directory.reserve.is_breached()
+    assert directory.reserve.measure().is_breached
 
     for _ in range(4):
         engine.delete_range("old", b"0", b"9", 300)
@@ -71,6 +71,6 @@ def test_deleted_rows_end_a_breach_until_their_pages_are_used_again(
     engine.put("new", rows[:800])
     engine.commit()
 
-    assert directory.reserve.is_breached()
+    assert directory.reserve.measure().is_breached
     assert directory.store_bytes() < size + MIB // 4
     directory.close()

@@ -175,7 +175,7 @@ class Health:
         host, raft = group.replicas[voter]
         if host.paused or _is_stuck(host):
             return f"on {host.name} does not run"
-        if host.reserve.is_exhausted():
+        if host.reserve.measure().is_exhausted:
             return f"on {host.name} has no disk space"
         target = self._targets.get((partition, voter), 0)
         if raft.log.last_index >= target:

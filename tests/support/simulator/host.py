@@ -317,9 +317,10 @@ class Host(Machine):
         now_us, commits = self.clock.monotonic_us(begun_us), len(self.engine.commits)
         try:
             if now_us >= self._space_us:
-                node.set_storage_full(self.reserve.is_breached(), self.reserve.is_exhausted())
+                space = self.reserve.measure()
+                node.set_storage_full(space.is_breached, space.is_exhausted)
                 if world.shape.elastic:
-                    node.state.free_bytes = max(0, self.reserve.free_bytes() - self.reserve.reserve_bytes())
+                    node.state.free_bytes = space.usable_bytes
                 self._space_us = now_us + SPACE_INTERVAL_US
             turn(
                 node, transport, NOTHING_READY, node.state.store, now_us, self.clock.wall_us(begun_us), self._measure_us

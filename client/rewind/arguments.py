@@ -96,12 +96,21 @@ def check_after(after: object) -> int:
     return after
 
 
-def check_time(after: datetime) -> int:
+def check_time(time: datetime, what: str = "after") -> int:
     """Return the last timestamp that is not after a time."""
-    if after.utcoffset() is None:
-        raise InvalidArgument(f"after {after} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
-    time_us = (after - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
+    if time.utcoffset() is None:
+        raise InvalidArgument(f"{what} {time} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
+    time_us = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return min(max(0, ((time_us + 1) << COUNTER_BITS) - 1), TIMESTAMP_MAX)
+
+
+def check_until(until: object) -> int:
+    """Return the timestamp up to which to read."""
+    if isinstance(until, datetime):
+        return check_time(until, "until")
+    if type(until) is not int or not 0 <= until <= TIMESTAMP_MAX:
+        raise InvalidArgument(f"until {shown(until)} is not a time: give a datetime, or the timestamp of an event")
+    return until
 
 
 def check_limit(limit: object) -> int | None:

@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
+from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.loop import LoopEngine
 from rewind.events import Event
@@ -50,7 +51,7 @@ class AsyncEventReader(AsyncIterator[Event]):
 class AsyncContextReader(AsyncIterator[Event]):
     """An async iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
-    def __init__(self, engine: LoopEngine, read: ContextRead) -> None:
+    def __init__(self, engine: LoopEngine, read: ContextRead | OrderedRead) -> None:
         self._engine = engine
         self._read = read
         self._replies: deque[tuple[int, AsyncReply]] = deque()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from os import PathLike
 from types import TracebackType
 from typing import Any, NoReturn, Self
@@ -302,6 +303,8 @@ class AsyncStore:
         consistency: Consistency = "linearizable",
         at_least: str | None = None,
         timeout: float | None = None,
+        ordered: bool = False,
+        until: datetime | int | None = None,
     ) -> AsyncContextReader:
         """Return an async iterator over the context's events after a checkpoint, None for all.
 
@@ -315,7 +318,9 @@ class AsyncStore:
         []
         """
         self._engine.check_open()
-        read = self._calls.read_all(after, limit, types, prefix, reverse, consistency, at_least, timeout)
+        read = self._calls.read_all(
+            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
+        )
         return self._ownership.share(AsyncContextReader(self._engine, read))
 
     def subscribe(
@@ -326,6 +331,7 @@ class AsyncStore:
         prefix: str = "",
         from_leaders: bool = False,
         timeout: float | None = None,
+        ordered: bool = False,
     ) -> AsyncSubscription:
         """Return an async iterator over the context's events after a checkpoint, past ones first, then live.
 
@@ -344,7 +350,9 @@ class AsyncStore:
         'OrderPaid'
         """
         self._engine.check_open()
-        start_position = self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders)
+        start_position = self._calls.subscribe(
+            after, types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
+        )
         return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
 
     def subscribe_stream(

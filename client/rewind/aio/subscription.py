@@ -9,7 +9,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from rewind.core.feed import Batch, StartPosition, SubscriptionState
-from rewind.core.receive_buffer import ReceiveBuffer, check_poll
+from rewind.core.order.buffer import make_buffer
+from rewind.core.receive_buffer import BaseBuffer, check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
 from rewind.errors import Closed, InvalidArgument, RewindError
@@ -80,9 +81,7 @@ class AsyncSubscription(AsyncIterator[Event]):
             return
         engine, subscriptions = self._engine, self._engine.core.subscriptions
         state = self._start_position.subscription()
-        inner = ReceiveBuffer(
-            state.origin, state.positions, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch))
-        )
+        inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
         state.consumer = buffer = _AsyncBuffer(inner)
         engine.register_consumer(buffer, partial(subscriptions.add, state))
         if state.error is not None:  # the store has too many subscriptions
@@ -145,7 +144,7 @@ class AsyncSubscription(AsyncIterator[Event]):
 class _AsyncBuffer:
     """An inbox that the engine fills and tasks empty."""
 
-    def __init__(self, inner: ReceiveBuffer) -> None:
+    def __init__(self, inner: BaseBuffer) -> None:
         self.inner = inner
         self.holder: weakref.ref[AsyncSubscription] | None = None  # kept here: a finalizer would keep the whole store
         self._changed = asyncio.Event()

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.thread import Engine
 from rewind.events import Event
@@ -53,7 +54,7 @@ class EventReader(Iterator[Event]):
 class ContextReader(Iterator[Event]):
     """An iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
-    def __init__(self, engine: Engine, read: ContextRead) -> None:
+    def __init__(self, engine: Engine, read: ContextRead | OrderedRead) -> None:
         self._engine = engine
         self._read = read
         self._replies: deque[tuple[int, Reply]] = deque()

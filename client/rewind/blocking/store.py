@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
+from datetime import datetime
 from os import PathLike
 from types import TracebackType
 from typing import NoReturn, Self
@@ -281,14 +282,20 @@ class Store:
         consistency: Consistency = "linearizable",
         at_least: str | None = None,
         timeout: float | None = None,
+        ordered: bool = False,
+        until: datetime | int | None = None,
     ) -> ContextReader:
         """Return an iterator over the context's events after a checkpoint, None for all.
 
         `after` may also be a `datetime` with a time zone or, in an ordered context, an event's `position`.
         Events of one partition come in order, those of several interleaved. The read ends at the positions that were
         the newest when it began. `types` and `prefix` filter by event type and stream name, on the nodes. `limit`: the
-        maximum number of events. `reverse`, in ordered contexts only: newest first, down to `after`. `consistency`,
-        `at_least` and `timeout` are those of `read`. Memory does not grow with the number of events.
+        maximum number of events. `consistency`, `at_least` and `timeout` are those of `read`. Memory does not grow with
+        the number of events.
+
+        `ordered`: one order over all partitions, the same for every reader, with causes before their effects. `until`,
+        a `datetime` or an event's `timestamp`: read the context as it was then, that moment included. Both need the
+        leaders of all partitions. `reverse`, with `ordered` or in an ordered context: newest first, down to `after`.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again; its `checkpoint`
         includes the event just yielded.
@@ -299,9 +306,14 @@ class Store:
         ['order-3']
         >>> list(store.read_all(after=events.checkpoint))
         []
+        >>> billed = store.append("invoice-3", NewEvent("Billed", b"{}"))
+        >>> [event.type for event in store.read_all(ordered=True, until=billed.timestamp)]
+        ['OrderPlaced', 'Billed']
         """
         self._engine.check_open()
-        read = self._calls.read_all(after, limit, types, prefix, reverse, consistency, at_least, timeout)
+        read = self._calls.read_all(
+            after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
+        )
         return self._ownership.share(ContextReader(self._engine, read))
 
     def subscribe(
@@ -312,6 +324,7 @@ class Store:
         prefix: str = "",
         from_leaders: bool = False,
         timeout: float | None = None,
+        ordered: bool = False,
     ) -> Subscription:
         """Return an iterator over the context's events after a checkpoint, past ones first, then live, without end.
 
@@ -322,6 +335,7 @@ class Store:
         position; the iteration has no timeout.
 
         `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
+        `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
 
         Raises `InvalidArgument`, for a checkpoint beyond the newest event too, `DeadlineExceeded`, and `Overloaded` if
         the store has too many subscriptions.
@@ -337,7 +351,9 @@ class Store:
         'OrderPaid'
         """
         self._engine.check_open()
-        return self._subscribe(self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders))
+        return self._subscribe(
+            self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders, ordered=ordered)
+        )
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None

@@ -8,7 +8,8 @@ from types import TracebackType
 from typing import Self
 
 from rewind.core.feed import Batch, SubscriptionState
-from rewind.core.receive_buffer import ReceiveBuffer, check_poll
+from rewind.core.order.buffer import make_buffer
+from rewind.core.receive_buffer import BaseBuffer, check_poll
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -17,7 +18,8 @@ from rewind.events import Event
 class Subscription(Iterator[Event]):
     """Every event of the context after a checkpoint, from `Store.subscribe`: first the past, then live, without end.
 
-    Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive.
+    Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive
+    or, with `ordered`, in one order.
     It goes on through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, a limit of subscriptions
     (`Overloaded`), and the end of its store (`Closed`); what it cannot get for long it complains of in the log.
     `Store.subscribe_stream` returns one for a single stream.
@@ -27,9 +29,7 @@ class Subscription(Iterator[Event]):
         self._engine = engine
         self._timeout_us = timeout_us
         subscriptions = engine.core.subscriptions
-        inner = ReceiveBuffer(
-            state.origin, state.positions, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch))
-        )
+        inner = make_buffer(state, lambda batch: engine.run_in_core(partial(subscriptions.consumed, batch)))
         self._buffer = _BlockingBuffer(inner)
         state.consumer = self._buffer
         engine.register_consumer(self._buffer, partial(subscriptions.add, state))
@@ -50,7 +50,8 @@ class Subscription(Iterator[Event]):
         It becomes true with the last past event or, if there is none, while waiting for the first live one. So a loop
         can stop at the event after which it is true. To identify the last past event, the subscription may hold it back
         until all partitions have answered, but at most a second after the last catch-up message. After that second the
-        event is yielded with `caught_up` still false.
+        event is yielded with `caught_up` still false. For an ordered subscription the past ends at a cut that was taken
+        when it began, and there is no such exception.
         """
         self._engine.check_process()
         return self._buffer.caught_up
@@ -105,7 +106,7 @@ class Subscription(Iterator[Event]):
 class _BlockingBuffer:
     """A receive buffer behind a lock: the I/O thread fills it, and other threads empty it."""
 
-    def __init__(self, inner: ReceiveBuffer) -> None:
+    def __init__(self, inner: BaseBuffer) -> None:
         self._inner = inner
         self._changed = threading.Condition()
 

@@ -16,6 +16,7 @@ from rewind.core.connections import Connections, Work
 from rewind.core.groups.member import Groups
 from rewind.core.idempotency import IdempotentAppends
 from rewind.core.keychain import Keychain
+from rewind.core.order.cuts import CutRequest, Cuts
 from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
 from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
@@ -79,7 +80,8 @@ class Core:
             seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
         )
         self._requests = RequestQueue(self._connections, self.routing, random, self._request_done)
-        self.subscriptions = Subscriptions(self._connections, self.routing, random, self.request)
+        self._cuts = Cuts(self._connections, self.routing, self.clock, random, self.request, self._request_done)
+        self.subscriptions = Subscriptions(self._connections, self.routing, random, self.request, self._cuts)
         self.groups = Groups(self.subscriptions, random, self.request)
         self._writers = Writers(
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
@@ -122,8 +124,12 @@ class Core:
             self._dirty = True
             self._deadline_us = min(deadline_us, self._deadline_us or deadline_us)
         self._in_flight += 1
-        self._requests.waiting.append(request)
-        self._has_new_requests = True
+        if type(request) is CutRequest:
+            self._cuts.add(request)
+            self._dirty = True
+        else:
+            self._requests.waiting.append(request)
+            self._has_new_requests = True
 
     def withdraw(self, call: Call, now_us: int) -> None:
         """Expire a call whose caller has given up waiting, so that it is not sent late and may be repeated."""
@@ -151,7 +157,7 @@ class Core:
         self._dirty = True
         self._end_queued(self._idempotent.abandon())
         self._writers.abandon(self._work.completed, "the store was closed")
-        for request in self._requests.take_all():
+        for request in (*self._cuts.take_all(), *self._requests.take_all()):
             request.abandon()
             self._request_done(request)
         for consumers in (self.subscriptions, self.groups):
@@ -259,6 +265,8 @@ class Core:
     def _process_others(self, work: Work, now_us: int) -> None:
         """Process everything except appends, and compute the next wakeup."""
         self.groups.tick(now_us)
+        if self._cuts.resolvers:
+            self._map_wanted |= self._cuts.dispatch(now_us)
         self.subscriptions.dispatch(now_us)  # which may add requests
         self._dispatch_requests(now_us)
         unsent, self._work.completed = self._work.completed, []  # which the node was too old for
@@ -324,7 +332,7 @@ class Core:
         self._end_queued(self._idempotent.deny(error, reason))
         for writer in self._writers:
             writer.deny(self._work.completed, error, reason)
-        for request in self._requests.take_all():
+        for request in (*self._cuts.take_all(), *self._requests.take_all()):
             request.deny(error, reason)
             self._request_done(request)
         for consumers in (self.subscriptions, self.groups):
@@ -361,6 +369,7 @@ class Core:
             self._writers.session_opened(request, self._work.completed)
             or self.subscriptions.answered(request)
             or self.groups.answered(request)
+            or self._cuts.answered(request)
         ):
             self._dirty = True
             self._in_flight -= 1
@@ -415,6 +424,7 @@ class Core:
         reason = self._connections.describe_states()
         deadlines = self._writers.expire(now_us, self._work.completed, reason)
         self._end_queued(self._idempotent.expire(now_us, reason))
+        deadlines.append(self._cuts.expire(now_us, reason))  # first, because it says more than its steps' errors
         deadlines += self._requests.expire(now_us, reason), self._idempotent.next_deadline_us()
         left = [deadline_us for deadline_us in deadlines if deadline_us is not None]
         self._deadline_us = max(min(left), now_us + DEADLINE_GRAIN_US) if left else None
@@ -430,6 +440,7 @@ class Core:
             self._requests.next_try_us(now_us),
             self.subscriptions.next_try_us(now_us),
             self.groups.next_tick_us(),
+            self._cuts.next_try_us(now_us),
         )
         due.extend(time_us for time_us in (*times_us, *tries_us) if time_us is not None)
         if self._map_wanted:

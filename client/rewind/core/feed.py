@@ -58,6 +58,7 @@ class Batch:
 
     `head`: the context's newest position at the replica if this is the replica's first range, otherwise None.
     `progress`: until the next batch, the range extends to the position that this publishes.
+    `watermark`: if set, the batch is no range, but the new watermark and the start cut of an ordered subscription.
     """
 
     feed: Producer
@@ -66,6 +67,7 @@ class Batch:
     size: int  # as its window counts it
     head: int | None
     progress: FeedProgress | None = None
+    watermark: tuple[int, int | None] | None = None
 
     @property
     def consumer(self) -> "BatchConsumer":
@@ -109,6 +111,8 @@ class SubscriptionState:
         self.ahead: dict[int, int] = {}  # the newest position of partitions that were short of the start position
         self.newest: dict[int, int] = {}  # the newest position of the partitions that were asked when it began
         self.may_share = False  # a shared feed may serve it: its consumer is a `ReceiveBuffer`
+        self.ordered = False  # its partitions are merged, see `rewind.core.order`
+        self.start_cut: int | None = None  # the timestamp of a cut, if one was taken to find its start
         self.stream = ""  # the only stream that is wanted, if any …
         self.version = 0  # … and after which version
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))

@@ -11,6 +11,7 @@ counts as consumed meanwhile, because the deciding range may need the window. If
 for a while, the event is released, so that one failing partition does not block the others.
 """
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping
 
@@ -35,15 +36,72 @@ def check_poll(max_events: object, timeout: object, default_us: int) -> int:
     return int(timeout * 1_000_000)
 
 
-class ReceiveBuffer:
-    """The consumer's side of a subscription.
+class BaseBuffer(ABC):
+    """The interface of a subscription's buffer, and what the ordered and the unordered one have in common."""
+
+    def __init__(self) -> None:
+        self.ended = False
+        self.error: RewindError | None = None
+
+    @property
+    @abstractmethod
+    def checkpoint(self) -> str:
+        """The checkpoint after the popped events and the filtered events around them."""
+
+    @property
+    @abstractmethod
+    def caught_up(self) -> bool:
+        """Whether all past events were popped."""
+
+    @property
+    @abstractmethod
+    def is_holding(self) -> bool:
+        """Whether a batch without events may have freed an event, so that a waiting consumer must be woken."""
+
+    @abstractmethod
+    def put(self, batch: Batch) -> None:
+        """Add a batch."""
+
+    @abstractmethod
+    def pop(self) -> Event | None:
+        """Return the next event, or None if there is none yet."""
+
+    @abstractmethod
+    def wait_us(self, now_us: int) -> int | None:
+        """Return how long to wait before the next `pop`, if it has just returned None and nothing arrives; or None."""
+
+    @abstractmethod
+    def _discard(self) -> None:
+        """Free the events that were not popped, and keep the checkpoint."""
+
+    def poll(self, max_events: int) -> list[Event]:
+        """Return the events that `pop` would return now, `max_events` at most."""
+        events: list[Event] = []
+        while len(events) < max_events and (event := self.pop()) is not None:
+            events.append(event)
+        return events
+
+    def check_open(self) -> None:
+        """Raise the error that has ended the subscription, or `Closed` if its consumer has."""
+        if self.ended:
+            raise self.error or Closed("the subscription is closed; subscribe again")
+
+    def end(self, error: RewindError | None) -> None:
+        """End the subscription, with an error or because the consumer has closed it."""
+        if not self.ended:
+            self.ended = True
+            self.error = error
+            self._discard()
+
+
+class ReceiveBuffer(BaseBuffer):
+    """The consumer's side of a subscription whose events come in the order of their arrival.
 
     `on_consumed` is called with each batch whose last event was popped or is held back.
     """
 
     def __init__(self, origin: Origin, positions: Mapping[int, int], on_consumed: Callable[[Batch], None]) -> None:
-        self.ended = False
-        self.error: RewindError | None = None
+        super().__init__()
         self._cursor = Cursor(origin, dict(positions))
         self._on_consumed = on_consumed
         self._heads: dict[int, int | None] = dict.fromkeys(positions)
@@ -134,18 +192,6 @@ class ReceiveBuffer:
             self._finish(self._current)
         return event
 
-    def poll(self, max_events: int) -> list[Event]:
-        """Return the events that `pop` would return now, `max_events` at most."""
-        events: list[Event] = []
-        while len(events) < max_events and (event := self.pop()) is not None:
-            events.append(event)
-        return events
-
-    def check_open(self) -> None:
-        """Raise the error that has ended the subscription, or `Closed` if its consumer has."""
-        if self.ended:
-            raise self.error or Closed("the subscription is closed; subscribe again")
-
     def wait_us(self, now_us: int) -> int | None:
         """Return how long to wait before the next `pop`, if it has just returned None and nothing arrives; or None."""
         if self._held is None:
@@ -168,12 +214,8 @@ class ReceiveBuffer:
             self._on_consumed(batch)
         self._held = None
 
-    def end(self, error: RewindError | None) -> None:
-        """End the subscription, with an error or because the consumer has closed it."""
-        if not self.ended:
-            self._follow_progress()
-            self._progress.clear()
-            self.ended = True
-            self.error = error
-            self._queue.clear()
-            self._newest.clear()
+    def _discard(self) -> None:
+        self._follow_progress()
+        self._progress.clear()
+        self._queue.clear()
+        self._newest.clear()

@@ -77,12 +77,16 @@ class StreamChunk(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ContextRange:
-    """The context's events beyond the lower of `after` and `through` up to the higher, and its newest position."""
+    """The context's events beyond the lower of `after` and `through` up to the higher, and its newest position.
+
+    `last_timestamp`: that of the event at which the range ends, filtered or not; 0 from a node before 0.3.0.
+    """
 
     after: int
     through: int
     position: int
     rows: Rows
+    last_timestamp: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,7 +323,7 @@ def read_range(
         if message.after != message.through and (message.through < message.after) != reverse:
             raise ProtocolError(f"a range from {message.after} to {message.through} goes the wrong way")
         rows = accept_rows(partition, frames, message.after, message.through, event_filter, reverse=reverse)
-        return ContextRange(message.after, message.through, message.position, rows)
+        return ContextRange(message.after, message.through, message.position, rows, message.last_timestamp)
 
     return Request(
         f"reading the context's events (partition {partition})",

@@ -9,6 +9,7 @@ itself reports it.
 
 from dataclasses import dataclass
 
+from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import ADDRESS
 from rewind_cluster.client_messages import MapIs
 from rewind_cluster.errors import ProtocolError
@@ -40,6 +41,7 @@ class Routing:
 
     def __init__(self) -> None:
         self.index = -1
+        self.level = feature_levels.FIRST  # the cluster's feature level
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
         self.addresses: dict[str, str] = {}  # by node ID
@@ -100,4 +102,5 @@ class Routing:
         self.addresses = {node_id: address for node_id, _, address in nodes}
         self.names = {node_id: name for node_id, name, _ in nodes}
         self.replicas = {partition: tuple(node_ids) for partition, node_ids in replicas}
+        self.level = message.level
         self.index = message.index

@@ -21,6 +21,8 @@ from rewind.core.connection import SILENCE_US, Connection
 from rewind.core.connections import Connections, Work
 from rewind.core.fanout import Fanout, SharedFeed
 from rewind.core.feed import STEADY_US, Batch, PartitionFeed, SubscriptionState
+from rewind.core.order.cuts import Cuts
+from rewind.core.order.watermark import Watermark
 from rewind.core.request_types import ReadConsistency, get_position
 from rewind.core.requests import FINAL_ERRORS, Request
 from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
@@ -55,12 +57,15 @@ class Subscriptions:
         routing: Routing,
         random: Callable[[], float],
         submit: Callable[[Request, int], None],
+        cuts: Cuts,
     ) -> None:
         self.lacks_replica = False  # one of them waits for a replica that is not known or not connected
         self._connections = connections
         self._routing = routing
         self._random = random
         self._submit = submit
+        self._cuts = cuts
+        self._watermarks: dict[SubscriptionState, Watermark] = {}  # of the ordered subscriptions
         self.active: dict[SubscriptionState, list[PartitionFeed]] = {}
         self._idle: list[PartitionFeed] = []  # those that no replica serves
         self._served: dict[tuple[str, int], PartitionFeed] = {}  # by address and number
@@ -112,6 +117,8 @@ class Subscriptions:
         for feed in feeds:
             self._record_failure(feed, "no replica of the partition is connected", now_us)
         self._idle.extend(feeds)
+        if subscription.ordered:
+            self._watermarks[subscription] = Watermark(subscription, feeds, self._cuts, self)
 
     def remove(self, subscription: SubscriptionState, _: int) -> None:
         """End a subscription; its consumer wants no more."""
@@ -125,14 +132,18 @@ class Subscriptions:
                 del self._count_by_context[subscription.origin.context]
         if not isinstance(subscription.consumer, SharedFeed):
             self._dedicated -= len(feeds)
+        if subscription.ordered:
+            self._watermarks.pop(subscription).close()
         self._fanout.remove(subscription)
         for feed in feeds:
             self._leave(feed)
         self._idle = [feed for feed in self._idle if feed.subscription is not subscription]
 
-    def consumed(self, batch: Batch, _: int) -> None:
+    def consumed(self, batch: Batch, now_us: int) -> None:
         """Free the window of a consumed range."""
         batch.feed.consumed(batch)
+        if (watermark := self._watermarks.get(batch.feed.subscription)) is not None:
+            watermark.consumed(batch, now_us)
 
     def end_all(self, error: Callable[[str], RewindError]) -> None:
         """Fail all subscriptions. `error` makes the exception from a description."""
@@ -301,6 +312,8 @@ class Subscriptions:
         if batch is not None:
             if isinstance(feed.subscription.consumer, SharedFeed):
                 feed.subscription.consumer.accept(batch)
+            elif feed.subscription.ordered:
+                self._watermarks[feed.subscription].received(batch, message.last_timestamp, now_us)
             self._batches.append(batch)
         if message.position >= feed.known:
             feed.behind_us = 0
@@ -320,6 +333,8 @@ class Subscriptions:
             self._check_feed(feed, now_us)
         self._log_failures([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
         self._fanout.tick(now_us)
+        for watermark in self._watermarks.values():
+            watermark.warn_if_stalled(now_us)
 
     def _check_feed(self, feed: PartitionFeed, now_us: int) -> None:
         feed.report()

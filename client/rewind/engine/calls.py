@@ -15,6 +15,8 @@ from rewind.core import request_types
 from rewind.core.append import Append, Given, Part, first_few
 from rewind.core.feed import NOW, Now, StartPosition, StreamStartPosition
 from rewind.core.groups.requests import MemberSpec, PendingMember
+from rewind.core.order.read import OrderedRead
+from rewind.core.order.start import OrderedStartPosition
 from rewind.core.reads import ContextRead, StreamList, StreamRead
 from rewind.core.request_types import ReadConsistency
 from rewind.core.requests import Request
@@ -42,6 +44,7 @@ from rewind.packing import (
 )
 from rewind.tokens import Origin, make_token, read_checkpoint, read_token
 from rewind.tracing import Tracing, brought_by, takes_brought
+from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, shown, slot
 
@@ -238,11 +241,22 @@ class Calls:
         consistency: str,
         at_least: str | None,
         timeout: float | None,
-    ) -> ContextRead:
+        ordered: bool = False,
+        until: datetime | int | None = None,
+    ) -> ContextRead | OrderedRead:
         """Return a read of the whole context."""
         partitions = self.partitions
-        if arguments.check_flag("reverse", reverse) and len(partitions) > 1:
-            raise InvalidArgument("reverse: this context has no one order to reverse; only an ordered context has")
+        arguments.check_flag("ordered", ordered)
+        if arguments.check_flag("reverse", reverse) and len(partitions) > 1 and not ordered:
+            raise InvalidArgument(
+                "reverse: this context has no one order to reverse; give ordered=True, or use an ordered context"
+            )
+        is_fresh = arguments.check_fresh(consistency)
+        if until is not None or (ordered and self._needs_cut(after, may_ask_leaders=is_fresh)):
+            if not is_fresh:
+                what = "ordered=True" if until is None else "until"
+                raise InvalidArgument(f'{what} needs the leaders of all partitions; leave it or consistency="any" out')
+            return self._ordered_read(after, limit, types, prefix, reverse, at_least, timeout, until)
         seek = self._seek(after)
         positions = self._positions(None if seek else after)
         views = {partition: self._view(partition, consistency, at_least) for partition in partitions}
@@ -260,6 +274,43 @@ class Calls:
             seek=seek,
         )
 
+    def _needs_cut(self, after: object, *, may_ask_leaders: bool = True) -> bool:
+        """Return whether `ordered=True` needs a cut.
+
+        A single partition is in order anyway. If possible, it takes one to start exactly where `until` ends.
+        """
+        has_level = self._routing.level >= feature_levels.V0_3
+        return len(self.partitions) > 1 or (isinstance(after, datetime) and may_ask_leaders and has_level)
+
+    def _ordered_read(
+        self,
+        after: After,
+        limit: int | None,
+        types: Iterable[str] | None,
+        prefix: str,
+        reverse: bool,
+        at_least: str | None,
+        timeout: float | None,
+        until: datetime | int | None,
+    ) -> OrderedRead:
+        positions = self._positions(None if isinstance(after, datetime) else after)
+        required = {} if at_least is None else read_token(at_least, self.origin)
+        if isinstance(after, str):  # unlike a plain position, a checkpoint must exist
+            required = {
+                partition: max(position, required.get(partition, 0)) for partition, position in positions.items()
+            }
+        return OrderedRead(
+            self.origin,
+            positions,
+            required,
+            self.timeout(timeout),
+            event_filter=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
+            limit=arguments.check_limit(limit),
+            reverse=reverse,
+            after=arguments.check_time(after) if isinstance(after, datetime) else None,
+            until=None if until is None else arguments.check_until(until),
+        )
+
     def subscribe(
         self,
         after: After | Now,
@@ -268,6 +319,7 @@ class Calls:
         timeout: float | None,
         *,
         from_leaders: bool = False,
+        ordered: bool = False,
     ) -> StartPosition:
         """Return the start position of a subscription."""
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
@@ -277,6 +329,16 @@ class Calls:
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
         positions = dict.fromkeys(self.partitions) if after is NOW or seek else self._positions(after)
+        if arguments.check_flag("ordered", ordered) and self._needs_cut(after):
+            return OrderedStartPosition(
+                self.origin,
+                positions,
+                event_filter,
+                timeout_us,
+                from_leaders=leaders,
+                after=arguments.check_time(after) if isinstance(after, datetime) else None,
+                needs_cut=self._routing.level < feature_levels.V0_3,
+            )
         return StartPosition(self.origin, positions, event_filter, timeout_us, from_leaders=leaders, seek=seek)
 
     def subscribe_stream(

@@ -1,0 +1,90 @@
+"""The receive buffer of an ordered subscription: it holds events back until the watermark has passed them.
+
+A range frees its feed's window when all its events are merged, and events are merged only when the consumer has taken
+those before. So the windows bound the buffer, and the partition that the merge waits for always has a free window.
+
+`caught_up` must turn true with the last event at or below the cut taken at the start. Until the watermark has reached
+that cut, any event may turn out to be the last, so the newest merged event is held back.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from rewind.core.feed import Batch, SubscriptionState
+from rewind.core.order.merge import Merge
+from rewind.core.receive_buffer import BaseBuffer, ReceiveBuffer
+from rewind.events import Event
+from rewind.tokens import Origin, make_token
+
+
+class OrderedBuffer(BaseBuffer):
+    """The consumer's side of an ordered subscription. `on_consumed` is called with each batch that is merged."""
+
+    def __init__(self, origin: Origin, positions: Mapping[int, int], on_consumed: Callable[[Batch], None]) -> None:
+        super().__init__()
+        self._origin = origin
+        self._on_consumed = on_consumed
+        self._merge = Merge(positions)
+        self._watermark = 0
+        self._start_cut: int | None = None
+        self._is_merged = True  # up to the watermark
+        self._caught_up = False
+
+    @property
+    def checkpoint(self) -> str:
+        """The checkpoint after the popped events and the filtered events around them."""
+        return make_token(self._origin, self._merge.positions)
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether all events up to the cut at the start were popped."""
+        if not self._caught_up and self._start_cut is not None and self._watermark >= self._start_cut:
+            if not self._merge.available and not self.ended:
+                self._merge_up_to_watermark()
+            upcoming = self._merge.peek()
+            self._caught_up = self._is_merged if upcoming is None else upcoming.timestamp > self._start_cut
+        return self._caught_up
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether the watermark has risen, so that a waiting consumer may find events."""
+        return not self._is_merged
+
+    def put(self, batch: Batch) -> None:
+        """Add a range, which is contiguous with the partition's previous one, or a new watermark."""
+        if self.ended:
+            return
+        if batch.watermark is None:
+            self._merge.add(batch.rows, batch.through, partial(self._on_consumed, batch))
+        else:
+            self._watermark, self._start_cut = batch.watermark
+            self._is_merged = False
+
+    def pop(self) -> Event | None:
+        """Return the next event, or None if none is below the watermark."""
+        event = self._merge.pop()
+        if event is None:
+            self._merge_up_to_watermark()
+            event = self._merge.pop()
+        return event
+
+    def _merge_up_to_watermark(self) -> None:
+        if not self._is_merged:
+            self._is_merged = True
+            count = self._merge.release(self._watermark)
+            knows_past = self._start_cut is not None and self._watermark >= self._start_cut
+            self._merge.allow(count if knows_past else max(0, count - 1))
+
+    def wait_us(self, now_us: int) -> None:
+        """Return None, because only a new watermark frees an event, never the time."""
+
+    def _discard(self) -> None:
+        self._caught_up = self.caught_up
+        self._start_cut = None
+        self._merge = Merge(self._merge.positions)
+
+
+def make_buffer(subscription: SubscriptionState, on_consumed: Callable[[Batch], None]) -> BaseBuffer:
+    """Return the receive buffer for a subscription, ordered or not."""
+    kind = OrderedBuffer if subscription.ordered else ReceiveBuffer
+    return kind(subscription.origin, subscription.positions, on_consumed)

@@ -1,0 +1,272 @@
+"""Cuts: a timestamp T, and for every partition the promise that no further event is stamped at or below T.
+
+A `CutRequest` is submitted like any other request, but takes several rounds of messages:
+
+1. All leaders are asked for their clocks. The highest is above everything that was acknowledged before.
+2. The leaders whose clocks were below T are asked again, with T.
+3. If the caller wants positions, each partition is asked which of its events is the last at or below T.
+
+T never lies beyond the microsecond of the highest clock, so a caller cannot push the cluster's clocks ahead. A request
+for a later time waits for the clocks instead.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NoReturn
+
+from rewind.core.connections import Connections
+from rewind.core.order.resolver import Listener, Resolver
+from rewind.core.request_types import ReadConsistency
+from rewind.core.requests import Request
+from rewind.core.routing import Routing
+from rewind.core.seek import seek_time
+from rewind.errors import InvalidArgument, RewindError
+from rewind.tokens import Origin
+from rewind_cluster.clock import COUNTER_BITS, HybridClock, microseconds
+from rewind_cluster.formatting import partition_list
+from rewind_cluster.ranges import CutIs, CutRow
+
+AHEAD_MAX_US = 1_000_000  # a time this far beyond the cluster's is waited for: the caller's clock may be a little ahead
+CLOCK_POLL_MIN_US = 10_000  # between questions to a clock that was pushed ahead, and so stands still
+
+
+@dataclass(frozen=True, slots=True)
+class CutResult:
+    """A cut at `timestamp`. All dictionaries are by partition.
+
+    `rows`: each has `timestamp` or more, so its position may lie beyond the cut.
+    `ends`: the position of the last event at or below `timestamp`, if the request had `find_ends`.
+    `starts`: the position of the last event at or below the request's `after`, if it had one.
+    """
+
+    timestamp: int
+    rows: dict[int, CutRow]
+    ends: dict[int, int] = field(default_factory=dict)
+    starts: dict[int, int] = field(default_factory=dict)
+
+
+class CutRequest(Request):
+    """A request for a cut of some partitions. Its result is a `CutResult`. Context 0 means whole logs, by index.
+
+    `until`: the cut's timestamp. By default it is the highest clock of all leaders, with `whole_microsecond` the end of
+    that clock's microsecond. `after`: a timestamp that the cut must reach too, and whose positions are wanted.
+    `at_least`: positions that the partitions must have, which is checked together with `after` and `find_ends`.
+
+    It fails with `DeadlineExceeded` while a partition has no leader, and with `InvalidArgument` for a future time
+    or below feature level `V0_3`.
+    """
+
+    __slots__ = ("after", "at_least", "find_ends", "origin", "partitions", "until", "whole_microsecond")
+
+    def __init__(
+        self,
+        origin: Origin,
+        partitions: Sequence[int],
+        timeout_us: int,
+        *,
+        until: int | None = None,
+        after: int | None = None,
+        find_ends: bool = False,
+        at_least: Mapping[int, int] | None = None,
+        whole_microsecond: bool = False,
+    ) -> None:
+        super().__init__("asking the partitions' leaders for a cut", timeout_us, _never_sent, CutIs, _never_sent)
+        self.origin = origin
+        self.partitions = partitions
+        self.until = until
+        self.after = after
+        self.find_ends = find_ends
+        self.at_least = at_least or {}
+        self.whole_microsecond = whole_microsecond
+
+
+def _never_sent(*_: Any) -> NoReturn:
+    raise AssertionError("a `CutRequest` is not sent itself")
+
+
+def _end_of_microsecond(timestamp: int) -> int:
+    return timestamp | ((1 << COUNTER_BITS) - 1)
+
+
+class _PendingCut:
+    """The progress of one `CutRequest`. `seen`: the highest clock that the client has received from any node."""
+
+    def __init__(self, request: CutRequest, cuts: "Cuts", seen: int) -> None:
+        self.request = request
+        self.missing: list[int] = list(request.partitions)  # the partitions that it waits for
+        self.not_before_us = 0  # when to read the clocks again, if they have not reached the requested time
+        self._cuts = cuts
+        self._resolver = cuts.listen(request.origin.context, self)
+        self._lowest = max(request.until or 0, request.after or 0)  # the timestamp that the rows must reach …
+        self._target = self._lowest if request.until is not None and self._lowest <= seen else None  # … once it may
+        self._ticket = 0  # of the current round for the leaders' clocks
+        self._result: CutResult | None = None  # until its positions are found
+
+    def advance(self, now_us: int) -> None:
+        """Take the next step, if the rows for it have arrived."""
+        if self._target is None and self.not_before_us <= now_us:
+            self._read_clocks(now_us)
+        if self._target is None or self._result is not None:
+            return
+        rows = self._resolver.rows
+        partitions = self.request.partitions
+        self.missing = [each for each in partitions if each not in rows or rows[each].timestamp < self._target]
+        for partition in self.missing:
+            self._resolver.want(partition, self._target)
+        if not self.missing:
+            timestamp = self._target if self.request.until is None else self.request.until
+            self._find_positions(CutResult(timestamp, {each: rows[each] for each in partitions}), now_us)
+
+    def _read_clocks(self, now_us: int) -> None:
+        """Ask for the leaders' clocks, and choose the cut's timestamp when all have answered."""
+        request, resolver = self.request, self._resolver
+        self._ticket, self.not_before_us = self._ticket or resolver.want_now(request.partitions), 0
+        self.missing = [each for each in request.partitions if not resolver.is_current(each, self._ticket)]
+        if self.missing:
+            return
+        highest = max(resolver.rows[each].timestamp for each in request.partitions)
+        ahead_us = microseconds(self._lowest) - microseconds(highest)
+        if ahead_us > AHEAD_MAX_US:
+            name = "until" if self._lowest == request.until else "after"
+            text = f"{name} is {ahead_us / 1e6:.1f} s ahead of the cluster's time, so its events are not known yet"
+            self.fail(InvalidArgument(f"{text}; check its time zone and this machine's clock"))
+        elif ahead_us > 0:
+            self._ticket, self.not_before_us = 0, now_us + max(ahead_us, CLOCK_POLL_MIN_US)
+        elif request.until is not None:
+            self._target = self._lowest
+        else:
+            self._target = max(self._lowest, _end_of_microsecond(highest) if request.whole_microsecond else highest)
+
+    def _find_positions(self, result: CutResult, now_us: int) -> None:
+        request = self.request
+        self._result = result
+        searches = [(result.timestamp, result.ends)] if request.find_ends else []
+        if request.after is not None:
+            searches.append((request.after, result.starts))
+        for timestamp, found in searches:
+            for partition, row in result.rows.items():
+                found[partition] = 0
+                if at_least := max(row.position, request.at_least.get(partition, 0)):
+                    view = ReadConsistency(fresh=True, at_least=at_least, begun=True)
+                    search = seek_time(timestamp, request.origin, partition, view, max(1, request.deadline_us - now_us))
+                    self.missing.append(partition)
+                    self._cuts.submit(search, partial(self._found, found), now_us)
+        self._finish_if_complete()
+
+    def _found(self, found: dict[int, int], search: Request) -> None:
+        if self not in self._resolver.listeners:
+            return
+        if search.error is not None:
+            self.fail(search.error)
+            return
+        found[search.partition] = search.result.after
+        self.missing.remove(search.partition)
+        self._finish_if_complete()
+
+    def _finish_if_complete(self) -> None:
+        if not self.missing:
+            self.request.result = self._result
+            self._cuts.finish(self)
+
+    def fail(self, error: RewindError) -> None:
+        """End the request with an error."""
+        self.request.error = error
+        self._cuts.finish(self)
+
+    def obstacle(self) -> str:
+        """Return what the request waits for, for an error message."""
+        if leaderless := [each for each in self.missing if not self._resolver.has_leader(each)]:
+            return f"no leader of {partition_list(leaderless)} is within reach"
+        if self.missing:
+            return f"no answer for {partition_list(sorted(set(self.missing)))}"
+        return "the cluster's clocks have not reached the requested time"
+
+
+class Cuts:
+    """The cuts and resolvers of a core. `begin` begins a request, and `done` gets each `CutRequest` that has ended."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        routing: Routing,
+        clock: HybridClock,
+        random: Callable[[], float],
+        begin: Callable[[Request, int], None],
+        done: Callable[[Request], None],
+    ) -> None:
+        self.resolvers: dict[int, Resolver] = {}  # by context, for as long as they have listeners
+        self._make_resolver = partial(
+            Resolver, connections=connections, routing=routing, random=random, submit=self.submit
+        )
+        self._clock = clock
+        self._begin = begin
+        self._done = done
+        self._pending: dict[_PendingCut, None] = {}
+        self._callbacks: dict[Request, Callable[[Request], None]] = {}
+
+    def add(self, request: CutRequest) -> None:
+        """Begin a cut."""
+        self._pending[_PendingCut(request, self, self._clock.latest)] = None
+
+    def finish(self, cut: _PendingCut) -> None:
+        """Complete a cut that has its result or its error."""
+        del self._pending[cut]
+        self.stop_listening(cut.request.origin.context, cut)
+        self._done(cut.request)
+
+    def listen(self, context: int, listener: Listener) -> Resolver:
+        """Return a context's resolver, which will advance `listener` in the next `dispatch` and after each answer."""
+        resolver = self.resolvers.get(context) or self.resolvers.setdefault(context, self._make_resolver(context))
+        resolver.listeners[listener] = resolver.due[listener] = None
+        return resolver
+
+    def stop_listening(self, context: int, listener: Listener) -> None:
+        """Remove a listener, and with the last one its resolver."""
+        resolver = self.resolvers[context]
+        del resolver.listeners[listener]
+        if not resolver.listeners:
+            del self.resolvers[context]
+
+    def submit(self, request: Request, done: Callable[[Request], None], now_us: int) -> None:
+        """Begin a request, and have `done` called when it has ended."""
+        self._callbacks[request] = done
+        self._begin(request, now_us)
+
+    def answered(self, request: Request) -> bool:
+        """Handle the end of a request, and return whether `submit` had begun it."""
+        done = self._callbacks.pop(request, None)
+        if done is not None:
+            done(request)
+        return done is not None
+
+    def dispatch(self, now_us: int) -> bool:
+        """Send the requests that are due, and return whether one lacks a leader."""
+        for cut in self._pending:
+            if 0 < cut.not_before_us <= now_us:
+                self.resolvers[cut.request.origin.context].due[cut] = None
+        for resolver in list(self.resolvers.values()):
+            resolver.dispatch(now_us)
+        return any(resolver.lacks_leader for resolver in self.resolvers.values())
+
+    def next_try_us(self, now_us: int) -> int | None:
+        """Return when `dispatch` is due though nothing happens."""
+        if not self.resolvers:
+            return None
+        times_us = [cut.not_before_us for cut in self._pending]
+        times_us += [resolver.next_try_us(now_us) or 0 for resolver in self.resolvers.values()]
+        return min(filter(None, times_us), default=None)
+
+    def expire(self, now_us: int, reason: str) -> int | None:
+        """End the cuts whose deadline has passed, and return the earliest deadline left."""
+        for cut in [cut for cut in self._pending if cut.request.deadline_us <= now_us]:
+            cut.request.expire(f"{cut.obstacle()}; {reason}")
+            self.finish(cut)
+        return min((cut.request.deadline_us for cut in self._pending), default=None)
+
+    def take_all(self) -> list[Request]:
+        """Remove and return all pending cuts."""
+        taken, self._pending = self._pending, {}
+        for cut in taken:
+            self.stop_listening(cut.request.origin.context, cut)
+        return [cut.request for cut in taken]

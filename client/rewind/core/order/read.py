@@ -1,0 +1,196 @@
+"""`read_all` in one order: a cut fixes where each partition ends, and the partitions are merged up to there.
+
+Chunks are fetched in rounds. A round asks every partition whose buffer runs low, which always includes the one that the
+merge waits for. When it is complete, the events up to the lowest partition's progress are merged, and the next round is
+fetched while they are consumed. Merging once a round, and not once a chunk, keeps the cost per event low.
+"""
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+
+from rewind.core.order.cuts import CutRequest, CutResult
+from rewind.core.order.merge import Merge
+from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
+from rewind.core.request_types import ContextRange, ReadConsistency, read_range
+from rewind.core.requests import Request
+from rewind.core.rows import EventList, Filter
+from rewind.errors import InvalidArgument, ProtocolError
+from rewind.events import Event
+from rewind.tokens import Origin, make_token
+from rewind_cluster.clock import TIMESTAMP_MAX
+from rewind_cluster.names import CONTROL
+
+BUFFER_BYTES = 4 * 1024 * 1024  # of all partitions together, as for a subscription
+CHUNK_BYTES_MIN = 64 * 1024  # with very many partitions: a smaller chunk costs more than its events
+REQUESTS_MAX = 16  # in flight at once: enough to keep all nodes busy, and a bound on chunks that are over their size
+
+
+@dataclass(slots=True)
+class _Partition:
+    """The progress of one partition. The read wants the positions above `start`, up to `end`."""
+
+    start: int
+    end: int
+    through: int  # where the next chunk begins
+    bound: int  # all events up to this timestamp have arrived; in reverse, down to it
+    event_bytes: int = 0  # the mean size in its last chunk with events
+
+
+class OrderedRead:
+    """One read of a context up to a cut. It is driven like a `ContextRead`.
+
+    `positions`: after which to start, unless `after` gives a timestamp. `at_least`: positions that must exist.
+    `until`: the cut's timestamp, by default now.
+    """
+
+    def __init__(
+        self,
+        origin: Origin,
+        positions: dict[int, int],
+        at_least: dict[int, int],
+        timeout_us: int,
+        *,
+        event_filter: Filter,
+        limit: int | None,
+        reverse: bool,
+        after: int | None,
+        until: int | None,
+    ) -> None:
+        self._origin = origin
+        self._starts = positions
+        self._at_least = at_least
+        self._timeout_us = timeout_us
+        self._filter = event_filter
+        self._left = limit  # events still to be merged
+        self._reverse = reverse
+        self._after = after
+        self._until = until
+        self._merge = Merge(positions, reverse=reverse)
+        self._partitions: dict[int, _Partition] = {}  # empty until the cut is known
+        self._round = deque([CONTROL])  # the partitions still to be asked in this round; the first asks for the cut
+        self._chunk_bytes = 0  # in this round
+        self._in_flight = 0
+
+    @property
+    def checkpoint(self) -> str:
+        """The checkpoint, including the event that was popped last. In reverse it is the cut."""
+        if not self._partitions and (self._after is not None or self._reverse):
+            raise InvalidArgument("the read does not know yet where it starts: ask it for an event first")
+        if self._reverse:
+            return make_token(self._origin, {number: each.end for number, each in self._partitions.items()})
+        return make_token(self._origin, self._merge.positions)
+
+    @property
+    def full(self) -> bool:
+        """Whether `limit` events were popped."""
+        return self._left == 0 and bool(self._partitions) and not self._merge.available
+
+    def next_request(self) -> tuple[int, Request] | None:
+        """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
+        if not self._round or self._in_flight == REQUESTS_MAX:
+            return None
+        self._in_flight += 1
+        number = self._round.popleft()
+        return number, self._chunk_request(number) if self._partitions else self._cut_request()
+
+    def _cut_request(self) -> Request:
+        return CutRequest(
+            self._origin,
+            tuple(self._starts),
+            self._timeout_us,
+            until=self._until,
+            after=self._after,
+            find_ends=True,
+            at_least=self._at_least,
+        )
+
+    def _chunk_request(self, number: int) -> Request:
+        partition = self._partitions[number]
+        remaining = partition.through - partition.start if self._reverse else partition.end - partition.through
+        return read_range(
+            self._origin,
+            number,
+            ReadConsistency(fresh=True, at_least=partition.end, begun=True),
+            self._timeout_us,
+            self._filter,
+            after=partition.through,
+            count_max=min(remaining, self._left or remaining, RANGE_EVENTS_MAX),
+            bytes_max=self._chunk_bytes,
+            reverse=self._reverse,
+        )
+
+    def accept(self, partition: int, chunk: ContextRange | CutResult) -> None:
+        """Accept a chunk. A `ProtocolError` leaves the read unchanged: call `put_back`, or accept another."""
+        if isinstance(chunk, CutResult):
+            self._start(chunk)
+        else:
+            self._add(partition, chunk)
+        self._in_flight -= 1
+        if not self._round and not self._in_flight:
+            self._finish_round()
+
+    def put_back(self, partition: int) -> None:
+        """Record that a chunk will not arrive, so that it is requested again before others."""
+        self._in_flight -= 1
+        self._round.appendleft(partition)
+
+    def _start(self, cut: CutResult) -> None:
+        starts = cut.starts or self._starts
+        self._merge = Merge(starts, reverse=self._reverse)
+        for number, start in starts.items():
+            end = max(start, cut.ends[number])
+            through, bound = (end, TIMESTAMP_MAX) if self._reverse else (start, 0)
+            self._partitions[number] = _Partition(start, end, through, bound)
+
+    def _add(self, number: int, chunk: ContextRange) -> None:
+        partition = self._partitions[number]
+        if chunk.after != partition.through or chunk.through == chunk.after or not chunk.last_timestamp:
+            raise ProtocolError(
+                f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
+                f"timestamp {chunk.last_timestamp}, when asked for those after {partition.through}; try again"
+            )
+        events = list(chunk.rows.events())
+        if events:
+            partition.event_bytes = sum(len(row.events) for row, _ in chunk.rows.rows) // len(events)
+        # A chunk holds whole appends, so it can reach beyond the wanted positions.
+        if self._reverse:
+            del events[bisect_right(events, -partition.start - 1, key=lambda event: -event.position) :]
+        else:
+            del events[bisect_right(events, partition.end, key=attrgetter("position")) :]
+        partition.through = min(max(chunk.through, partition.start), partition.end)
+        partition.bound = chunk.last_timestamp
+        self._merge.add(EventList(number, events, len(events)), partition.through)
+
+    def _finish_round(self) -> None:
+        """Merge what is complete, and plan the next round."""
+        unfinished = {
+            number: each
+            for number, each in self._partitions.items()
+            if each.through != (each.start if self._reverse else each.end)
+        }
+        bounds = [each.bound for each in unfinished.values()]
+        count = self._merge.release(max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX))
+        if self._left is not None:
+            count = min(count, self._left)
+            self._left -= count
+        self._merge.allow(count)
+        if unfinished and self._left != 0:
+            held = {number: self._merge.waiting(number) * each.event_bytes for number, each in self._partitions.items()}
+            low_bytes = _chunk_bytes(BUFFER_BYTES, len(unfinished)) // 2
+            self._round.extend(number for number in unfinished if held[number] <= low_bytes)
+            self._chunk_bytes = _chunk_bytes(BUFFER_BYTES - sum(held.values()), len(self._round))
+
+    def rest(self) -> Iterator[Event]:
+        """Yield the events that `pop` would return until the next chunk is needed."""
+        return self._merge.rest()
+
+    def pop(self) -> Event | None:
+        """Return the next event, or None if another chunk is needed."""
+        return self._merge.pop()
+
+
+def _chunk_bytes(free_bytes: int, partitions: int) -> int:
+    return min(RANGE_BYTES_TARGET, max(CHUNK_BYTES_MIN, free_bytes // partitions))

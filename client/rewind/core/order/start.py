@@ -1,0 +1,63 @@
+"""The start position of an ordered subscription.
+
+`NOW` and a time start at a cut. Positions that were taken at different moments, or while an earlier append was still in
+flight, would not be a point in the one order.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from rewind.core.feed import StartPosition, SubscriptionState
+from rewind.core.order.cuts import CutRequest, CutResult
+from rewind.core.requests import Request
+from rewind.core.rows import Filter
+from rewind.tokens import Origin
+from rewind_cluster.names import CONTROL
+
+
+class OrderedStartPosition(StartPosition):
+    """The start of an ordered subscription: at `positions` or, if those are None, at the timestamp `after` or now.
+
+    `needs_cut`: take a cut even for known positions, to learn at once if the cluster cannot give one.
+    """
+
+    def __init__(
+        self,
+        origin: Origin,
+        positions: Mapping[int, int | None],
+        event_filter: Filter,
+        timeout_us: int,
+        *,
+        from_leaders: bool,
+        after: int | None,
+        needs_cut: bool,
+    ) -> None:
+        super().__init__(origin, positions, event_filter, timeout_us, from_leaders=from_leaders)
+        self._after = after
+        self._starts_at_cut = None in positions.values()
+        self._needs_cut = needs_cut or self._starts_at_cut
+        self._cut: int | None = None
+
+    def requests(self) -> list[tuple[int, Request]]:
+        """Return the request for the cut, if one is needed, and those that validate a checkpoint."""
+        if not self._needs_cut:
+            return super().requests()
+        is_now = self._starts_at_cut and self._after is None
+        cut = CutRequest(self._origin, tuple(self._positions), self.timeout_us, after=self._after, find_ends=is_now)
+        return [(CONTROL, cut), *([] if self._starts_at_cut else super().requests())]
+
+    def accept(self, partition: int, newest: Any) -> None:
+        """Record the cut, or a partition's newest position."""
+        if isinstance(newest, CutResult):
+            self._cut = newest.timestamp
+            self._positions.update(newest.starts or newest.ends)
+        else:
+            super().accept(partition, newest)
+
+    def subscription(self) -> SubscriptionState:
+        """Return the subscription. A single partition needs no merge."""
+        subscription = super().subscription()
+        if len(self._positions) > 1:
+            # A shared feed reports no timestamps for the events that a subscription's filter removes.
+            subscription.ordered, subscription.start_cut, subscription.may_share = True, self._cut, False
+        return subscription

@@ -1,0 +1,163 @@
+"""The watermark of an ordered subscription: the timestamp up to which the events of all partitions have arrived.
+
+Each partition has a bound: the timestamp of the last event that its feed has covered, or a resolved timestamp whose
+position the feed has reached. The watermark is the lowest bound. While an event is above it, the other partitions are
+asked to resolve the latest timestamp received, so that one answer frees all waiting events. An idle subscription asks
+for nothing.
+
+A cut at the start tells the subscription where the past ends. It is repeated until it succeeds, so a subscription that
+begins while a partition has no leader waits like one that has begun before.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from rewind.core.fanout import Host
+from rewind.core.feed import Batch, PartitionFeed, SubscriptionState
+from rewind.core.order.cuts import CutRequest, Cuts
+from rewind.core.requests import Request
+from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
+from rewind.core.rows import EventList, Rows
+from rewind.errors import DeadlineExceeded, RewindError
+from rewind_cluster.formatting import partition_list
+from rewind_cluster.ranges import CutRow
+
+PROMISES_MAX = 4  # of a partition whose feed has not reached their positions: more would only pile up behind a lag
+
+logger = logging.getLogger("rewind.client")
+
+
+@dataclass(slots=True)
+class _Partition:
+    """The progress of one feed."""
+
+    feed: PartitionFeed
+    bound: int = 0
+    promises: deque[CutRow] = field(default_factory=deque)  # ascending; the feed has not reached their positions
+    asking_since_us: int = 0  # since when a resolved timestamp is wanted and none has come, if so
+
+    @property
+    def promised(self) -> int:
+        """The bound that it will have without another answer from its leader."""
+        return max(self.bound, self.promises[-1].timestamp) if self.promises else self.bound
+
+    def redeem(self, now_us: int) -> None:
+        """Use the promises whose positions have arrived. A replica must deliver the next in time, or it is left."""
+        while self.promises and self.promises[0].position <= self.feed.through:
+            self.bound = max(self.bound, self.promises.popleft().timestamp)
+        if self.promises:
+            self.feed.expected = (self.promises[0].position, now_us)
+
+
+class Watermark:
+    """The watermark of one subscription. It reaches the consumer in batches without events."""
+
+    def __init__(self, subscription: SubscriptionState, feeds: Sequence[PartitionFeed], cuts: Cuts, host: Host) -> None:
+        self._subscription = subscription
+        self._feeds = feeds
+        self._cuts = cuts
+        self._host = host
+        self._partitions = {feed.partition: _Partition(feed) for feed in feeds}
+        self._resolver = cuts.listen(subscription.origin.context, self)
+        self._start_cut = subscription.start_cut  # its timestamp, None until it is known
+        self._is_cutting = False
+        self._latest = subscription.start_cut or 0  # the timestamp that the watermark has to reach
+        self._delivered: tuple[int, int | None] = (0, None)  # the watermark and the start cut that the consumer has
+        self._unconsumed: dict[Batch, None] = {}
+        self._warn_us = 0  # no warning before
+
+    def close(self) -> None:
+        """Stop asking for resolved timestamps."""
+        self._cuts.stop_listening(self._subscription.origin.context, self)
+
+    def fail(self, error: RewindError) -> None:
+        """End the subscription with an error."""
+        self._host.fail(self._subscription, error)
+
+    def received(self, batch: Batch, last_timestamp: int, now_us: int) -> None:
+        """Account for a range. `last_timestamp`: that of the last event that it covers, filtered or not."""
+        partition = self._partitions[batch.feed.partition]
+        partition.bound = max(partition.bound, last_timestamp)
+        partition.redeem(now_us)
+        if batch.rows.count:
+            self._latest = max(self._latest, last_timestamp)
+            self._unconsumed[batch] = None
+        self._resolver.due[self] = None
+
+    def consumed(self, batch: Batch, now_us: int) -> None:
+        """Account for a consumed range. Until now its replica may have been waiting for the window."""
+        self._unconsumed.pop(batch, None)
+        self._partitions[batch.feed.partition].redeem(now_us)
+
+    def advance(self, now_us: int) -> None:
+        """Use new resolved timestamps, ask for the missing ones, and deliver the watermark if it has risen."""
+        if self._start_cut is None and not self._is_cutting:
+            self._is_cutting = True
+            request = CutRequest(self._subscription.origin, tuple(self._partitions), WARN_AFTER_US)
+            self._cuts.submit(request, self._start_cut_ended, now_us)
+        for number, partition in self._partitions.items():
+            if partition.promised < self._latest and len(partition.promises) < PROMISES_MAX:
+                self._resolve(number, partition, now_us)
+            else:
+                partition.asking_since_us = 0
+        state = min(partition.bound for partition in self._partitions.values()), self._start_cut
+        if state != self._delivered:
+            self._delivered = state
+            feed = self._feeds[0]
+            nothing = EventList(feed.partition, (), 0)
+            self._host.deliver(Batch(feed, nothing, feed.through, 0, None, watermark=state))
+
+    def _resolve(self, number: int, partition: _Partition, now_us: int) -> None:
+        row = self._resolver.rows.get(number)
+        if row is not None and row.timestamp > partition.promised:
+            partition.asking_since_us = 0
+            partition.promises.append(row)
+            if len(partition.promises) == 1:  # a later promise must not extend the time for an earlier one
+                partition.redeem(now_us)
+        if partition.promised < self._latest:
+            partition.asking_since_us = partition.asking_since_us or now_us
+            self._resolver.want(number, self._latest)
+
+    def _start_cut_ended(self, request: Request) -> None:
+        self._is_cutting = False
+        if self not in self._resolver.listeners:
+            return
+        self._resolver.due[self] = None
+        if request.error is None:
+            self._start_cut = request.result.timestamp
+            self._latest = max(self._latest, request.result.timestamp)
+        elif not isinstance(request.error, DeadlineExceeded):
+            self.fail(request.error)
+
+    def warn_if_stalled(self, now_us: int) -> None:
+        """Log which partitions hold events up, after `WARN_AFTER_US` and then every minute."""
+        stalled = {
+            number: partition.asking_since_us
+            for number, partition in self._partitions.items()
+            if 0 < partition.asking_since_us <= now_us - WARN_AFTER_US
+        }
+        if not stalled:
+            self._warn_us = 0
+        elif now_us >= self._warn_us and (count := self._waiting_events()):
+            self._warn_us = now_us + WARN_AGAIN_US
+            lacks_leader = not all(map(self._resolver.has_leader, stalled))
+            logger.warning(
+                "%s for %s, which %s %s for %.0f s; ordered=False does not wait",
+                "1 event waits" if count == 1 else f"{count} events wait",
+                partition_list(sorted(stalled)),
+                "has" if len(stalled) == 1 else "have",
+                "had no leader" if lacks_leader else "had no leader that answers",
+                (now_us - min(stalled.values())) / 1e6,
+            )
+
+    def _waiting_events(self) -> int:
+        watermark, _ = self._delivered
+        return sum(timestamp > watermark for batch in self._unconsumed for timestamp in _timestamps(batch))
+
+
+def _timestamps(batch: Batch) -> list[int]:
+    """Return the timestamps of a batch's events, without decoding the events."""
+    assert isinstance(batch.rows, Rows)
+    return [row.timestamp + offset for row, _ in batch.rows.rows for offset in row.offsets or range(row.event_count)]

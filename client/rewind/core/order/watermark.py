@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rewind.core.fanout import Host
+from rewind.core.fanout import FeedHost
 from rewind.core.feed import Batch, PartitionFeed, SubscriptionState
 from rewind.core.order.cuts import CutRequest, Cuts
 from rewind.core.requests import Request
@@ -54,7 +54,9 @@ class _Partition:
 class Watermark:
     """The watermark of one subscription. It reaches the consumer in batches without events."""
 
-    def __init__(self, subscription: SubscriptionState, feeds: Sequence[PartitionFeed], cuts: Cuts, host: Host) -> None:
+    def __init__(
+        self, subscription: SubscriptionState, feeds: Sequence[PartitionFeed], cuts: Cuts, host: FeedHost
+    ) -> None:
         self._subscription = subscription
         self._feeds = feeds
         self._cuts = cuts

@@ -133,8 +133,9 @@ class PeerProtocol:
             batch = by_link.get(link.address) or by_link.setdefault(link.address, (link, [], []))
             batch[1].append(packed)
             batch[2].extend(entries)
+        resolved = state.stored_clock.required
         for link, batched, frames in by_link.values():
-            message = RaftBatch(state.cluster_id, state.clock.latest, state.storage_full, batched)
+            message = RaftBatch(state.cluster_id, state.clock.latest, state.storage_full, batched, resolved)
             if isinstance(link, BulkLink):
                 send_bulk(state.peers, link, [PEER_CODEC.encode(message), *frames], state.now_us)
             else:
@@ -391,7 +392,8 @@ class PeerProtocol:
         state = self._state
         self._check_cluster(message.cluster_id)
         state.clock.observe(message.clock)
-        state.stored_clock.require(state.clock.latest)
+        if message.resolved:
+            state.stored_clock.require(min(message.resolved, state.clock.latest))
         sender = state.peers.routes[route]
         if message.full != (sender in state.peers.full) and self._is_in_map(sender):
             (state.peers.full.add if message.full else state.peers.full.discard)(sender)

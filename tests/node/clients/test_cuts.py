@@ -5,7 +5,7 @@ from appends_by_hand import AppendPart, AppendRequest
 from corruption_by_hand import flip
 
 from rewind_cluster import feature_levels
-from rewind_cluster.client_messages import ANY_VERSION, Code, CreateContext, DeleteContext
+from rewind_cluster.client_messages import ANY_VERSION, Code, CreateContext, DeleteContext, Ping
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS, microseconds
 from rewind_cluster.names import CONTROL
 from rewind_cluster.ranges import WHOLE_LOG, Cut, CutIs, CutRow
@@ -351,4 +351,4 @@ def test_an_idle_node_commits_five_times_a_second_for_cuts_and_not_at_all_withou
         return max(host.state.metrics.commits - count for host, count in zip(cluster.hosts, before, strict=True))
 
     assert 8 <= commits_in_two_seconds(lambda: ask(client, leader)) <= 12
-    assert commits_in_two_seconds(lambda: None) <= 1
+    assert commits_in_two_seconds(lambda: client.send(leader, Ping(seconds_ahead(cluster, 1)))) == 0

@@ -1,4 +1,4 @@
-"""The asyncio consumer group: `rewind.blocking.group`, awaited, and shared by as many tasks as the application likes.
+"""The asyncio consumer group: the async version of `rewind.blocking.group`. Any number of tasks can share a member.
 
 `ack`, `nack` and `park` take effect at once. Awaiting them is optional.
 
@@ -35,37 +35,37 @@ class Verdict(Awaitable[bool]):
     Awaiting it also finds out whether another member had already taken over the partition, which can take `wait_us`.
     """
 
-    __slots__ = ("_changed", "_claim", "_deliveries", "_said_us", "_taken", "_wait_us")
+    __slots__ = ("_accepted", "_changed", "_claim", "_deliveries", "_settled_us", "_wait_us")
 
     def __init__(
-        self, taken: bool, claim: PartitionClaim, deliveries: Deliveries, changed: asyncio.Event, wait_us: int
+        self, accepted: bool, claim: PartitionClaim, deliveries: Deliveries, changed: asyncio.Event, wait_us: int
     ) -> None:
         self._wait_us = wait_us
-        self._taken = taken
+        self._accepted = accepted
         self._claim = claim
         self._deliveries = deliveries
         self._changed = changed
-        self._said_us = now_us()
+        self._settled_us = now_us()
 
     def __bool__(self) -> bool:
-        return self._taken
+        return self._accepted
 
     def __repr__(self) -> str:
-        return f"<Verdict {self._taken}>"
+        return f"<Verdict {self._accepted}>"
 
     def __await__(self) -> Generator[Any, None, bool]:
-        return self._learn().__await__()
+        return self._confirm().__await__()
 
-    async def _learn(self) -> bool:
-        kept = self._deliveries.is_kept(self._claim, self._said_us)
-        if self._taken and kept is None:
+    async def _confirm(self) -> bool:
+        kept = self._deliveries.is_kept(self._claim, self._settled_us)
+        if self._accepted and kept is None:
             with suppress(TimeoutError):
                 async with time_limit(self._wait_us):
-                    while (kept := self._deliveries.is_kept(self._claim, self._said_us)) is None:
+                    while (kept := self._deliveries.is_kept(self._claim, self._settled_us)) is None:
                         self._changed.clear()
                         await self._changed.wait()
-        self._taken = self._taken and kept is not False
-        return self._taken
+        self._accepted = self._accepted and kept is not False
+        return self._accepted
 
 
 class AsyncDelivery:
@@ -113,8 +113,8 @@ class AsyncDelivery:
         """Dead-letter the event for an operator, with up to 200 characters of the text or the exception."""
         return self._verdict(self._deliveries.park(self._held, self.attempt, check_reason(reason)))
 
-    def _verdict(self, taken: bool) -> Verdict:
-        return Verdict(taken, self._held.claim, self._deliveries, self._changed, self._wait_us)
+    def _verdict(self, accepted: bool) -> Verdict:
+        return Verdict(accepted, self._held.claim, self._deliveries, self._changed, self._wait_us)
 
 
 class AsyncGroup(AsyncIterator[AsyncDelivery]):
@@ -141,7 +141,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         self._engine = engine
         self._joining = joining
         self._timeout_us = timeout_us
-        self._begun = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._joined = False
         self._changed = asyncio.Event()
         self._deliveries = Deliveries(
@@ -151,8 +151,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
             lambda callback: engine.for_groups().run_in_core(callback),
             lambda: engine.for_groups().check_process(),
         )
-        self._in_a_row = 0
-        self._waited_us = now_us()
+        self._events_since_yield = 0
+        self._yielded_us = now_us()
 
     @property
     def name(self) -> str:
@@ -183,7 +183,7 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         await self._close(self._timeout_us, error, guess=True)
 
     async def _begin(self) -> None:
-        async with self._begun:
+        async with self._start_lock:
             if self._joined or self._deliveries.ended:
                 return
             engine, start_position = self._engine, self._joining.start_position
@@ -195,32 +195,33 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 thread = engine.for_groups()
                 groups = thread.core.groups
                 leave = partial(thread.run_in_core, partial(groups.abandon, self._deliveries))
-                self._deliveries.changed = _LoopNotifier(self._changed, leave).ring
-                self._deliveries.holder = weakref.ref(self, lambda _: leave())
+                self._deliveries.changed = _LoopNotifier(self._changed, leave).notify
+                self._deliveries.finalizer = weakref.ref(self, lambda _: leave())
                 thread.register_consumer(
                     self._deliveries, partial(groups.join, self._joining.resolved_spec(), self._deliveries)
                 )
-                self._joined = True  # last: what has failed is begun again
+                self._joined = True  # set last, so that the next call retries a failed start
 
     def __anext__(self) -> Coroutine[Any, Any, AsyncDelivery]:
-        return self._next(_this_task())  # here, because `asyncio.wait_for` may run the coroutine in a task of its own
+        # The task is identified here, because `asyncio.wait_for` may run the coroutine in a task of its own.
+        return self._next(_this_task())
 
-    async def _next(self, taker: int | None) -> AsyncDelivery:
+    async def _next(self, consumer_id: int | None) -> AsyncDelivery:
         self._engine.check_loop()
         if not self._joined:
             await self._begin()
-        self._in_a_row += 1
-        if self._in_a_row >= EVENTS_IN_A_ROW or now_us() - self._waited_us >= YIELD_INTERVAL_US:
+        self._events_since_yield += 1
+        if self._events_since_yield >= EVENTS_IN_A_ROW or now_us() - self._yielded_us >= YIELD_INTERVAL_US:
             await asyncio.sleep(0)
-            self._has_waited()
+            self._reset_yield_budget()
         while not self._deliveries.ended:
             with self._deliveries.lock:
-                held = self._deliveries.take(taker)
+                held = self._deliveries.take(consumer_id)
             if held is not None:
                 return self._deliver(held)
             self._changed.clear()
             await self._changed.wait()
-            self._has_waited()
+            self._reset_yield_budget()
         if self._deliveries.error is not None:
             raise self._deliveries.error
         raise StopAsyncIteration
@@ -262,9 +263,9 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
         self._engine.core.clock.observe(self._engine.for_groups().core.clock.latest)
         return AsyncDelivery(self, self._deliveries, held, self._changed, min(VERDICT_WAIT_US, self._timeout_us))
 
-    def _has_waited(self) -> None:
-        self._in_a_row = 0
-        self._waited_us = now_us()
+    def _reset_yield_budget(self) -> None:
+        self._events_since_yield = 0
+        self._yielded_us = now_us()
 
     async def close(self, timeout: float | None = None) -> None:
         """End the iteration in all tasks, send pending acknowledgements, and leave the group.
@@ -312,8 +313,8 @@ class _LoopNotifier:
         self._changed = changed
         self._leave = leave
 
-    def ring(self) -> None:
-        """Wake whoever waits."""
+    def notify(self) -> None:
+        """Wake the waiting tasks."""
         if threading.get_ident() == self._thread:
             self._changed.set()
             return

@@ -1,4 +1,4 @@
-"""The blocking consumer group: an iterator over deliveries, shared by as many threads as the application likes."""
+"""The blocking consumer group: an iterator over deliveries, which any number of threads can share."""
 
 import sys
 import threading
@@ -86,7 +86,7 @@ class Group(Iterator[Delivery]):
             changed.notify_all,
             engine.run_in_core,
             engine.check_process,
-            lambda known: engine.is_current or changed.wait_for(known, min(VERDICT_WAIT_US, timeout_us) / 1e6),
+            lambda is_known: engine.is_current or changed.wait_for(is_known, min(VERDICT_WAIT_US, timeout_us) / 1e6),
         )
         engine.register_consumer(self._deliveries, partial(engine.core.groups.join, spec, self._deliveries))
         weakref.finalize(self, engine.run_in_core, partial(engine.core.groups.abandon, self._deliveries)).atexit = False

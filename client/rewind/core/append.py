@@ -31,7 +31,7 @@ Part = tuple[str, int, Events]  # stream, expected version, events
 Given = NewEvent | tuple[NewEvent, ...]  # the caller's own objects
 Key = tuple[str | int | bytes, ...]  # each part's stream, expected version and event IDs
 Single = tuple[str, int, bytes, str, bytes, bytes | None]  # stream, expected version; ID, type, data, packed metadata
-Same = tuple[tuple[str, int, tuple[int, ...]], ...]  # each part's stream, expected version and `id()` of each event
+RetryKey = tuple[tuple[str, int, tuple[int, ...]], ...]  # each part's stream, expected version and `id()` of each event
 
 
 @dataclass(eq=False, frozen=True, slots=True)
@@ -40,7 +40,7 @@ class AppendAttempt:
 
     caller: ref[object]
     reported_s: float
-    same: Same
+    retry_key: RetryKey
     given: object
     single: Single | None
     parts: tuple[Part, ...]

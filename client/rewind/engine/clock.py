@@ -2,7 +2,7 @@
 
 Applications' tests freeze time by replacing `time.monotonic`, for some threads and not for others. Deadlines, retries
 and heartbeats must go on, so the client reads a clock that such tools leave alone. An event loop's timers stand still
-with `time.monotonic`, so threads stand in for them while it is replaced.
+with `time.monotonic`, so threads run the timers while it is replaced.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import BuiltinFunctionType
 
-# In a `partial` on Windows too, because freezegun replaces the function in every module's globals.
+# The fallback for Windows is wrapped in a `partial` too, because freezegun replaces the function in modules' globals.
 _now_ns = (
     partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
     if hasattr(time, "clock_gettime_ns")
@@ -27,7 +27,7 @@ def now_us() -> int:
 
 
 def is_patched() -> bool:
-    """Return whether somebody has replaced the clock that event loops read."""
+    """Return whether `time.monotonic`, which event loops read, has been replaced."""
     return type(time.monotonic) is not BuiltinFunctionType
 
 
@@ -63,7 +63,7 @@ def call_later(loop: asyncio.AbstractEventLoop, delay_us: int, callback: Callabl
 
 @asynccontextmanager
 async def time_limit(limit_us: int | None) -> AsyncIterator[None]:
-    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after so long. None: never."""
+    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after `limit_us`, unless None."""
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(None) as timeout:
         timer = None if limit_us is None else call_later(loop, limit_us, lambda: timeout.reschedule(loop.time()))

@@ -17,7 +17,8 @@ from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
 
-GRACE_US = 750_000  # after a deadline: the I/O thread of a busy machine is late by tenths of a second at times
+# This is allowed after a deadline, because on a busy machine the I/O thread can be tenths of a second late.
+GRACE_US = 750_000
 STUCK = "the store's I/O thread does not respond: does a callback or a log handler block it?"
 
 
@@ -41,16 +42,16 @@ class Watchdog:
         return max(0, until_us - time_us) / 1e6
 
     def give_up(self, call: Call) -> Any:
-        """Return the result of an overdue call if it has one by now; else raise its error, or withdraw it."""
+        """Return an overdue call's result or raise its error. If it has neither, withdraw it and raise a timeout."""
         if call.error is not None:
             raise call.error
         if call.result is not None:
             return call.result
         self.withdraw(call)
-        raise _overdue(call)
+        raise _timeout_error(call)
 
 
-def _overdue(call: Call) -> RewindError:
+def _timeout_error(call: Call) -> RewindError:
     text = f"{call.describe()}: no answer within {call.timeout_us / 1e6:g} s ({STUCK})"
     if isinstance(call, Append):
         return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
@@ -66,7 +67,7 @@ class CallFuture(Future[Any]):
     `result` and `exception` return by the call's deadline, whatever the I/O thread does.
     """
 
-    call: Call | None  # until it has ended
+    call: Call | None  # None once the call has completed
     deadline_us: int
     watchdog: Watchdog
     _value: Any = None  # the result, once it can be read without the future's lock

@@ -14,30 +14,30 @@ from collections import deque
 from contextlib import suppress
 from weakref import ref
 
-from rewind.core.append import Append, AppendAttempt, Same
+from rewind.core.append import Append, AppendAttempt, RetryKey
 from rewind.engine.clock import now_us
 from rewind.events import NewEvent
 
 RETRY_WINDOW_S = 60.0  # longer than programs wait to retry; later, a reused constant may mean a new event
-ATTEMPTS_MAX = 16_384  # a store's limit of appends in flight
+ATTEMPTS_MAX = 16_384  # as many as a store can have in flight
 
 
-class _Thread:
+class _ThreadIdentity:
     """A thread's identity. Its ID would not do, because the system reuses that after the thread exits."""
 
 
-class _Here(threading.local):
+class _ThreadLocal(threading.local):
     def __init__(self) -> None:
-        self.thread = _Thread()
+        self.thread = _ThreadIdentity()
 
 
-_here = _Here()
+_local = _ThreadLocal()
 
 
 def this_caller() -> object:
     """Return the current task, or the current thread's identity if there is no task."""
     loop = _get_running_loop()  # on the hot path: `get_running_loop` raises, which takes five times as long
-    return _here.thread if loop is None else current_task(loop) or _here.thread
+    return _local.thread if loop is None else current_task(loop) or _local.thread
 
 
 class RetryDeduplicator:
@@ -49,17 +49,19 @@ class RetryDeduplicator:
         # handler that waits for that same thread.
         self._reported: deque[AppendAttempt] = deque()
         self._lock = threading.RLock()
-        self._attempts: dict[AppendAttempt, None] = {}  # in the order of reporting
-        self._known: dict[Same, list[AppendAttempt]] = {}
+        self._attempts: dict[AppendAttempt, None] = {}  # ordered by the time of reporting
+        self._by_key: dict[RetryKey, list[AppendAttempt]] = {}
 
     def record_unknown(self, append: Append, caller: object) -> None:
         """Record that `caller` got an unknown outcome for an append. Safe to call from any thread."""
-        last, reported = append.previous_attempt, (ref(caller), now_us() / 1e6)
-        if last is not None:  # reuse the first attempt's key, because this retry's `expected` may have been changed
-            attempt = AppendAttempt(*reported, last.same, last.given, last.single, last.parts, last.size)
+        previous, reported = append.previous_attempt, (ref(caller), now_us() / 1e6)
+        if previous is not None:  # reuse the first attempt's key, because this retry's `expected` may have been changed
+            attempt = AppendAttempt(
+                *reported, previous.retry_key, previous.given, previous.single, previous.parts, previous.size
+            )
         elif _has_generated_ids(append):
             parts = append.parts if append.single is None else ()
-            attempt = AppendAttempt(*reported, _same(append), append.given, append.single, parts, append.size)
+            attempt = AppendAttempt(*reported, _retry_key(append), append.given, append.single, parts, append.size)
         else:
             return
         self._reported.append(attempt)
@@ -68,11 +70,11 @@ class RetryDeduplicator:
     def recognise(self, append: Append) -> None:
         """If an append is a retry, give it the IDs and content of its previous attempt."""
         with self._lock:
-            self._learn()
-            alike = self._known.get(_same(append))
-            if alike:
+            self._index_reported()
+            candidates = self._by_key.get(_retry_key(append))
+            if candidates:
                 caller = this_caller()
-                own = (attempt for attempt in alike if attempt.caller() is caller)
+                own = (attempt for attempt in candidates if attempt.caller() is caller)
                 attempt = next((attempt for attempt in own if _content(attempt) == _content(append)), None)
                 if attempt is not None:
                     self._forget(attempt)
@@ -82,13 +84,13 @@ class RetryDeduplicator:
                 self.has_attempts = False
                 self.has_attempts = bool(self._reported)  # read last, because more may have been reported meanwhile
 
-    def _learn(self) -> None:
+    def _index_reported(self) -> None:
         """Index the newly reported attempts, and evict those that have expired or exceed the limit."""
         with suppress(IndexError):
             while True:
                 attempt = self._reported.popleft()
                 self._attempts[attempt] = None
-                self._known.setdefault(attempt.same, []).append(attempt)
+                self._by_key.setdefault(attempt.retry_key, []).append(attempt)
         since_s = now_us() / 1e6 - RETRY_WINDOW_S
         while self._attempts:
             oldest = next(iter(self._attempts))
@@ -98,14 +100,14 @@ class RetryDeduplicator:
 
     def _forget(self, attempt: AppendAttempt) -> None:
         del self._attempts[attempt]
-        alike = self._known[attempt.same]
-        alike.remove(attempt)
-        if not alike:
-            del self._known[attempt.same]
+        candidates = self._by_key[attempt.retry_key]
+        candidates.remove(attempt)
+        if not candidates:
+            del self._by_key[attempt.retry_key]
 
 
 def _events(append: Append) -> list[tuple[NewEvent, ...]]:
-    """Return the caller's own objects, for each part."""
+    """Return the caller's own event objects, for each part."""
     given = (append.given,) if isinstance(append.given, NewEvent) else append.given
     return [(part,) if isinstance(part, NewEvent) else part for part in given]
 
@@ -122,7 +124,8 @@ def _content(append: Append | AppendAttempt) -> list[tuple[str, bytes]]:
     return [each for _, _, events in append.parts for each in zip(events.types, events.datas, strict=True)]
 
 
-def _same(append: Append) -> Same:
+def _retry_key(append: Append) -> RetryKey:
+    """Return the streams, expected versions and event object identities, which a retry shares with its original."""
     if append.single is not None:
         return ((*append.single[:2], (id(append.given),)),)
     return tuple(

@@ -3,6 +3,7 @@
 Each call is a generator: it yields the requests of one step, is sent their results, and returns the call's result.
 `run` and `run_async` drive it. All steps share the call's one deadline.
 
+A member *claims* a partition before it consumes it, and *parked* events are the group's dead letters.
 A group is not created explicitly: it exists in a partition from the first claim there. A request has no effect in a
 partition in which the group was never claimed.
 """
@@ -46,13 +47,13 @@ Frames = Sequence[Frame]
 Steps = Generator[Mapping[int, Request], dict[int, Any], T]
 Chosen = Iterable[ParkedEvent | Event | tuple[int, int]]  # a pair is a partition and a position
 
-PARKED_PAGE = 100  # parked events that are read at once: a few megabytes as a rule
-CLAIM_CONFLICTS = frozenset({Code.HELD})  # another claim was in progress
+PARKED_PAGE = 100  # this many parked events are read at once, usually a few megabytes
+CLAIM_CONFLICTS = frozenset({Code.HELD})  # retried, because the refusal only means that a claim was in progress
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """The groups with state in one partition, and the requested group's members if it is the coordinator."""
+    """The groups with state in one partition, and the requested group's members if the partition coordinates it."""
 
     groups: list[GroupRow]
     members: list[MemberRow]
@@ -67,7 +68,7 @@ class ParkedPage:
 
 
 def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
-    """Return a request for the groups in one partition, all or one, a `Listing`."""
+    """Return a request for one group in a partition, or with None for all. Its result is a `Listing`."""
 
     def accept(message: GroupsAre, _: Frames) -> Listing:
         return Listing(unpack_rows_of(GroupRow, message.groups), unpack_rows_of(MemberRow, message.members))
@@ -84,7 +85,7 @@ def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: i
 
 
 def list_parked(origin: Origin, partition: int, group: str, timeout_us: int, *, after: int, count_max: int) -> Request:
-    """Return a request for parked events of one partition, a `ParkedPage`; empty where the group has no state."""
+    """Return a request for a `ParkedPage` of one partition. The page is empty if the group has no state there."""
 
     def accept(message: ParkedAre, _: Frames) -> ParkedPage:
         return ParkedPage(unpack_rows_of(ParkedRow, message.parked), message.more)
@@ -101,8 +102,8 @@ def list_parked(origin: Origin, partition: int, group: str, timeout_us: int, *, 
 
 
 def reset_group(origin: Origin, partition: int, group: str, timeout_us: int, *, checkpoint: int) -> Request:
-    """Return a request to put a group's checkpoint elsewhere in one partition."""
-    return _change(
+    """Return a request to move a group's checkpoint in one partition."""
+    return _write_request(
         f"resetting group {group!r} (partition {partition})",
         partition,
         timeout_us,
@@ -112,8 +113,8 @@ def reset_group(origin: Origin, partition: int, group: str, timeout_us: int, *, 
 
 
 def delete_group(origin: Origin, partition: int, group: str, timeout_us: int) -> Request:
-    """Return a request to forget a group in one partition."""
-    return _change(
+    """Return a request to delete a group's state in one partition."""
+    return _write_request(
         f"deleting group {group!r} (partition {partition})",
         partition,
         timeout_us,
@@ -132,10 +133,10 @@ def replay_parked(
 
     what = "discarding" if discard else "replaying"
     text = f"{what} parked events of group {group!r} (partition {partition})"
-    return _change(text, partition, timeout_us, make, retry_codes=CLAIM_CONFLICTS)
+    return _write_request(text, partition, timeout_us, make, retry_codes=CLAIM_CONFLICTS)
 
 
-def _change(
+def _write_request(
     text: str, partition: int, timeout_us: int, make: Any, retry_codes: frozenset[int] = frozenset()
 ) -> Request:
     def accept(message: GroupDone, _: Frames) -> int:
@@ -224,7 +225,7 @@ class GroupAdmin:
 
     def parked(self, name: str, after: ParkedEvent | None, limit: int | None) -> Steps[list[ParkedEvent]]:
         """Return parked events, sorted by partition and position."""
-        first, position = (0, 0) if after is None else _place(after)
+        first, position = (0, 0) if after is None else _partition_and_position(after)
         checked = arguments.check_limit(limit)
         name = arguments.check_group(name)
         rows, _ = yield from self._find(name)
@@ -315,14 +316,14 @@ def _by_partition(events: object) -> dict[int, set[int]]:
     if isinstance(events, Event | str | bytes) or not isinstance(events, Iterable):
         raise InvalidArgument(f"events {shown(events)} is not a list of parked events: give a list, or None for all")
     found: dict[int, set[int]] = {}
-    for partition, position in map(_place, arguments.bounded("events", events)):
+    for partition, position in map(_partition_and_position, arguments.bounded("events", events)):
         found.setdefault(partition, set()).add(position)
         if len(found[partition]) > PARKED_MAX:
             raise TooLarge(f"over {PARKED_MAX} events of partition {partition} are named, more than it can have parked")
     return found
 
 
-def _place(given: object) -> tuple[int, int]:
+def _partition_and_position(given: object) -> tuple[int, int]:
     """Return the partition and the position of an event."""
     event = given.event if isinstance(given, ParkedEvent) else given
     match (event.partition, event.position) if isinstance(event, Event) else event:

@@ -1,5 +1,8 @@
 """The engine behind an asyncio store: the core, run by the event loop itself, without a thread.
 
+The core (`rewind.core.core`) does no I/O. In each iteration the engine takes the core's output, sends it, and completes
+the callers' futures. `rewind.engine.thread` does the same for the blocking store.
+
 ZeroMQ's descriptors are edge-triggered: after an event the socket must be drained, and it must be polled again after
 sending, because a send consumes the notification too. That costs a fraction of `zmq.asyncio`, which uses a future per
 message.
@@ -35,7 +38,7 @@ from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread import Engine, deliver_to_consumers
 from rewind.errors import Closed, InvalidArgument, RewindError
 
-LOOP_BLOCKED_US = 2_000_000  # two heartbeats missed; nodes drop a client after the third
+LOOP_BLOCKED_US = 2_000_000  # a loop that is blocked this long has missed two heartbeats
 
 logger = logging.getLogger("rewind.client")
 
@@ -49,27 +52,27 @@ class LoopEngine:
         _check_add_reader(self._loop)
         self.core = Core(addresses, program, uuid4().hex, random.random, keychain=keychain)
         self._pid = getpid()
-        self._closed = ""  # why no calls are taken any more
+        self._closed_reason = ""  # empty while the engine accepts calls
         self._pending = PendingCalls()
         self.in_flight_limit = InFlightLimit()
-        self._waiting_for_room: deque[asyncio.Future[None]] = deque()
+        self._capacity_waiters: deque[asyncio.Future[None]] = deque()
         self._drained: asyncio.Future[None] | None = None  # completed when no append is in flight
-        self._is_forgotten = False
+        self._is_forgotten = False  # the store was garbage collected: stop once no write is in flight
         self._is_scheduled = False
         self._timer: Timer | None = None
         self._timer_us = now_us()  # when the next iteration was due
         self._warn_us = 0  # the earliest time to warn of a blocked loop
         self._addresses = addresses
         self._program = program
-        self._for_groups: Engine | None = None
+        self._group_engine: Engine | None = None
         self._links: set[Link] = set()
         self._sockets = Sockets(self.core, self._opened, self._closing, self._wake, keychain)
         self._schedule()
 
     def check_open(self) -> None:
-        """Raise `Closed` if the store cannot be used (here)."""
-        if self._closed:
-            raise Closed(self._closed)
+        """Raise `Closed` if the store is closed, and otherwise do the checks of `check_loop`."""
+        if self._closed_reason:
+            raise Closed(self._closed_reason)
         self.check_loop()
 
     @property
@@ -80,25 +83,26 @@ class LoopEngine:
     @property
     def is_open(self) -> bool:
         """Whether the store takes calls in this process."""
-        return not self._closed and self.is_ours
+        return not self._closed_reason and self.is_ours
 
     def check_loop(self) -> None:
         """Raise `Closed` in another process, and `InvalidArgument` on another event loop."""
         if self._pid != getpid():
             raise fork_error(self._pid)
-        # Loops do not nest: ours runs here if it runs and this is its thread. To ask which one does is a system call.
+        # Loops do not nest, so ours is the current one if it is running and this is its thread. Asking asyncio for the
+        # running loop would cost a system call.
         if threading.get_ident() != self._thread or not self._loop.is_running():
             raise InvalidArgument("this store belongs to another event loop; connect in the one that uses it")
 
     def for_groups(self) -> Engine:
         """Return the engine of this store's consumer groups, whose thread runs even while the loop is blocked."""
-        if self._for_groups is None:
+        if self._group_engine is None:
             self.check_open()
             known = self.core.routing.addresses.values()
             addresses = tuple(dict.fromkeys((*self._addresses, *known)))
-            self._for_groups = Engine(addresses, self._program, self.core.keychain.copy(), self.core.cluster_id)
-            weakref.finalize(self, self._for_groups.forget).atexit = False
-        return self._for_groups
+            self._group_engine = Engine(addresses, self._program, self.core.keychain.copy(), self.core.cluster_id)
+            weakref.finalize(self, self._group_engine.forget).atexit = False
+        return self._group_engine
 
     def start(self, request: Request) -> "asyncio.Future[Any]":
         """Begin a request and return its future."""
@@ -118,10 +122,10 @@ class LoopEngine:
         self._schedule()
 
     async def execute_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
-        """Start all requests before any is waited for, and return their results, each with its number."""
-        asked = [(number, self.start(request)) for number, request in requests]
-        results = await asyncio.gather(*(future for _, future in asked))
-        return [(number, result) for (number, _), result in zip(asked, results, strict=True)]
+        """Start all requests before any is waited for, and return their results, each with its key."""
+        started = [(number, self.start(request)) for number, request in requests]
+        results = await asyncio.gather(*(future for _, future in started))
+        return [(number, result) for (number, _), result in zip(started, results, strict=True)]
 
     def append(self, append: Append) -> "asyncio.Future[Any]":
         """Start an append that `in_flight_limit` has admitted and return its future. The store must be open."""
@@ -136,7 +140,7 @@ class LoopEngine:
 
     def run_in_core(self, callback: Callable[[int], None]) -> None:
         """Call `callback` with the current time, unless the store has closed."""
-        if not self._closed and self.is_ours:
+        if not self._closed_reason and self.is_ours:
             callback(now_us())
             self._schedule()
 
@@ -154,13 +158,13 @@ class LoopEngine:
 
     async def wait_for_capacity(self, append: Append) -> None:
         """Wait until the in-flight limit admits an append. Raises `Overloaded` on timeout, and `Closed`."""
-        append.deadline_us = now_us() + append.timeout_us  # the wait counts
+        append.deadline_us = now_us() + append.timeout_us  # the wait counts against the timeout
         try:
             async with time_limit(append.timeout_us):
                 while not self.in_flight_limit.enter(append):
-                    room = self._loop.create_future()
-                    self._waiting_for_room.append(room)
-                    await room
+                    waiter = self._loop.create_future()
+                    self._capacity_waiters.append(waiter)
+                    await waiter
                     self.check_open()
         except TimeoutError:
             overloaded = self.in_flight_limit.overloaded(append)
@@ -172,15 +176,15 @@ class LoopEngine:
 
     async def close(self, timeout_us: int) -> None:
         """Reject new calls, wait for writes in flight, and stop. Raises `InvalidArgument` on another loop."""
-        if self._closed or not self.is_ours:
+        if self._closed_reason or not self.is_ours:
             return
-        if self._loop.is_closed():  # nobody waits any more, and nothing is watched
-            self._closed = "the store's event loop has ended; connect in the one that uses it"
+        if self._loop.is_closed():  # a closed loop has no waiting tasks and watches no sockets
+            self._closed_reason = "the store's event loop has ended; connect in the one that uses it"
             self._close_all()
             return
         self.check_loop()
-        self._closed = "the store is closed; connect again"
-        self._wake_waiting()
+        self._closed_reason = "the store is closed; connect again"
+        self._wake_capacity_waiters()
         try:
             if self.core.writing:
                 self._drained = self._loop.create_future()
@@ -196,26 +200,26 @@ class LoopEngine:
         self.run_in_core_soon(self._stop_when_drained)
 
     def _stop_when_drained(self, _: int) -> None:
-        self._closed = "nobody held the store any more; connect again"
+        self._closed_reason = "nobody held the store any more; connect again"
         self._is_forgotten = True
 
     def _stop(self) -> None:
         if self._sockets.closed:
             return
-        self._do(self._abandon)
+        self._run_guarded(self._abandon)
         self._end_all()
 
     def _abandon(self) -> None:
         self.core.abandon()
         self._deliver(self.core.take(now_us()))
 
-    def _do(self, step: Callable[..., None], *arguments: object) -> None:
+    def _run_guarded(self, step: Callable[..., None], *arguments: object) -> None:
         """Run a step that uses the core, and close the store if it raises."""
         try:
             step(*arguments)
         except Exception:
             logger.exception("the client broke down; its store is closed")
-            self._closed = "the store broke down, see the log; connect again"
+            self._closed_reason = "the store broke down, see the log; connect again"
             self._end_all()
 
     def _end_all(self) -> None:
@@ -223,8 +227,8 @@ class LoopEngine:
         if self._sockets.closed:
             return
         try:
-            self._pending.end_all(self._closed)
-            self._wake_waiting()
+            self._pending.end_all(self._closed_reason)
+            self._wake_capacity_waiters()
             if self._drained is not None and not self._drained.done():
                 self._drained.set_result(None)
             if self._timer is not None:
@@ -234,8 +238,8 @@ class LoopEngine:
 
     def _close_all(self) -> None:
         self._sockets.close()
-        if self._for_groups is not None:
-            self._for_groups.close(0)
+        if self._group_engine is not None:
+            self._group_engine.close(0)
 
     # ── on the loop ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -254,14 +258,14 @@ class LoopEngine:
         self._is_scheduled = False
         if self._sockets.closed:
             return
-        self._do(self._step)
+        self._run_guarded(self._step)
         if self._is_forgotten and not self.core.writing:
             self._stop()
 
     def _step(self) -> None:
         time_us = now_us()
         if time_us - self._timer_us >= LOOP_BLOCKED_US:
-            self._catch_up(time_us)
+            self._resume_after_stall(time_us)
         work = self.core.take(time_us)
         self._sockets.perform(work)
         if work.send:
@@ -272,7 +276,7 @@ class LoopEngine:
         if self._drained is not None and not self._drained.done() and not self.core.writing:
             self._drained.set_result(None)
 
-    def _catch_up(self, time_us: int) -> None:
+    def _resume_after_stall(self, time_us: int) -> None:
         """After a blocked loop, receive pending messages before nodes are deemed unresponsive, and warn."""
         for link in list(self._links):
             self._poll_once(link)
@@ -284,12 +288,12 @@ class LoopEngine:
                 (time_us - self._timer_us) / 1e6,
             )
 
-    def _readable(self, link: Link) -> None:
+    def _on_readable(self, link: Link) -> None:
         """Receive a link's messages. If they answer all calls, run the next iteration at once."""
         if link not in self._links:
             return
         time_us = now_us()
-        self._do(self._receive, link, time_us)
+        self._run_guarded(self._receive, link, time_us)
         # An iteration that checks timeouts has to wait, because other links may have messages too.
         if self.core.all_answered and not self._is_scheduled and time_us < self.core.wake_us:
             self._iterate()
@@ -303,7 +307,7 @@ class LoopEngine:
     def _poll(self, link: Link) -> None:
         if link not in self._links:
             return
-        self._do(self._poll_once, link)
+        self._run_guarded(self._poll_once, link)
         self._schedule()
 
     def _poll_once(self, link: Link) -> None:
@@ -318,9 +322,9 @@ class LoopEngine:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_us = wake_us
-        self._timer = call_later(self._loop, wake_us - time_us, self._timed)
+        self._timer = call_later(self._loop, wake_us - time_us, self._timer_expired)
 
-    def _timed(self) -> None:
+    def _timer_expired(self) -> None:
         self._timer = None
         self._schedule()
 
@@ -328,21 +332,21 @@ class LoopEngine:
         if work.batches or work.ended:
             deliver_to_consumers(work)
         if work.completed:
-            some_left = self.in_flight_limit.leave(work.completed)
+            has_released = self.in_flight_limit.release(work.completed)
             self._pending.complete(work.completed)
-            if some_left and self._waiting_for_room:
-                self._wake_waiting()
+            if has_released and self._capacity_waiters:
+                self._wake_capacity_waiters()
 
-    def _wake_waiting(self) -> None:
+    def _wake_capacity_waiters(self) -> None:
         # Wake all of them: each checks again, and waits again if it is not admitted.
-        while self._waiting_for_room:
-            waiter = self._waiting_for_room.popleft()
+        while self._capacity_waiters:
+            waiter = self._capacity_waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)
 
     def _opened(self, link: Link) -> None:
         self._links.add(link)
-        self._loop.add_reader(link.dealer.fileno(), self._readable, link)
+        self._loop.add_reader(link.dealer.fileno(), self._on_readable, link)
         self._loop.add_reader(link.monitor.fileno(), self._poll, link)
         self._loop.call_soon(self._poll, link)  # edge-triggered: ZeroMQ signals only after an empty poll
 

@@ -1,4 +1,4 @@
-"""The lifetime of a store: its connections stay open while anybody holds it, or something that it has returned.
+"""The lifetime of a store: its connections stay open while it, or a reader or consumer of it, is referenced.
 
 A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
 `with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
@@ -24,7 +24,7 @@ class OwnedEngine(Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether it takes calls in this process."""
+        """Whether the engine accepts calls in this process."""
         ...
 
     def forget(self) -> None:
@@ -46,12 +46,12 @@ class Ownership(Generic[E]):
             weakref.finalize(self, _close_unclosed, engine, name).atexit = False
 
     def track(self, future: Any) -> None:
-        """Keep the future of an append until it is done, so that closing a store that borrows can wait for it."""
+        """Keep the future of an append until it is done, so that `close` of a borrowing store can wait for it."""
         self.submitted.add(future)
         future.add_done_callback(self.submitted.discard)
 
     def share(self, holder: T) -> T:
-        """Return a reader that keeps the connections open for as long as it lives."""
+        """Make a reader keep the connections open for as long as it lives, and return it."""
         vars(holder)["_ownership"] = self
         return holder
 

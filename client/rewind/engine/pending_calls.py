@@ -1,8 +1,8 @@
 """Pending calls and backpressure. Every waiting caller gets a result or an error, even after an internal failure.
 
-A call is tracked here, outside the core, from when the core gets it until its future is completed. A consumer is
-tracked as long as it is referenced. A core that has failed is not used again, and the writes that it may have sent have
-an unknown outcome.
+A call is an append or a request, and a consumer is a subscription or a group member. A call is tracked here, outside
+the core, from when the core gets it until its future is completed. A consumer is tracked as long as it is referenced. A
+core that has failed is not used again, and the writes that it may have sent have an unknown outcome.
 
 At the limit of appends in flight, a caller waits until some complete, so that no queue grows with the load.
 """
@@ -19,8 +19,8 @@ from rewind.core.requests import Call, Request, RequestKind
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 
-APPENDS_MAX = 16_384  # 16 partitions with a full window each
-APPEND_BYTES_MAX = 64 * 1024 * 1024  # one append may be of 8 MiB
+APPENDS_MAX = 16_384  # this fills the session windows of 16 partitions
+APPEND_BYTES_MAX = 64 * 1024 * 1024  # a single append can have 8 MiB
 
 logger = logging.getLogger("rewind.client")
 
@@ -28,33 +28,37 @@ logger = logging.getLogger("rewind.client")
 class InFlightLimit:
     """Counts the appends in flight, for backpressure.
 
-    Threads call `enter` under a lock. The core's thread calls `leave` without one, because only it writes `_left`.
+    Threads call `enter` under a lock. The core's thread calls `release` without one, because only it writes
+    `_released`.
     """
 
     def __init__(self) -> None:
-        self._entered = self._entered_bytes = 0  # since the start …
-        self._left = self._left_bytes = 0  # … and those of them that have ended
+        self._entered = self._entered_bytes = 0  # totals of all appends ever admitted
+        self._released = self._released_bytes = 0  # totals of those that have completed
 
     def enter(self, append: Append) -> bool:
         """Admit and count an append, or return False if the limit is reached."""
-        if self._entered - self._left >= APPENDS_MAX or self._entered_bytes - self._left_bytes >= APPEND_BYTES_MAX:
+        if (
+            self._entered - self._released >= APPENDS_MAX
+            or self._entered_bytes - self._released_bytes >= APPEND_BYTES_MAX
+        ):
             return False
         self._entered += 1
         self._entered_bytes += append.size
         return True
 
-    def leave(self, ended: Iterable[Call]) -> bool:
+    def release(self, completed: Iterable[Call]) -> bool:
         """Subtract the appends among the completed calls, and return whether there were any."""
-        left_before = self._left
-        for call in ended:
+        released_before = self._released
+        for call in completed:
             if type(call) is Append:
-                self._left += 1
-                self._left_bytes += call.size
-        return self._left > left_before
+                self._released += 1
+                self._released_bytes += call.size
+        return self._released > released_before
 
     def overloaded(self, append: Append) -> Overloaded:
         """Return the error for an append that was not admitted in time."""
-        appends, size = self._entered - self._left, self._entered_bytes - self._left_bytes
+        appends, size = self._entered - self._released, self._entered_bytes - self._released_bytes
         return Overloaded(
             f"{append.describe()}: {appends} appends of {size} bytes are in flight in this store, which is "
             "the limit; nothing was written: try again, more slowly"
@@ -88,9 +92,9 @@ class PendingCalls:
         """Register a consumer."""
         self._consumers.add(consumer)
 
-    def complete(self, ended: Iterable[Call]) -> None:
+    def complete(self, completed: Iterable[Call]) -> None:
         """Wake the threads that wait for these completed calls, and complete their futures."""
-        for call in ended:
+        for call in completed:
             self.calls.discard(call)
             try:
                 if call.trace is not None:
@@ -100,7 +104,7 @@ class PendingCalls:
                     self.relay.add(call.done_lock)
                 else:
                     if self.relay.locks:
-                        self.relay.wake_all()  # a callback may take long, or wait for one of them
+                        self.relay.wake_all()  # the future's callbacks may be slow, or wait for one of those threads
                     _complete_future(call)
 
     def end_all(self, reason: str) -> None:

@@ -14,11 +14,11 @@ RELAY_US = 2000  # enough for about thirty threads
 
 
 class Relay:
-    """The locks of threads that still wait although their calls have completed. Any thread can call `wake_next`."""
+    """The locks of threads that still wait although their calls have completed. `wake_next` is thread-safe."""
 
     def __init__(self) -> None:
         self.locks: deque[Lock] = deque()
-        self._begun_us: int | None = None
+        self._begun_us: int | None = None  # when the first thread of the current chain was woken
         # Pops and releases with no bytecode in between, where a signal handler could raise.
         self._releases = map(methodcaller("release"), iter(self.locks.popleft, None))
 

@@ -1,4 +1,4 @@
-"""Replies to the requests that readers send ahead of their callers.
+"""Lightweight futures for the requests with which readers prefetch their next chunks.
 
 A reader's caller may wait for a reply, be interrupted and wait again, or never wait at all. Futures allow that too, but
 cost a fifth of a short read. To the engine a reply is the request's future: it has `set_result` and `set_exception`.
@@ -14,7 +14,7 @@ from rewind.engine.deadlines import Watchdog
 
 
 class Reply:
-    """A reply that threads wait for. `done`: it has come, or its deadline and the grace period have passed."""
+    """A reply that threads wait for. `done`: it has arrived, or its deadline and the grace period have passed."""
 
     __slots__ = ("_deadline_us", "_lock", "_request", "_watchdog", "done")
 
@@ -48,7 +48,7 @@ class Reply:
 
 
 class AsyncReply:
-    """A reply that tasks wait for. `done`: it has come. Cancelling a task that waits does not cancel the reply."""
+    """A reply that tasks wait for. `done`: it has arrived. Cancelling a task that waits does not cancel the reply."""
 
     __slots__ = ("_loop", "_request", "_waiters", "done")
 

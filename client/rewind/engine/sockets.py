@@ -1,7 +1,8 @@
 """The sockets of a client: a DEALER and its monitor per address, opened, closed and drained as the core says.
 
-Both engines use them. A host name can resolve to several endpoints: each gets its own socket until one connects, and
-then the others are closed. ZeroMQ itself would dial only the first, and block all connections during a DNS lookup.
+A *link* is such a pair of ZeroMQ sockets; the monitor reports connections and handshakes. Both engines use this module.
+A host name can resolve to several endpoints: each gets its own socket until one connects, and then the others are
+closed. ZeroMQ itself would dial only the first, and block all connections during a DNS lookup.
 
 A socket lives as long as its first connection. When that drops, the socket is closed with its unsent messages, and a
 new one dials. So nothing stale is sent after a network partition, because the core sends on a connection only after its
@@ -33,20 +34,22 @@ from rewind_cluster.resolver import Resolution, Resolver
 
 HEARTBEAT_INTERVAL_MS = 500
 HEARTBEAT_TIMEOUT_MS = 1500  # three heartbeats; then the connection is dead, whatever TCP's state
-CONNECT_TIMEOUT_MS = 2000  # the system's own is two minutes, with ever longer pauses between its attempts
+CONNECT_TIMEOUT_MS = 2000  # the system's default is two minutes, with growing pauses between attempts
 HANDSHAKE_TIMEOUT_MS = 5000  # a few round trips on the slowest link
 RECONNECT_FIRST_MS = 50
 RECONNECT_MAX_MS = 500
-RESOLVE_INTERVAL_S = 2.5  # for a name that is not reached: longer than an attempt to connect may take
-ENDPOINTS_MAX = 8  # of one name, dialled at once; the others have their turn after the next lookup
-DRAIN_MESSAGES_MAX = 256  # from one socket in one turn: then others have theirs
+# An unreached name is resolved again at this interval, which is longer than a connection attempt may take.
+RESOLVE_INTERVAL_S = 2.5
+ENDPOINTS_MAX = 8  # this many of a name's endpoints are dialled at once, and others after the next lookup
+DRAIN_MESSAGES_MAX = 256  # the limit per socket and iteration, so that no socket starves the others
 
 # Plain integers, because each operation on pyzmq's enums takes longer than a system call.
 _NO_WAIT = int(zmq.NOBLOCK)
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _READABLE = int(zmq.POLLIN)
-_AT_ONCE = 0  # a timeout: to ask without waiting
-_send_frame = zmq.backend.Socket.send  # that of `zmq.Socket` has options that are not used here: half its time
+_ZERO_TIMEOUT = 0
+# This takes half the time of `zmq.Socket.send`, which handles options that are not used here.
+_send_frame = zmq.backend.Socket.send
 
 _EVENTS = (
     zmq.EVENT_CONNECT_DELAYED
@@ -57,7 +60,7 @@ _EVENTS = (
     | zmq.EVENT_DISCONNECTED
 )
 
-Polled = list[tuple["zmq.Socket[bytes]", int]]  # what `zmq_poll` asks: sockets, each with what for
+Polled = list[tuple["zmq.Socket[bytes]", int]]  # the argument of `zmq_poll`: sockets with their event masks
 
 
 @dataclass(slots=True, eq=False)
@@ -68,11 +71,11 @@ class Link:
     endpoint: str
     dealer: "zmq.Socket[bytes]"
     monitor: "zmq.Socket[bytes]"
-    messages: Polled  # to ask whether the dealer has messages …
-    events: Polled  # … and whether the monitor has any
-    approach: ConnectionAttempts
-    attempt_us: int | None = None  # when it began to connect
-    descriptor: int | None = None  # of its TCP connection
+    messages: Polled  # polls the dealer
+    events: Polled  # polls the monitor
+    attempts: ConnectionAttempts
+    attempt_us: int | None = None  # when the current connection attempt began
+    descriptor: int | None = None  # the file descriptor of its TCP connection
 
 
 class Sockets:
@@ -92,38 +95,39 @@ class Sockets:
         self._core = core
         self._keychain = keychain or Keychain()
         self._wake = _weakly(wake)
-        self._waiting: list[Link] = []  # whose handshakes have failed: others follow when their approaches say so
+        self._retrying: list[Link] = []  # links whose handshake failed; each is reopened when its `attempts` is due
         self._opened = opened
         self._closing = closing
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._wanted: dict[str, int] = {}  # addresses, each with the generation of its socket
-        self._links: dict[str, Link] = {}  # those that have their connection, by address
-        self._all: set[Link] = set()
-        self._over: list[Link] = []  # links that have lost their connection, or were not the first: to be closed
+        self._wanted: dict[str, int] = {}  # the socket generation that the core wants for each address
+        self._connected: dict[str, Link] = {}  # the connected link of each address
+        self._all_links: set[Link] = set()
+        self._to_close: list[Link] = []  # links that were disconnected, or lost the race among a name's endpoints
         self._resolver = Resolver(RESOLVE_INTERVAL_S, self._wake)
-        self._resolving: dict[str, Resolution] = {}  # names that are not reached, each with the result last acted on
+        # Each unreached name, with the last lookup result that was acted on.
+        self._resolving: dict[str, Resolution] = {}
         self._heartbeat_timeout_ms = HEARTBEAT_TIMEOUT_MS
         if traffic.is_supported():
             self._heartbeat_timeout_ms = 0
             core.watch(self._traffic)
         self.closed = False
-        self._forgotten = weakref.finalize(self, _close_forgotten, self._all, self._context)
-        self._forgotten.atexit = False  # a program that ends does not wait
+        self._finalizer = weakref.finalize(self, _close_leaked, self._all_links, self._context)
+        self._finalizer.atexit = False  # an exiting program must not wait for its sockets
 
     def perform(self, work: Work) -> None:
         """Open, close and send what the core asks for."""
         if work.sockets is not None:
             self._dial_wanted(work.sockets)
-        if len(self._all) > len(self._links):
+        if len(self._all_links) > len(self._connected):
             self._end_stalled_handshakes()
-        if self._over:
-            self._replace_over()
-        if self._waiting:
-            self._approach_again()
+        if self._to_close:
+            self._replace_closed()
+        if self._retrying:
+            self._retry_handshakes()
         if self._resolving:
             self._dial_resolved()
         for address, messages in work.send:
-            found = self._links.get(address)
+            found = self._connected.get(address)
             if found is not None:
                 _send(found, messages)
 
@@ -133,18 +137,18 @@ class Sockets:
         for address, generation in list(self._wanted.items()):
             if wanted.get(address) != generation:
                 del self._wanted[address]
-                self._links.pop(address, None)
+                self._connected.pop(address, None)
                 self._stop_resolving(address)
-                self._wait_no_more(address)
-                for link in self._to(address):
+                self._cancel_retries(address)
+                for link in self._links_to(address):
                     self._close(link)
         for address, generation in wanted.items():
             if address not in self._wanted:
                 self._wanted[address] = generation
                 self._dial(address)
 
-    def _to(self, address: str) -> list[Link]:
-        return [link for link in self._all if link.address == address]
+    def _links_to(self, address: str) -> list[Link]:
+        return [link for link in self._all_links if link.address == address]
 
     def _dial(self, address: str) -> None:
         if _is_numeric(address):
@@ -162,47 +166,47 @@ class Sockets:
                 self._core.unreachable(address, found.error)
                 continue  # keep the previous endpoints, if any
             endpoints = _endpoints_to_dial(found)
-            links = {link.endpoint: link for link in self._to(address)}
+            links = {link.endpoint: link for link in self._links_to(address)}
             for endpoint in links.keys() - endpoints:
                 self._close(links[endpoint])
-            self._wait_no_more(address, but=endpoints)
-            waiting = {link.endpoint for link in self._waiting if link.address == address}
-            for endpoint in sorted(endpoints - links.keys() - waiting):
+            self._cancel_retries(address, keep=endpoints)
+            retrying = {link.endpoint for link in self._retrying if link.address == address}
+            for endpoint in sorted(endpoints - links.keys() - retrying):
                 self._open(address, endpoint)
 
     def _stop_resolving(self, address: str) -> None:
         self._resolving.pop(address, None)
         self._resolver.forget(address)
 
-    def _replace_over(self) -> None:
-        over, self._over = self._over, []
-        for link in over:
-            if link in self._all:
+    def _replace_closed(self) -> None:
+        to_close, self._to_close = self._to_close, []
+        for link in to_close:
+            if link in self._all_links:
                 self._close(link)
-                is_tried = any(each.address == link.address for each in (*self._all, *self._waiting))
-                if link.address in self._wanted and not is_tried:
+                is_being_dialled = any(each.address == link.address for each in (*self._all_links, *self._retrying))
+                if link.address in self._wanted and not is_being_dialled:
                     self._dial(link.address)
 
     def _end_stalled_handshakes(self) -> None:
-        for link in self._all:
-            if link not in self._over and link.approach.is_foreign_server():
-                self._failed(link, denied=False)
+        for link in self._all_links:
+            if link not in self._to_close and link.attempts.is_foreign_server():
+                self._handshake_failed(link, denied=False)
 
-    def _wait_no_more(self, address: str, but: frozenset[str] = frozenset()) -> None:
-        self._waiting = [link for link in self._waiting if link.address != address or link.endpoint in but]
+    def _cancel_retries(self, address: str, keep: frozenset[str] = frozenset()) -> None:
+        self._retrying = [link for link in self._retrying if link.address != address or link.endpoint in keep]
 
-    def _approach_again(self) -> None:
-        for link in list(self._waiting):
-            if link.approach.is_due():
-                self._waiting.remove(link)
-                self._open(link.address, link.endpoint, link.approach)
-            if self._core.handshake_failed(link.address, link.approach.handshake_failure):
+    def _retry_handshakes(self) -> None:
+        for link in list(self._retrying):
+            if link.attempts.is_due():
+                self._retrying.remove(link)
+                self._open(link.address, link.endpoint, link.attempts)
+            if self._core.handshake_failed(link.address, link.attempts.handshake_failure):
                 self._wake()
 
-    def _open(self, address: str, endpoint: str, approach: ConnectionAttempts | None = None) -> None:
-        approach = approach or ConnectionAttempts(endpoint, self._keychain.security_options, self._wake)
+    def _open(self, address: str, endpoint: str, attempts: ConnectionAttempts | None = None) -> None:
+        attempts = attempts or ConnectionAttempts(endpoint, self._keychain.security_options, self._wake)
         dealer = self._context.socket(zmq.DEALER)
-        approach.prepare(dealer)
+        attempts.prepare(dealer)
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, int(endpoint.startswith("[")))
         dealer.setsockopt(zmq.SNDHWM, 0)  # the core bounds what is in flight, and none of it may be dropped here
@@ -217,13 +221,13 @@ class Sockets:
         monitor = dealer.get_monitor_socket(_EVENTS)
         monitor.setsockopt(zmq.LINGER, 0)
         dealer.connect(f"tcp://{endpoint}")
-        link = Link(address, endpoint, dealer, monitor, [(dealer, _READABLE)], [(monitor, _READABLE)], approach)
-        self._all.add(link)
+        link = Link(address, endpoint, dealer, monitor, [(dealer, _READABLE)], [(monitor, _READABLE)], attempts)
+        self._all_links.add(link)
         self._opened(link)
 
     def _close(self, link: Link) -> None:
         self._closing(link)
-        self._all.discard(link)
+        self._all_links.discard(link)
         link.dealer.disable_monitor()
         link.monitor.close()
         link.dealer.close()
@@ -231,13 +235,13 @@ class Sockets:
     def close(self) -> None:
         """Close everything."""
         self.closed = True
-        self._forgotten.detach()
+        self._finalizer.detach()
         for address in list(self._resolving):
             self._stop_resolving(address)
-        for link in list(self._all):
+        for link in list(self._all_links):
             self._close(link)
-        self._links.clear()
-        self._context.destroy()  # with its sockets: one that could not be made to the end is no link yet
+        self._connected.clear()
+        self._context.destroy()  # this also closes sockets whose setup failed before they became a link
 
     # ── receiving ───────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -246,12 +250,14 @@ class Sockets:
         return [
             link
             for address, _ in work.send
-            if (link := self._links.get(address)) is not None and zmq.zmq_poll(link.messages, _AT_ONCE)
+            if (link := self._connected.get(address)) is not None and zmq.zmq_poll(link.messages, _ZERO_TIMEOUT)
         ]
 
     def poll(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages and one event of its monitor, and return whether there may be more."""
-        has_event = bool(zmq.zmq_poll(link.events, _AT_ONCE))  # polled first, so earlier messages are handled first
+        has_event = bool(
+            zmq.zmq_poll(link.events, _ZERO_TIMEOUT)
+        )  # polled first, so earlier messages are handled first
         if self.receive(link, now_us):
             return True
         if has_event:
@@ -259,13 +265,15 @@ class Sockets:
         return has_event
 
     def receive(self, link: Link, now_us: int) -> bool:
-        """Give the core a link's messages, and return whether there may be more. The monitor is not asked."""
+        """Give the core a link's messages, and return whether there may be more. The monitor is not polled."""
         for _ in range(DRAIN_MESSAGES_MAX):
             # Receiving from an empty socket raises, which costs more than polling.
-            if not zmq.zmq_poll(link.messages, _AT_ONCE):
+            if not zmq.zmq_poll(link.messages, _ZERO_TIMEOUT):
                 return False
             frames = _receive(link.dealer)
-            if self._links.get(link.address) is link:  # no node speaks first, and the core knows only this link's way
+            # Messages on other links are dropped: a node never sends first, and the core knows only the connected
+            # link's keys.
+            if self._connected.get(link.address) is link:
                 self._core.received(link.address, frames, now_us)
         return True
 
@@ -273,39 +281,40 @@ class Sockets:
         """Handle one monitor event, and report a connection, disconnection or failed attempt to the core."""
         parsed = parse_monitor_message(link.monitor.recv_multipart(_NO_WAIT))
         event, value = parsed["event"], parsed["value"]
-        if link in self._over:
-            return  # a second connection of a socket that is to be replaced, or one too many
+        if link in self._to_close:
+            return  # the link is about to be closed, so a further connection must not be used
         if event == zmq.EVENT_CONNECT_DELAYED:
             link.attempt_us = now_us
         elif event == zmq.EVENT_CONNECTED:
             link.descriptor = value
-            link.approach.connected()
-            self._core.unreachable(link.address, _failure_reason(link, now_us))  # until somebody greets there
+            link.attempts.connected()
+            # This stands until the handshake succeeds.
+            self._core.unreachable(link.address, _failure_reason(link, now_us))
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self._links[link.address] = link
-            link.approach.succeeded()
-            self._keychain.security_by_address[link.address] = link.approach.way
-            self._wait_no_more(link.address)
+            self._connected[link.address] = link
+            link.attempts.succeeded()
+            self._keychain.security_by_address[link.address] = link.attempts.way
+            self._cancel_retries(link.address)
             self._stop_resolving(link.address)
-            self._over.extend(other for other in self._to(link.address) if other is not link)
+            self._to_close.extend(other for other in self._links_to(link.address) if other is not link)
             self._core.connected(link.address, now_us)
-        elif self._links.get(link.address) is link:
-            del self._links[link.address]
-            self._over.append(link)
+        elif self._connected.get(link.address) is link:
+            del self._connected[link.address]
+            self._to_close.append(link)
             self._core.disconnected(link.address, now_us)
         elif event == zmq.EVENT_CONNECT_RETRIED:
             self._core.unreachable(link.address, _failure_reason(link, now_us))
             link.attempt_us = link.descriptor = None
         else:
-            self._failed(link, denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
+            self._handshake_failed(link, denied=event == zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 
-    def _failed(self, link: Link, *, denied: bool) -> None:
-        link.approach.failed(denied=denied)
-        self._over.append(link)
-        self._waiting.append(link)
+    def _handshake_failed(self, link: Link, *, denied: bool) -> None:
+        link.attempts.failed(denied=denied)
+        self._to_close.append(link)
+        self._retrying.append(link)
 
     def _traffic(self, address: str) -> Traffic | None:
-        link = self._links.get(address)
+        link = self._connected.get(address)
         return None if link is None or link.descriptor is None else traffic.traffic_on(link.descriptor)
 
 
@@ -340,14 +349,14 @@ def _failure_reason(link: Link, now_us: int) -> str:
         reason = "connected, but nobody greets as a node does: is it a node's address for clients, and does it run?"
     elif link.attempt_us is None:
         reason = "there is no way there from this machine"
-    elif now_us - link.attempt_us < CONNECT_TIMEOUT_MS * 900:  # within nine tenths of the time it had
+    elif now_us - link.attempt_us < CONNECT_TIMEOUT_MS * 900:  # it failed within nine tenths of the timeout
         reason = "the connection is refused: is a node running there?"
     else:
         reason = f"no answer within {CONNECT_TIMEOUT_MS / 1000:g} s"
     return reason if link.endpoint == link.address else f"{reason} ({link.endpoint})"
 
 
-def _close_forgotten(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
+def _close_leaked(links: set[Link], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
     """Close the sockets of an unclosed client, because a context that is collected before its sockets hangs."""
     for link in links:
         link.monitor.close()

@@ -1,5 +1,8 @@
 """The I/O thread of a blocking store. No other thread touches the core or its sockets.
 
+The core (`rewind.core.core`) does no I/O. In each iteration this thread passes it the received messages and the queued
+calls, then sends its output and completes the finished calls. `rewind.engine.loop` does the same for asyncio.
+
 Other threads queue calls and wake it through a socket pair. It completes futures with no lock held, so a callback can
 call the store again, but cannot wait for it. Running the core in the calling thread would save a fifteenth of an
 append's time, but an exception from a signal handler could then interrupt the core halfway.
@@ -48,8 +51,9 @@ PROGRAM = (
     re.sub(r"[^\w.-]", "", Path("".join(sys.argv[:1]).removesuffix("__main__.py")).stem, flags=re.ASCII) or "rewind"
 )
 WAITS_FOR_ITSELF = "a callback of a future must not wait for its store: use submit, or another thread"
-CLOSE_GRACE_US = 1_000_000  # for the thread to close its sockets, once what was being written has ended
-NOTIFY_RETRY_US = 1_000  # before waking the threads blocked by backpressure again, if their lock was held
+CLOSE_GRACE_US = 1_000_000  # the thread gets this long to close its sockets after the last write has completed
+# If the lock is taken, waking the threads that are blocked by backpressure is retried after this time.
+NOTIFY_RETRY_US = 1_000
 
 
 def deliver_to_consumers(work: Work) -> None:
@@ -67,24 +71,26 @@ class Engine:
     def __init__(self, addresses: tuple[str, ...], program: str, keychain: Keychain, cluster_id: str = "") -> None:
         self.core = Core(addresses, program, uuid4().hex, random.random, cluster_id, keychain)
         self._queue: deque[Call | Callable[[int], None]] = deque()
-        self._woken = False
-        self._missing: dict[tuple[int, int], int] = {}  # from the core, before the last check of the queue
-        self._wake_out, self._wake_in = socket.socketpair()
-        self._wake_out.setblocking(False)
-        self._wake_in.setblocking(False)
+        self._is_woken = False
+        # A copy of `Core.missing` for other threads, made before the last check of the queue. Callers wake the I/O
+        # thread only when enough appends are queued to fill a lingering batch.
+        self._missing: dict[tuple[int, int], int] = {}
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_reader.setblocking(False)
+        self._wake_writer.setblocking(False)
         self._in_flight_limit = InFlightLimit()
         self._pending = PendingCalls()
         self._relay = self._pending.relay
         self._watchdog = Watchdog(lambda call: self.run_in_core(partial(self.core.withdraw, call)))
-        self._lock = threading.RLock()  # one, for a signal handler may call the store while its thread holds it
-        self._changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
+        self._lock = threading.RLock()  # reentrant, because a signal handler may call the store
+        self._capacity_changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
         self._blocked_count = 0  # threads blocked by backpressure
-        self._has_left = False  # an append has completed, and the blocked threads have not been woken
+        self._has_released = False  # an append has completed, and the blocked threads have not been woken
         self._pid = getpid()
-        self._closed = ""  # why no calls are taken any more
-        self._stop_us: int | None = None  # when to stop even if something is being written
+        self._closed_reason = ""  # empty while the engine accepts calls
+        self._stop_us: int | None = None  # when to stop even if writes are still in flight
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._wake_out, selectors.EVENT_READ)
+        self._selector.register(self._wake_reader, selectors.EVENT_READ)
         self._unpolled: set[Link] = set()  # links that may have input but will not signal it
         self._sockets = Sockets(self.core, self._opened, self._closing, self._request_iteration, keychain)
         self._thread_id = 0  # set only while the thread runs, because the system reuses thread IDs
@@ -94,9 +100,9 @@ class Engine:
     # ── from any thread ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def check_open(self) -> None:
-        """Raise `Closed` if the store cannot be used (here)."""
-        if self._closed:
-            raise Closed(self._closed)
+        """Raise `Closed` if the store is closed, or belongs to another process."""
+        if self._closed_reason:
+            raise Closed(self._closed_reason)
         if self._pid != getpid():
             raise fork_error(self._pid)
 
@@ -108,7 +114,7 @@ class Engine:
     @property
     def is_open(self) -> bool:
         """Whether the store takes calls in this process."""
-        return not self._closed and self.is_ours
+        return not self._closed_reason and self.is_ours
 
     def check_process(self) -> None:
         """Raise `Closed` if the store belongs to another process."""
@@ -123,7 +129,7 @@ class Engine:
         # The I/O thread releases the lock. An exception from a signal handler ends this wait, but not the call.
         if not (done_lock.acquire(True, left_us / 1e6) or done_lock.acquire(True, self._watchdog.grace_s())):
             return self._watchdog.give_up(call)
-        if not self._relay.wake_next() and self._queue and not self._woken:
+        if not self._relay.wake_next() and self._queue and not self._is_woken:
             self._wake()
         if call.error is None:
             return call.result
@@ -148,9 +154,9 @@ class Engine:
         return reply
 
     def execute_all(self, requests: Iterable[tuple[int, Request]]) -> list[tuple[int, Any]]:
-        """Start all requests before any is waited for, and return their results, each with its number."""
-        asked = [(number, self.prefetch(request)) for number, request in requests]
-        return [(number, self.wait(reply)) for number, reply in asked]
+        """Start all requests before any is waited for, and return their results, each with its key."""
+        started = [(number, self.prefetch(request)) for number, request in requests]
+        return [(number, self.wait(reply)) for number, reply in started]
 
     def _hand_over(self, call: Call) -> int:
         """Queue a call for the thread, and return how many microseconds are left of its timeout."""
@@ -160,10 +166,10 @@ class Engine:
                 if self._pid != getpid():  # first, because after a fork the lock may be held forever
                     raise fork_error(self._pid)
                 if threading.get_ident() == self._thread_id:
-                    raise InvalidArgument(WAITS_FOR_ITSELF)  # before anything is sent: it must not be found written
+                    raise InvalidArgument(WAITS_FOR_ITSELF)  # raised before queueing, so that the call has no effect
             with self._lock:
-                if self._closed:
-                    raise Closed(self._closed)
+                if self._closed_reason:
+                    raise Closed(self._closed_reason)
                 if type(call) is Append and not self._in_flight_limit.enter(call):
                     self._wait_for_capacity(call)
                     left_us = max(0, call.deadline_us - now_us())
@@ -172,7 +178,7 @@ class Engine:
             call.end_trace(error)
             raise
         # Waking the I/O thread now would take the GIL from threads that are about to submit. The last of them wakes it.
-        if self._woken or self._relay.locks:
+        if self._is_woken or self._relay.locks:
             return left_us
         if type(call) is not Append or len(self._queue) >= self._missing.get((call.origin.context, call.partition), 0):
             self._wake()
@@ -180,7 +186,7 @@ class Engine:
 
     def register_consumer(self, consumer: Consumer, begin: Callable[[int], None]) -> None:
         """Register a consumer to be notified when the store closes, and run `begin` on the I/O thread."""
-        with self._changed:
+        with self._capacity_changed:
             self.check_open()
             self._pending.register_consumer(consumer)
         self.run_in_core(begin)
@@ -196,9 +202,9 @@ class Engine:
 
     def run_in_core(self, callback: Callable[[int], None]) -> None:
         """Have the I/O thread call `callback` with the current time, unless the store has closed."""
-        if self.is_ours and not self._closed:
+        if self.is_ours and not self._closed_reason:
             self._queue.append(callback)
-            if not self._woken:
+            if not self._is_woken:
                 self._wake()
 
     def _request_iteration(self) -> None:
@@ -224,63 +230,65 @@ class Engine:
         """Reject new calls, wait for writes in flight, and stop."""
         if not self.is_ours:
             return  # the parent's thread and sockets are not ours to close
-        if not self._closed:
-            self._accept_no_more("the store is closed; connect again")
+        if not self._closed_reason:
+            self._reject_new_calls("the store is closed; connect again")
             self._stop_us = now_us() + timeout_us
         self._wake()
         if self.is_current:
             return
         self._thread.join(timeout_us / 1e6)
         self._thread.join(CLOSE_GRACE_US / 1e6)
-        if self._thread.is_alive():  # it is stuck, and closes the sockets when it runs again
-            self._pending.end_consumers(self._closed)
+        if self._thread.is_alive():  # the thread is stuck, and closes the sockets when it runs again
+            self._pending.end_consumers(self._closed_reason)
 
     def forget(self) -> None:
         """Stop the thread once no write is in flight. Does not block, because a finalizer may hold any lock."""
         self.run_in_core(self._stop)
 
     def _stop(self, time_us: int) -> None:
-        self._accept_no_more("nobody held the store any more; connect again")
+        self._reject_new_calls("nobody held the store any more; connect again")
         self._stop_us = time_us + int(TIMEOUT_MAX_S * 1e6)  # each write ends by its own deadline
 
-    def _accept_no_more(self, reason: str) -> None:
-        with self._changed:
-            self._closed = reason
-            self._changed.notify_all()
+    def _reject_new_calls(self, reason: str) -> None:
+        with self._capacity_changed:
+            self._closed_reason = reason
+            self._capacity_changed.notify_all()
 
     def _wait_for_capacity(self, append: Append) -> None:
         """With the lock held, wait until the in-flight limit admits an append. Raises `Overloaded` or `Closed`."""
         # The I/O thread must not wait, because only it completes appends.
         timeout_s = 0 if self.is_current else append.timeout_us / 1e6
-        append.deadline_us = now_us() + append.timeout_us  # the wait counts
+        append.deadline_us = now_us() + append.timeout_us  # the wait counts against the timeout
         self._blocked_count += 1
         try:
-            has_entered = self._changed.wait_for(lambda: self._closed or self._in_flight_limit.enter(append), timeout_s)
+            is_admitted = self._capacity_changed.wait_for(
+                lambda: self._closed_reason or self._in_flight_limit.enter(append), timeout_s
+            )
         finally:
             self._blocked_count -= 1
         self.check_open()
-        if not has_entered:
+        if not is_admitted:
             raise self._in_flight_limit.overloaded(append)
 
     def _wake(self) -> None:
         # The thread clears the flag before it checks the queue, so it finds a call then or is woken by the byte.
-        self._woken = True
+        self._is_woken = True
         try:
-            self._wake_in.send(b"\0")
+            self._wake_writer.send(b"\0")
         except OSError:
-            return  # it is awake already, or has gone
+            return  # the thread is awake already, or has exited
 
     # ── on the thread ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def _run(self) -> None:
         self._thread_id = threading.get_ident()
         try:
-            while self._stop_us is None or not self._finished():
+            while self._stop_us is None or not self._may_stop():
                 self._iterate()
             self.core.abandon()
             self._deliver(self.core.take(now_us()))
         except BaseException:
-            self._accept_no_more("the store broke down, see the log; connect again")
+            self._reject_new_calls("the store broke down, see the log; connect again")
             logger.exception("the client's thread broke down; its store is closed")
         finally:
             self._end_all()
@@ -288,31 +296,32 @@ class Engine:
     def _end_all(self) -> None:
         """Fail all pending calls and close all sockets, without relying on the core's state."""
         try:
-            self._pending.end_all(self._closed)
+            self._pending.end_all(self._closed_reason)
             self._fail_queued()
         finally:
             self._relay.wake_all()
             self._thread_id = 0
             self._sockets.close()
             self._selector.close()
-            self._wake_in.close()
-            self._wake_out.close()
+            self._wake_writer.close()
+            self._wake_reader.close()
 
     def _iterate(self) -> None:
         """Run one loop iteration: wait for input and handle it, with the work that callers wait for first."""
         core, unpolled = self.core, self._unpolled
         time_us = now_us()
         due_us = min(core.wake_us, time_us + RELAY_US) if self._relay.advance(time_us) else core.wake_us
-        wait_us = 0 if unpolled or self._queue else max(0, due_us - time_us)  # checked last: callers skip the wake-up
-        if self._has_left:
+        # The queue is checked last, because callers that saw `_is_woken` or a pending relay did not wake this thread.
+        wait_us = 0 if unpolled or self._queue else max(0, due_us - time_us)
+        if self._has_released:
             wait_us = min(wait_us, NOTIFY_RETRY_US)
         ready = self._selector.select(wait_us / 1e6)
         time_us = now_us()
         self._watchdog.grace_until_us = 0
-        is_called = False
+        was_woken = False
         for key, _ in ready:
             if (link := key.data) is None:
-                is_called = True
+                was_woken = True
             elif key.fileobj is link.monitor or self._sockets.receive(link, time_us):
                 unpolled.add(link)
         for link in list(unpolled):
@@ -326,9 +335,9 @@ class Engine:
         if work.send:
             unpolled.update(self._sockets.readable_after_send(work))
         self._missing = core.missing()
-        if is_called:
-            self._wake_out.recv(4096)
-        self._woken = False
+        if was_woken:
+            self._wake_reader.recv(4096)
+        self._is_woken = False
 
     def _accept_calls(self, time_us: int) -> None:
         queue, calls = self._queue, self._pending.calls
@@ -344,7 +353,7 @@ class Engine:
                 assert not isinstance(call, Call)
                 call(time_us)
 
-    def _finished(self) -> bool:
+    def _may_stop(self) -> bool:
         if self._stop_us is None or self._queue:
             return False
         return not self.core.writing or now_us() >= self._stop_us
@@ -353,9 +362,9 @@ class Engine:
         if work.batches or work.ended:
             deliver_to_consumers(work)
         if work.completed:
-            self._has_left = self._in_flight_limit.leave(work.completed) or self._has_left
+            self._has_released = self._in_flight_limit.release(work.completed) or self._has_released
             self._pending.complete(work.completed)
-        if self._has_left:
+        if self._has_released:
             self._wake_blocked()
 
     def _wake_blocked(self) -> None:
@@ -366,15 +375,15 @@ class Engine:
         if self._blocked_count:
             if not self._lock.acquire(blocking=False):
                 return
-            self._changed.notify_all()
+            self._capacity_changed.notify_all()
             self._lock.release()
-        self._has_left = False
+        self._has_released = False
 
     def _fail_queued(self) -> None:
         while self._queue:
             call = self._queue.popleft()
             if isinstance(call, Call):
-                call.error = Closed(f"{call.describe()}: {self._closed}; nothing was sent")
+                call.error = Closed(f"{call.describe()}: {self._closed_reason}; nothing was sent")
                 self._pending.complete([call])
 
     def _opened(self, link: Link) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from group_lab import add, positions
 
-from rewind.core.groups.claim import CAREFUL_US, UNPARKED_RETRY_US
+from rewind.core.groups.claim import ISOLATION_US, UNPARKED_RETRY_US
 from rewind.core.groups.member import REPLAYS_MAX
 from rewind_cluster.group_messages import (
     GROUP_LEASE_US,
@@ -187,7 +187,7 @@ def test_a_new_owner_is_careful_for_a_moment_only(one: Any, make_worker: Any) ->
     second.take()  # which is first announced to the cluster
     one.settle()
     at_once = second.take()
-    one.advance(CAREFUL_US)
+    one.advance(ISOLATION_US)
     later = second.take()
 
     assert positions(at_once) == [1]

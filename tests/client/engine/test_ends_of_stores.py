@@ -42,7 +42,7 @@ def test_threads_blocked_by_backpressure_fail_when_their_store_closes(
     store.submit("s", EVENT)
     waiting = [in_a_thread(lambda: store.append("s", EVENT, timeout=600)) for _ in range(4)]
     deadline_s = time.monotonic() + PATIENCE_S
-    while len(store._engine._changed._waiters) < len(waiting):  # type: ignore[attr-defined] # the waiting threads
+    while len(store._engine._capacity_changed._waiters) < len(waiting):  # type: ignore[attr-defined]
         assert time.monotonic() < deadline_s
         time.sleep(0.005)
 

@@ -46,7 +46,7 @@ def test_a_thread_blocked_by_backpressure_continues_when_appends_complete(
         leader = pause_leader(server, store)
         store.submit("s", EVENT)
         thread, ends = in_a_thread(lambda: store.append("s", EVENT, timeout=600).version)
-        until(lambda: store._engine._changed._waiters)  # type: ignore[attr-defined] # the waiting threads
+        until(lambda: store._engine._capacity_changed._waiters)  # type: ignore[attr-defined]
 
         resume(server, leader)
         thread.join(PATIENCE_S)

@@ -364,7 +364,7 @@ def test_the_in_flight_limit_counts_bytes_too() -> None:
     assert room.enter(append)
     assert room.enter(append)
     assert not room.enter(append)
-    assert room.leave([append])
+    assert room.release([append])
     assert room.enter(append)
 
 

@@ -41,7 +41,7 @@ def most_in_flight(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     def noting(room: InFlightLimit, append: Any) -> bool:
         entered = enter(room, append)
-        most["appends"] = max(most["appends"], room._entered - room._left)
+        most["appends"] = max(most["appends"], room._entered - room._released)
         return entered
 
     monkeypatch.setattr(InFlightLimit, "enter", noting)

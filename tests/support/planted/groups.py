@@ -23,9 +23,9 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                PartitionClaim._hand_out,
+                PartitionClaim._deliver,
                 """
-                  self.in_hand += 1
+                  self.delivered += 1
                 + self.reporting.settled(held.position, now_us, urgent=False)
                 """,
             ),
@@ -148,7 +148,7 @@ PLANTS = (
             Change(
                 LocalMember._settle,
                 """
-                  held.releasing = held.lost = True
+                  claim.releasing = claim.lost = True
                 + report = type(report)([], [], [], [])
                 """,
             ),
@@ -341,7 +341,7 @@ PLANTS = (
         ("everything", "calm", "crashes", "cuts"),
         (
             Change(
-                PartitionClaim._pass_over,
+                PartitionClaim._skip_through,
                 """
                 - self.reporting.filtered(self._scanned + 1, through)
                 + pass

@@ -1,14 +1,18 @@
 """A member's claim on one partition: which events can be delivered now, and the outcome of those that were.
 
+A claim is a lease on a partition, granted by its leader. An event is *begun* when it moves from the received ranges
+into the claim's window, and *settled* once it is acknowledged or parked. Outcomes reach the cluster in reports, see
+`rewind.core.groups.report`.
+
 The events of a stream are delivered one at a time, each after the previous one is settled. Streams are independent. A
 nacked event waits for its retry, and blocks only its own stream, see `rewind.core.groups.window`. After `max_attempts`
 it is parked (dead-lettered) and its stream continues.
 
 A poison event can crash its consumer. The cluster blames the lowest position that is neither settled nor waiting, so
-that must be the right one. Therefore a redelivery waits until the cluster has confirmed its announcement, and after the
-event's outcome nothing else is delivered until that is confirmed too. A *suspect*, which may have crashed an earlier
-owner, is isolated: the member briefly delivers nothing else. Just after a claim with suspects, all its events are
-delivered one at a time, because any of them may have crashed the last owner.
+that must be the right one. Therefore a redelivery is first *announced* in a report and waits for the cluster's
+confirmation, and after the event's outcome nothing else is delivered until that is confirmed too. A *suspect*, which
+may have crashed an earlier owner, is isolated: the member briefly delivers nothing else. Just after a claim with
+suspects, all its events are delivered one at a time, because any of them may have crashed the last owner.
 
 Settlements under an old claim are fenced off, whatever the clocks say.
 """
@@ -28,11 +32,13 @@ from rewind.events import Event
 from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import GROUP_LEASE_US, REASON_CHARACTERS_MAX, Attempt, Backlog, Delay, Park
 
-LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner that heard nothing for longer may have been replaced
-CAREFUL_US = 1_000_000  # some hundred events one by one: more than an owner settles between two reports
+LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner without a confirmation for longer may have been replaced
+# A suspect is isolated, and a claim with suspects delivers serially, for this long. That covers some hundred events,
+# more than an owner settles between two reports.
+ISOLATION_US = 1_000_000
 UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
 SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
-SLOW_EVENTS = 100  # at a higher rate other streams soon have their turn, and reading events twice would only cost
+SLOW_EVENTS = 100  # At a higher rate other streams soon get their turn, so evicting and rereading events would not pay.
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -58,11 +64,11 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class ClaimTerms:
-    """The settings of a claim. `asked_us`: when its lease began at the earliest; `granted_us`: at the latest."""
+    """The settings of a claim. `requested_us`: when its lease began at the earliest; `granted_us`: at the latest."""
 
     max_attempts: int
     window: int
-    asked_us: int
+    requested_us: int
     granted_us: int
 
 
@@ -75,43 +81,44 @@ class PartitionClaim:
         self.partition = partition
         self.epoch = granted.epoch
         self.checkpoint = granted.checkpoint
-        self.confirmed_us = terms.asked_us
-        self.reporting = Reporting(terms.asked_us, granted.backlogs)
+        self.confirmed_us = terms.requested_us
+        self.reporting = Reporting(terms.requested_us, granted.backlogs)
         self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(granted.backlogs)
         self.window = Window[HeldEvent](terms.window, granted.backlogs)
-        self.replays = set(granted.replays)  # asked for, and not begun
-        self.replaying: set[int] = set()  # begun, and not confirmed to be settled
-        self.reading: set[str] = set()  # streams of which evicted events are being read
-        self.wants_reads = False  # more of them may have to be read
-        self.stop_by_us: int | None = None  # set when delivery stops: the latest time to release it
+        self.replays = set(granted.replays)  # parked positions whose replay is requested and not begun
+        self.replaying: set[int] = set()  # replays that are begun and not yet confirmed as settled
+        self.reading: set[str] = set()  # streams whose evicted events are being read
+        self.wants_reads = False  # more evicted events may have to be read
+        self.stop_by_us: int | None = None  # set when delivery stops: the deadline for releasing the claim
         self.releasing = False
         self.lost = False
         self.in_doubt = False  # a report got no answer, and may have been applied
-        self.in_hand = 0
-        self.scheduled_us = 0  # when the core will look at it
-        self.full_since_us = 0  # since when nothing was settled while more could have been begun
+        self.delivered = 0  # the number of events that the application holds
+        self.scheduled_us = 0  # when the core will next process this claim
+        self.full_since_us = 0  # since when the window has been full with nothing settled; 0 if it is not
         self._max_attempts = terms.max_attempts
         self._on_consumed = on_consumed
         self._settled = Intervals([*([(1, granted.checkpoint)] if granted.checkpoint else []), *granted.settled])
-        self._attempts = dict(granted.attempts)  # of events that are not begun, like the next
+        self._attempts = dict(granted.attempts)  # this and `_due_us` are for events that are not begun yet
         self._due_us = {position: terms.granted_us + delay_us for position, delay_us in granted.delays}
         has_suspects = self._attempts.keys() - self._due_us.keys() or granted.backlogs
-        self._careful_until_us = NEVER_US if has_suspects else 0  # set at the first delivery
-        self._returning = 0  # events whose redelivery is being announced to the cluster
+        # Until this time only one event is delivered at once. With suspects, the period starts at the first delivery.
+        self._serial_until_us = NEVER_US if has_suspects else 0
+        self._announcing = 0  # events whose redelivery is being announced to the cluster
         self._unconfirmed: set[int] = set()  # outcomes that the cluster must confirm before the next delivery
-        self._suspects: deque[HeldEvent] = deque()  # that wait to be isolated
+        self._suspects: deque[HeldEvent] = deque()  # suspects that wait to be isolated
         self._isolated: HeldEvent | None = None
         self._isolated_until_us = NEVER_US
         self._batches: deque[Batch] = deque()
-        self._current: Batch | None = None  # of which some events were begun
-        self._left = 0  # events of it that were not
+        self._current: Batch | None = None  # the range whose events are being begun
+        self._events_left = 0  # its events that are not begun yet
         self._events: Iterator[Event] = iter(())
-        self._scanned = granted.checkpoint  # up to here events were begun, or found settled
+        self._scanned = granted.checkpoint  # all events up to here were begun or found settled
         self._ready: deque[HeldEvent] = deque()
-        self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap
-        self._loading: dict[HeldEvent, None] = {}  # due, and without their data
-        self._slow_us = NEVER_US  # when to see whether the full window moves on
-        self._settled_since = 0  # events, since that was set
+        self._delayed: list[tuple[int, int, HeldEvent]] = []  # a heap by due time, then position
+        self._loading: dict[HeldEvent, None] = {}  # events that are due, but whose data must be read again
+        self._slow_us = NEVER_US  # when to check whether the full window makes progress
+        self._settled_since = 0  # events settled since `_slow_us` was set
 
     # ── incoming events ─────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -124,7 +131,7 @@ class PartitionClaim:
         elif self._current is not None:
             self._current.through = batch.through
         else:
-            self._pass_over(batch.through)
+            self._skip_through(batch.through)
 
     def put_replay(self, event: Event, now_us: int) -> None:
         """Queue a parked event for replay."""
@@ -169,22 +176,22 @@ class PartitionClaim:
                 if self._isolated.state is not EventState.READY:
                     break
                 self._ready.remove(self._isolated)
-                self._isolated_until_us = now_us + CAREFUL_US
-                return self._hand_out(self._isolated, now_us)
+                self._isolated_until_us = now_us + ISOLATION_US
+                return self._deliver(self._isolated, now_us)
             if self._ready:
-                return self._hand_out(self._ready.popleft(), now_us)
+                return self._deliver(self._ready.popleft(), now_us)
             if self._suspects:
-                self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + CAREFUL_US
+                self._isolated, self._isolated_until_us = self._suspects.popleft(), now_us + ISOLATION_US
                 self._announce(self._isolated, now_us)
             elif not self._begin_next(now_us):
                 break
         return None
 
-    def _hand_out(self, held: HeldEvent, now_us: int) -> HeldEvent:
-        held.state = EventState.IN_HAND
-        self.in_hand += 1
-        if self._careful_until_us == NEVER_US:
-            self._careful_until_us = now_us + CAREFUL_US
+    def _deliver(self, held: HeldEvent, now_us: int) -> HeldEvent:
+        held.state = EventState.DELIVERED
+        self.delivered += 1
+        if self._serial_until_us == NEVER_US:
+            self._serial_until_us = now_us + ISOLATION_US
         return held
 
     @property
@@ -200,14 +207,14 @@ class PartitionClaim:
         if held is None or now_us >= self._isolated_until_us or self.lost:
             return False
         return (
-            held.state in (EventState.RETURNING, EventState.READY, EventState.IN_HAND)
+            held.state in (EventState.ANNOUNCING, EventState.READY, EventState.DELIVERED)
             or held.position in self._unconfirmed
         )
 
     def _is_held_back(self, now_us: int) -> bool:
         if self.stop_by_us is not None or self.lost or not self.is_ours(now_us):
             return True
-        if now_us < self._careful_until_us and (self.in_hand or self._returning):
+        if now_us < self._serial_until_us and (self.delivered or self._announcing):
             return True
         return bool(self._unconfirmed)
 
@@ -222,29 +229,29 @@ class PartitionClaim:
                 return False
             self._current = self._batches.popleft()
             self._events = iter(self._current.rows.events())
-            self._left = self._current.rows.count
+            self._events_left = self._current.rows.count
         if not self.window.has_room and not self._evict_waiting():
             self.full_since_us = self.full_since_us or now_us
             if self._slow_us == NEVER_US:
                 self._slow_us, self._settled_since = now_us + SLOW_US, 0
             return False
         event = next(self._events)
-        self._left -= 1
-        self._pass_over(event.position - 1)
+        self._events_left -= 1
+        self._skip_through(event.position - 1)
         if event.stream in self.window.unread:
             self.window.extend_backlog(event)
-            self._pass_over(event.position)
+            self._skip_through(event.position)
         elif event.position not in self._settled:
             self._enter_new(event, now_us)
         self._scanned = event.position
-        if not self._left:
+        if not self._events_left:
             batch, self._current = self._current, None
-            self._pass_over(batch.through)
+            self._skip_through(batch.through)
             self._on_consumed(batch)
         return True
 
-    def _pass_over(self, through: int) -> None:
-        """Report positions as settled that a filter took out, or that a backlog accounts for."""
+    def _skip_through(self, through: int) -> None:
+        """Report the positions up to `through` as settled: a filter excluded them, or a backlog covers them."""
         if through > self._scanned:
             self._settled.add(self._scanned + 1, through)
             self.reporting.filtered(self._scanned + 1, through)
@@ -263,9 +270,9 @@ class PartitionClaim:
             self._begin(held, now_us)
 
     def _begin(self, held: HeldEvent, now_us: int) -> None:
-        """Move an event that is the first of its stream toward being handed out."""
+        """Take the next step toward delivering an event that is the first of its stream."""
         if held.attempts >= self._max_attempts:
-            self._give_up(held, f"failed {held.attempts} times", now_us)
+            self._start_parking(held, f"failed {held.attempts} times", now_us)
         elif held.due_us > now_us:
             self._delay(held, held.due_us)
         elif not held.loaded:
@@ -275,17 +282,18 @@ class PartitionClaim:
         elif held.suspect:
             held.state = EventState.QUEUED
             self._suspects.append(held)
-        elif not held.replayed and (held.attempts or (now_us < self._careful_until_us and self._has_blocked)):
+        elif not held.replayed and (held.attempts or (now_us < self._serial_until_us and self._has_blocked)):
             self._announce(held, now_us)
         else:
             if held.replayed and held.due_us:
-                self.reporting.delayed(held.position, now_us, now_us)  # from now on it can kill its consumer
+                # The delay is over, so the cluster may blame it for a crash.
+                self.reporting.delayed(held.position, now_us, now_us)
             held.state = EventState.READY
             self._ready.append(held)
 
     def _announce(self, held: HeldEvent, now_us: int) -> None:
-        held.state = EventState.RETURNING
-        self._returning += 1
+        held.state = EventState.ANNOUNCING
+        self._announcing += 1
         self.reporting.attempted(Attempt(held.position, held.attempts, waiting=False), now_us, urgent=True)
 
     # ── making room ─────────────────────────────────────────────────────────────────────────────────────────────────
@@ -296,7 +304,7 @@ class PartitionClaim:
         return self.reporting.keeps_waits and bool(self._delayed or self.window.unread)
 
     def _evict_waiting(self) -> bool:
-        """Evict what is behind waiting events, and their data if need be. Returns whether there is room now."""
+        """Evict the queues behind delayed events, and if needed those events' data. Return whether there is room."""
         self._evict([held.event.stream for _, _, held in self._delayed])
         for _, _, held in self._delayed:
             self.window.unload(held)
@@ -318,7 +326,7 @@ class PartitionClaim:
 
     def ack(self, held: HeldEvent, now_us: int) -> None:
         """Acknowledge an event."""
-        urgent = self._take_back(held, now_us)
+        urgent = self._record_return(held, now_us)
         if held.replayed:
             self.reporting.replayed(held.position, now_us)
         else:
@@ -328,11 +336,11 @@ class PartitionClaim:
 
     def nack(self, held: HeldEvent, retry_after_us: int, now_us: int) -> None:
         """Schedule an event for redelivery after a delay, or park it if it has failed too often."""
-        urgent = self._take_back(held, now_us)
+        urgent = self._record_return(held, now_us)
         held.attempts += 1
         held.suspect = False
         if held.attempts >= self._max_attempts:
-            self._give_up(held, f"given back {held.attempts} times", now_us)
+            self._start_parking(held, f"given back {held.attempts} times", now_us)
             return
         self._delay(held, now_us + retry_after_us)
         if not held.replayed:
@@ -348,7 +356,7 @@ class PartitionClaim:
         if held.replayed or (is_last and blame is Blame.CERTAIN):
             self.park(held, f"its consumer ended with {reason}", now_us)
             return
-        self._take_back(held, now_us)
+        self._record_return(held, now_us)
         held.attempts += not is_last and blame is not Blame.SHARED
         held.suspect = True
         self._delay(held, now_us + GROUP_LEASE_US)  # by then this claim is over
@@ -356,19 +364,19 @@ class PartitionClaim:
 
     def park(self, held: HeldEvent, reason: str, now_us: int) -> None:
         """Park (dead-letter) an event."""
-        self._take_back(held, now_us)
+        self._record_return(held, now_us)
         held.attempts += 1
-        self._give_up(held, reason, now_us)
+        self._start_parking(held, reason, now_us)
 
-    def _take_back(self, held: HeldEvent, now_us: int) -> bool:
+    def _record_return(self, held: HeldEvent, now_us: int) -> bool:
         """Record that the application has returned an event, and return whether the cluster must confirm that."""
-        self.in_hand -= 1
-        is_watched = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._careful_until_us)
-        if is_watched:
+        self.delivered -= 1
+        needs_confirmation = not held.replayed and (held.attempts > 0 or held.suspect or now_us < self._serial_until_us)
+        if needs_confirmation:
             self._unconfirmed.add(held.position)
-        return is_watched
+        return needs_confirmation
 
-    def _give_up(self, held: HeldEvent, reason: str, now_us: int) -> None:
+    def _start_parking(self, held: HeldEvent, reason: str, now_us: int) -> None:
         held.state = EventState.PARKING
         held.reason = encodable(reason, REASON_CHARACTERS_MAX)
         self.reporting.parked(Park(held.position, held.attempts, held.reason), now_us)
@@ -396,12 +404,12 @@ class PartitionClaim:
         blocked_below = 0
         if self._has_blocked:
             firsts = (queue[0] for queue in self.window.queues.values())
-            going = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
-            blocked_below = min([self._scanned + 1, *going])
+            active = [held.position for held in firsts if held.state is not EventState.WAITING and not held.replayed]
+            blocked_below = min([self._scanned + 1, *active])
         return self.reporting.begin(now_us, blocked_below, self.window.backlogs())
 
     def observe_level(self, level: int, now_us: int) -> None:
-        """Record the cluster's feature level: when an upgrade ends, it can keep the delays that are running."""
+        """Record the cluster's feature level: after an upgrade, it can store the running retry delays."""
         if level >= feature_levels.V0_3 and not self.reporting.keeps_waits:
             self.reporting.keeps_waits = True
             self._report_delays(now_us)
@@ -411,28 +419,29 @@ class PartitionClaim:
             if not held.suspect and held.reason is None:
                 self.reporting.delayed(position, due_us, now_us)
 
-    def renew(self, asked_us: int) -> None:
-        """Renew the lease from `asked_us`, when a request was sent that the cluster has accepted."""
-        self.confirmed_us = max(self.confirmed_us, asked_us)
+    def renew(self, requested_us: int) -> None:
+        """Renew the lease from `requested_us`, when a request was sent that the cluster has accepted."""
+        self.confirmed_us = max(self.confirmed_us, requested_us)
 
-    def confirmed(self, unparked: Sequence[int], replays: Sequence[int], asked_us: int) -> list[HeldEvent]:
+    def confirmed(self, unparked: Sequence[int], replays: Sequence[int], requested_us: int) -> list[HeldEvent]:
         """Handle a confirmed report, and return the `unparked` events, which the cluster had no room to park.
 
-        `replays`: the parked positions whose replay is requested and not acknowledged. `asked_us`: when it was sent.
+        `replays`: the parked positions whose replay is requested and not acknowledged. `requested_us`: when it was
+        sent.
         """
         report = self.reporting.confirmed()
         self._unconfirmed = {each for each in self._unconfirmed if not self.reporting.is_reported(each)}
         self.replaying.difference_update(report.replayed)
         for attempt in report.attempts:
-            self._returned(attempt)
-        refused = [self._parked(park, park.position in unparked, asked_us) for park in report.parks]
+            self._announcement_confirmed(attempt)
+        refused = [self._parked(park, park.position in unparked, requested_us) for park in report.parks]
         self.replays = set(replays) - self.replaying
         return [held for held in refused if held is not None]
 
-    def _returned(self, attempt: Attempt) -> None:
+    def _announcement_confirmed(self, attempt: Attempt) -> None:
         held = self.window.open.get(attempt.position)
-        if held is not None and not attempt.waiting and held.state is EventState.RETURNING:
-            self._returning -= 1
+        if held is not None and not attempt.waiting and held.state is EventState.ANNOUNCING:
+            self._announcing -= 1
             held.state = EventState.READY
             self._ready.append(held)
 
@@ -452,8 +461,8 @@ class PartitionClaim:
     def tick(self, now_us: int) -> bool:
         """Resume the events whose delay is over. Returns whether there may be something to deliver."""
         due = self._next_tick_us() <= now_us
-        if now_us >= self._careful_until_us:
-            self._careful_until_us = 0
+        if now_us >= self._serial_until_us:
+            self._serial_until_us = 0
         if now_us >= self._isolated_until_us:
             self._isolated, self._isolated_until_us = None, NEVER_US
         if now_us >= self._slow_us:
@@ -463,14 +472,14 @@ class PartitionClaim:
         while self._delayed and self._delayed[0][0] <= now_us:
             _, _, held = heappop(self._delayed)
             if held.reason is not None:
-                self._give_up(held, held.reason, now_us)
+                self._start_parking(held, held.reason, now_us)
             else:
                 self._begin(held, now_us)
         return due
 
     def _next_tick_us(self) -> int:
         delayed_us = self._delayed[0][0] if self._delayed else NEVER_US
-        return min(delayed_us, self._careful_until_us or NEVER_US, self._isolated_until_us, self._slow_us)
+        return min(delayed_us, self._serial_until_us or NEVER_US, self._isolated_until_us, self._slow_us)
 
     def due_us(self) -> int:
         """Return when the core must next process this claim."""
@@ -486,7 +495,7 @@ class PartitionClaim:
         """When to release the claim, if it is stopped."""
         if self.stop_by_us is None:
             return NEVER_US
-        return self.stop_by_us if self.in_hand and not self.releasing else 0
+        return self.stop_by_us if self.delivered and not self.releasing else 0
 
     def stop(self, stop_by_us: int, now_us: int) -> None:
         """Stop delivering. The claim is released once the application holds no event, or at `stop_by_us`."""
@@ -497,10 +506,10 @@ class PartitionClaim:
         """Return what fills the window, for the log."""
         stream, queue = max(self.window.queues.items(), key=lambda item: len(item[1]), default=("", ()))
         return (
-            f"its window is full: {self.in_hand} events are neither acknowledged, given back nor parked, "
+            f"its window is full: {self.delivered} events are neither acknowledged, given back nor parked, "
             f"{len(self._delayed)} wait for a retry, and the longest queue is that of stream {stream!r}, {len(queue)}"
         )
 
-    def events_in_hand(self) -> list[HeldEvent]:
+    def delivered_events(self) -> list[HeldEvent]:
         """Return the events that the application has, in the order in which they came."""
-        return [held for held in self.window.open.values() if held.state is EventState.IN_HAND]
+        return [held for held in self.window.open.values() if held.state is EventState.DELIVERED]

@@ -1,5 +1,8 @@
 """The application's side of a group member: delivering events and recording their outcomes.
 
+A member holds a claim on each of its partitions (`rewind.core.groups.claim`). The application *settles* each delivery
+with an ack, a nack or a park.
+
 Application threads and the core's thread share this state under one lock; an event loop needs none. Claims are served
 round-robin, so that no partition starves another.
 
@@ -18,8 +21,10 @@ from rewind.core.groups.window import EventState
 from rewind.errors import Closed, RewindError
 from rewind_cluster.group_messages import GROUP_LEASE_US
 
-VERDICT_WAIT_US = GROUP_LEASE_US  # after that, the waiting thread itself may be what blocks the answer
-JOIN_WAIT_US = 750_000  # for the coordinator's first answer; a program must start while the cluster is down, too
+# A settlement waits at most this long for confirmation, because the waiting thread itself may be what blocks it.
+VERDICT_WAIT_US = GROUP_LEASE_US
+# Joining waits only this long for the coordinator, because a program must be able to start while the cluster is down.
+JOIN_WAIT_US = 750_000
 
 
 class Deliveries:
@@ -42,60 +47,62 @@ class Deliveries:
         wait_until: Callable[[Callable[[], bool]], object] = lambda _: None,
     ) -> None:
         self.lock = lock
-        self.claims: dict[int, PartitionClaim] = {}  # by partition
+        self.claims: dict[int, PartitionClaim] = {}  # keyed by partition
         self.ended = False
         self.error: RewindError | None = None
         self.is_registered = False  # the group's coordinator has answered, so the cluster lists this member
         self.left = False  # everything is reported, and the claims are released or lost
-        self.holder: object = None  # detects that the application no longer references the member
+        self.finalizer: object = None  # detects that the application no longer references the member
         self.clock = clock
         self.changed = changed
         self.run_in_core = run_in_core
         self._check = check
         self._wait_until = wait_until
-        self.touched: Callable[[int], None] = lambda _: None  # runs on the core's thread when a claim is due earlier
-        self._turns: dict[PartitionClaim, None] = {}  # those that may have something to hand out
-        self._isolating: PartitionClaim | None = None  # the last one that has isolated a suspect
-        self._handed_out = 0
+        self.on_due_earlier: Callable[[int], None] = lambda _: (
+            None
+        )  # runs on the core's thread when a claim is due earlier
+        self._schedule: dict[PartitionClaim, None] = {}  # the claims that may have an event to deliver, round-robin
+        self._isolating: PartitionClaim | None = None  # the claim that has isolated a suspect last
+        self._delivery_count = 0
 
     # ── for the application ─────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self, taker: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
+    def take(self, consumer_id: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
         """Return the next event to hand out, or None while there is none. Call it with the lock held.
 
-        `taker`: the thread or task that gets it. `in_batch`: it would join others.
+        `consumer_id`: the thread or task that gets it. `in_batch`: it would be added to a batch.
         """
         now_us = self.clock()
         while not self.ended and (claim := self._next_claim(now_us)) is not None:
             held = claim.take(now_us, in_batch=in_batch)
-            self._touch(claim)
+            self._wake_core_if_due(claim)
             if claim.is_isolating(now_us):
                 self._isolating = claim
             if held is not None:
-                self._turns.pop(claim, None)
-                self._turns[claim] = None
-                self._handed_out += 1
-                held.taker, held.number, held.polled = taker, self._handed_out, 0
+                self._schedule.pop(claim, None)
+                self._schedule[claim] = None
+                self._delivery_count += 1
+                held.consumer_id, held.number, held.batch_size = consumer_id, self._delivery_count, 0
                 return held
             if claim is self._isolating or (in_batch and claim.next_goes_alone):
-                break  # it keeps its turn
-            del self._turns[claim]
+                break  # the claim stays first in the schedule
+            del self._schedule[claim]
         return None
 
     def _next_claim(self, now_us: int) -> PartitionClaim | None:
         if self._isolating is not None and not self._isolating.is_isolating(now_us):
             self._isolating = None
-        return self._isolating or next(iter(self._turns), None)
+        return self._isolating or next(iter(self._schedule), None)
 
-    def take_batch(self, count_max: int, taker: int | None = None) -> list[HeldEvent]:
-        """Return the events that can be handed out now, so many at most. Call it with the lock held."""
+    def take_batch(self, count_max: int, consumer_id: int | None = None) -> list[HeldEvent]:
+        """Return the events that can be delivered now, `count_max` at most. Call it with the lock held."""
         batch: list[HeldEvent] = []
-        while len(batch) < count_max and (held := self.take(taker, in_batch=bool(batch))) is not None:
+        while len(batch) < count_max and (held := self.take(consumer_id, in_batch=bool(batch))) is not None:
             batch.append(held)
             if held.suspect or held.replayed:
                 break
         for held in batch:
-            held.polled = len(batch)
+            held.batch_size = len(batch)
         return batch
 
     def check_open(self) -> None:
@@ -123,9 +130,9 @@ class Deliveries:
         if error is None or not is_failure(error):
             return
         with self.lock:
-            in_hand = list(chain.from_iterable(self._in_hand()))
-            failures = find_failures(error, [held.event for held in in_hand], kind)
-            blamed = [(*each, failure.reason) for failure in failures for each in _blame(failure, in_hand)]
+            delivered = list(chain.from_iterable(self._delivered()))
+            failures = find_failures(error, [held.event for held in delivered], kind)
+            blamed = [(*each, failure.reason) for failure in failures for each in _blame(failure, delivered)]
             self._fail_all(blamed)
             if guess and not failures:
                 self.suspect(describe(error))
@@ -133,14 +140,14 @@ class Deliveries:
     def suspect(self, reason: str) -> None:
         """Count an attempt for the first unsettled delivery of each partition, as the cluster does after a crash."""
         with self.lock:
-            by_partition = self._in_hand()
-            in_hand = list(chain.from_iterable(by_partition))
+            by_partition = self._delivered()
+            delivered = list(chain.from_iterable(by_partition))
             blamed = []
             for first, *_ in by_partition:
-                batch = _taken_with(first, in_hand)
-                if not batch and first.polled <= 1:
+                batch = _taken_with(first, delivered)
+                if not batch and first.batch_size <= 1:
                     blamed.append((first, Blame.CERTAIN, reason))
-                elif first.polled:
+                elif first.batch_size:
                     blamed += [(held, Blame.SHARED, reason) for held in (first, *batch)]
                 else:
                     blamed.append((first, Blame.LIKELY, reason))
@@ -148,50 +155,50 @@ class Deliveries:
 
     def _fail_all(self, blamed: list[tuple[HeldEvent, Blame, str]]) -> None:
         for held, blame, reason in sorted(blamed, key=lambda each: each[1] is not Blame.CERTAIN):
-            if held.state is EventState.IN_HAND:
+            if held.state is EventState.DELIVERED:
                 held.claim.fail(held, reason, blame, self.clock())
 
-    def _in_hand(self) -> list[list[HeldEvent]]:
+    def _delivered(self) -> list[list[HeldEvent]]:
         """Return the events that the application has, by partition."""
-        return [events for claim in self.claims.values() if not claim.lost and (events := claim.events_in_hand())]
+        return [events for claim in self.claims.values() if not claim.lost and (events := claim.delivered_events())]
 
-    def _settle(self, held: HeldEvent, attempt: int, verdict: Callable[[int], None]) -> bool:
+    def _settle(self, held: HeldEvent, attempt: int, record_outcome: Callable[[int], None]) -> bool:
         self._check()
         claim = held.claim
         with self.lock:
-            if claim.lost or held.state is not EventState.IN_HAND or held.attempts + 1 != attempt:
+            if claim.lost or held.state is not EventState.DELIVERED or held.attempts + 1 != attempt:
                 return False
             now_us = self.clock()
-            verdict(now_us)
-            self.mark(claim)
-            self._touch(claim)
+            record_outcome(now_us)
+            self.schedule(claim)
+            self._wake_core_if_due(claim)
             if self.is_kept(claim, now_us) is None:
                 self._wait_until(lambda: self.is_kept(claim, now_us) is not None)
             return self.is_kept(claim, now_us) is not False
 
-    def is_kept(self, claim: PartitionClaim, said_us: int) -> bool | None:
-        """Return whether a settlement made at `said_us` holds, or None if another member may have taken over by then.
+    def is_kept(self, claim: PartitionClaim, settled_us: int) -> bool | None:
+        """Return whether a settlement made at `settled_us` holds, or None if another member may have taken over.
 
         That is in doubt after a pause of the network, the nodes or this program. An outcome that will never be known
         counts as kept: undoing work that the group considers done would lose it, whereas an event whose settlement was
         not kept is redelivered.
         """
-        if claim.is_ours(said_us):
+        if claim.is_ours(settled_us):
             return True
-        may_be_told = self.error is None and self.claims.get(claim.partition) is claim
-        return None if may_be_told else claim.in_doubt or claim.reporting.in_flight is not None
+        may_be_confirmed = self.error is None and self.claims.get(claim.partition) is claim
+        return None if may_be_confirmed else claim.in_doubt or claim.reporting.in_flight is not None
 
-    def _touch(self, claim: PartitionClaim) -> None:
+    def _wake_core_if_due(self, claim: PartitionClaim) -> None:
         """Wake the core if the claim is due earlier than scheduled."""
         if claim.due_us() < claim.scheduled_us:
             claim.scheduled_us = claim.due_us()
-            self.run_in_core(self.touched)
+            self.run_in_core(self.on_due_earlier)
 
     # ── for the core ─────────────────────────────────────────────────────────────────────────────────────────────
 
-    def mark(self, claim: PartitionClaim) -> None:
+    def schedule(self, claim: PartitionClaim) -> None:
         """Schedule a claim for delivery and wake the consumers. Call it with the lock held."""
-        self._turns[claim] = None
+        self._schedule[claim] = None
         self.changed()
 
     def put(self, claim: PartitionClaim, batch: Batch) -> None:
@@ -199,12 +206,12 @@ class Deliveries:
         with self.lock:
             if not claim.lost and claim.stop_by_us is None:
                 claim.put(batch)
-                self.mark(claim)
+                self.schedule(claim)
 
     def drop(self, claim: PartitionClaim) -> None:
         """Drop a claim. Its delivered events can no longer be settled."""
         claim.lost = True
-        self._turns.pop(claim, None)
+        self._schedule.pop(claim, None)
         if self.claims.get(claim.partition) is claim:
             del self.claims[claim.partition]
         self.changed()
@@ -218,22 +225,23 @@ class Deliveries:
             self.changed()
 
 
-def _blame(failure: Failure, in_hand: list[HeldEvent]) -> list[tuple[HeldEvent, Blame]]:
+def _blame(failure: Failure, delivered: list[HeldEvent]) -> list[tuple[HeldEvent, Blame]]:
     """Return the events that a failure may have come from."""
-    named_ids, listed_ids = set(map(id, failure.named)), set(map(id, failure.listed))
-    shown = [held for held in in_hand if id(held.event) in named_ids or id(held.event) in listed_ids]
-    first, batch = shown[0], _taken_with(shown[0], in_hand)
-    if len(shown) == 1 and (failure.dedicated or (not batch and first.polled <= 1)):
+    variable_ids, collection_ids = set(map(id, failure.in_variables)), set(map(id, failure.in_collections))
+    involved = [held for held in delivered if id(held.event) in variable_ids or id(held.event) in collection_ids]
+    first, batch = involved[0], _taken_with(involved[0], delivered)
+    if len(involved) == 1 and (failure.dedicated or (not batch and first.batch_size <= 1)):
         return [(first, Blame.CERTAIN)]
-    if first.polled:
-        return [(held, Blame.SHARED) for held in (*shown, *batch)]
-    if len(shown) > 1:
-        # Not all of them: a loop that fills a batch would wait out the isolation of each.
-        return [(held, Blame.SHARED) for held in shown if held.replayed or id(held.event) in named_ids]
-    is_newest = all(held.number < first.number for held in batch)  # so a loop's variable has it, whatever has failed
+    if first.batch_size:
+        return [(held, Blame.SHARED) for held in (*involved, *batch)]
+    if len(involved) > 1:
+        # Blame only these, because a loop that fills a batch would otherwise wait out the isolation of each event.
+        return [(held, Blame.SHARED) for held in involved if held.replayed or id(held.event) in variable_ids]
+    # A loop variable refers to the newest event whichever has failed, so finding that one proves less.
+    is_newest = all(held.number < first.number for held in batch)
     return [(first, Blame.LIKELY if is_newest else Blame.CERTAIN)]
 
 
-def _taken_with(held: HeldEvent, in_hand: list[HeldEvent]) -> list[HeldEvent]:
+def _taken_with(held: HeldEvent, delivered: list[HeldEvent]) -> list[HeldEvent]:
     """Return the other events that the same thread or task has taken and not settled."""
-    return [other for other in in_hand if other.taker == held.taker and other is not held]
+    return [other for other in delivered if other.consumer_id == held.consumer_id and other is not held]

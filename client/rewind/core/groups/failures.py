@@ -19,7 +19,7 @@ from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind_cluster.names import shown
 
-ITEMS_MAX = 4096  # inspected per collection: enough to recognize a batch
+ITEMS_MAX = 4096  # this many items of a collection are inspected, enough to recognize a batch
 
 
 class DeliveryLike(Protocol):
@@ -40,19 +40,19 @@ class Blame(Enum):
 class Failure:
     """An exception, and the delivered events in the innermost frame that has any.
 
-    `named`: each in a variable of its own. `listed`: in collections. `dedicated`: the call is that of a task or a
-    pool's thread which was started for its one event.
+    `in_variables`: events that a local variable refers to. `in_collections`: events inside a local list, dict or the
+    like. `dedicated`: the exception comes from a task or a thread pool job that was started with just that event.
     """
 
     reason: str
-    named: list[Event]
-    listed: list[Event]
+    in_variables: list[Event]
+    in_collections: list[Event]
     dedicated: bool
 
 
-def find_failures(error: BaseException, in_hand: Collection[Event], kind: type[DeliveryLike]) -> list[Failure]:
-    """Return the failures within an exception that show any of these events. `kind`: the class of deliveries."""
-    by_id = {id(event): event for event in in_hand}
+def find_failures(error: BaseException, delivered: Collection[Event], kind: type[DeliveryLike]) -> list[Failure]:
+    """Return the failures within an exception whose frames refer to these events. `kind`: the class of deliveries."""
+    by_id = {id(event): event for event in delivered}
     found = (_trace(each, by_id, kind, in_group=each is not error) for each in _failures(error))
     return [failure for failure in found if failure is not None]
 
@@ -66,7 +66,7 @@ def describe(error: BaseException) -> str:
 
 
 def check_reason(reason: object) -> str:
-    """Return why an event is parked, as text."""
+    """Return the reason for parking an event as text. Raises `InvalidArgument`."""
     if isinstance(reason, BaseException):
         return describe(reason)
     if not isinstance(reason, str):
@@ -96,10 +96,15 @@ def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[DeliveryLike
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     for frame in reversed(frames):
         values = list(frame.f_locals.values())
-        named, listed = events(values), events(item for value in values for item in _items(value))
-        if named or listed:
+        in_variables, in_collections = events(values), events(item for value in values for item in _items(value))
+        if in_variables or in_collections:
             entry = _entry_frame(frames, in_group=in_group)
-            return Failure(describe(error), named, listed, entry is not None and events(_arguments(entry)) == named)
+            return Failure(
+                describe(error),
+                in_variables,
+                in_collections,
+                entry is not None and events(_arguments(entry)) == in_variables,
+            )
     return None
 
 

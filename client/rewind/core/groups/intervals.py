@@ -27,15 +27,15 @@ class Intervals:
         self._lasts[low:high] = [last]
 
     def __contains__(self, position: int) -> bool:
-        place = bisect_left(self._lasts, position)
-        return place < len(self._lasts) and self._firsts[place] <= position
+        index = bisect_left(self._lasts, position)
+        return index < len(self._lasts) and self._firsts[index] <= position
 
     def __len__(self) -> int:
         """Return how many ranges there are."""
         return len(self._firsts)
 
     def take(self, count: int) -> list[tuple[int, int]]:
-        """Remove the lowest ranges, so many at most, and return them."""
+        """Remove and return the lowest ranges, `count` at most."""
         taken = list(zip(self._firsts[:count], self._lasts[:count], strict=True))
         del self._firsts[:count], self._lasts[:count]
         return taken

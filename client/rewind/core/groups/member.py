@@ -1,9 +1,9 @@
 """Consumer group membership in the core: assignment, claiming and releasing of partitions.
 
-A member sends a heartbeat (it *attends*) to the group's coordinator every second, and gets its assignment. It claims
-each assigned partition at that partition's leader, retrying until the previous owner releases it or expires. For a
-revoked partition it stops delivering, waits briefly for the events that the application holds, reports their outcomes,
-and releases the claim.
+A member sends a heartbeat (`AttendGroup`) every second to the group's coordinator, the leader of the partition that the
+group's name hashes to, and gets its assignment. It claims (leases) each assigned partition at that partition's leader,
+retrying until the previous owner releases it or expires. For a revoked partition it stops delivering, waits briefly for
+the events that the application holds, reports their outcomes, and releases the claim.
 
 A member fails only on an error that every node would return. It logs other failures if they persist.
 """
@@ -25,19 +25,19 @@ from rewind_cluster.client_messages import Code
 from rewind_cluster.group_messages import GROUP_HEARTBEAT_US, Backlog
 from rewind_cluster.ranges import AllIs
 
-REVOKE_TIMEOUT_US = 5_000_000  # for the application to settle its events when a partition is revoked
-AGAIN_US = 200_000  # retry delay after a failure; up to twice that for a claim that another member holds
+REVOKE_TIMEOUT_US = 5_000_000  # the application gets this long to settle its events of a revoked partition
+RETRY_US = 200_000  # retry delay after a failure; up to twice that for a claim that another member holds
 FULL_US = 30_000_000  # a full window in which nothing is settled for so long is worth a warning
-REPLAYS_MAX = 16  # parked events that are read or in hand at once, of one partition
-READS_MAX = 4  # of evicted events at once, of one partition: each answer has a megabyte, or one append
+REPLAYS_MAX = 16  # per partition, this many parked events are being read or delivered at once
+READS_MAX = 4  # per partition, this many reads of evicted events run at once; each returns 1 MiB or one append
 READ_TIMEOUT_US = 5_000_000
-PASSING_CODES = frozenset({Code.FENCED, Code.HELD})  # they end a request, and not the member
+TRANSIENT_CODES = frozenset({Code.FENCED, Code.HELD})  # these fail a request, but not the member
 
 logger = logging.getLogger("rewind.client")
 
 
 class LocalMember:
-    """One member. `submit` begins a request. Everything here runs on the core's thread."""
+    """One member of a group. `submit` sends a request through the core. All methods run on the core's thread."""
 
     def __init__(
         self,
@@ -48,57 +48,57 @@ class LocalMember:
         submit: Callable[[Request, int], None],
     ) -> None:
         self.due_us = 0
-        self.gone = False  # it has left or failed
+        self.has_ended = False  # the member has left or failed
         self.group = spec.group
         self.deliveries = deliveries
         self._spec = spec
         self._subscriptions = subscriptions
         self._random = random
         self._submit = submit
-        self._what = f"group {spec.group!r}"
+        self._description = f"group {spec.group!r}"
         self._assigned: frozenset[int] = frozenset()
-        self._claiming: dict[int, int] = {}  # partitions that are asked for; since when
+        self._claiming: dict[int, int] = {}  # the partitions being claimed, and since when
         self._claim_after_us: dict[int, int] = {}
         self._claim_subscriptions: dict[PartitionClaim, SubscriptionState] = {}
         self._pending: dict[Request, Callable[[Request], None]] = {}
-        self._read_after_us = 0  # a read of evicted events has failed, and the next should not begin earlier
-        self._attending = False
-        self._attend_us = 0
+        self._read_after_us = 0  # the earliest retry after a failed read of evicted events
+        self._is_heartbeat_pending = False
+        self._heartbeat_us = 0
         self.leaving = False
-        self._failure_log = FailureLog(self._what, self._log)
-        self._records: list[tuple[int, str, tuple[object, ...]]] = []
+        self._failure_log = FailureLog(self._description, self._log)
+        self._log_records: list[tuple[int, str, tuple[object, ...]]] = []
         self._warn_unlike_us = 0  # when to warn (again) about members with different filters
-        deliveries.touched = self._touch
+        deliveries.on_due_earlier = self._make_due
 
     def _log(self, level: int, text: str, *values: object) -> None:
         """Log once the lock is released: a handler may block, and the application's calls need the lock."""
-        self._records.append((level, text, values))
+        self._log_records.append((level, text, values))
 
     def _flush_log(self) -> None:
-        records, self._records = self._records, []
+        records, self._log_records = self._log_records, []
         for level, text, values in records:
             logger.log(level, text, *values)
 
-    def _touch(self, _: int) -> None:
+    def _make_due(self, _: int) -> None:
         self.due_us = 0
 
     @property
-    def is_forgotten(self) -> bool:
-        """Whether it is gone and has no request pending."""
-        return self.gone and not self._pending
+    def is_finished(self) -> bool:
+        """Whether the member has ended and has no request pending."""
+        return self.has_ended and not self._pending
 
     def tick(self, now_us: int) -> None:
-        """Do what is due."""
+        """Process the claims, claim newly assigned partitions, and send a heartbeat if one is due."""
         with self.deliveries.lock:
-            for held in list(self.deliveries.claims.values()):
-                self._tend(held, now_us)
+            for claim in list(self.deliveries.claims.values()):
+                self._process_claim(claim, now_us)
             self._claim_assigned(now_us)
-            self._attend(now_us)
+            self._send_heartbeat(now_us)
             self._failure_log.warn_overdue(now_us)
-            due = [held.scheduled_us for held in self.deliveries.claims.values()]
+            due = [claim.scheduled_us for claim in self.deliveries.claims.values()]
             due += [due_us for due_us in self._claim_after_us.values() if due_us > now_us]
-            if self._may_attend:
-                due.append(self._attend_us)
+            if self._may_send_heartbeat:
+                due.append(self._heartbeat_us)
             self.due_us = min(due, default=now_us + GROUP_HEARTBEAT_US)
         self._flush_log()
 
@@ -106,26 +106,26 @@ class LocalMember:
         """Release all claims, without waiting for unsettled deliveries, and then leave the group."""
         self.leaving = True
         self._assigned = frozenset()
-        self._attend_us = now_us
+        self._heartbeat_us = now_us
         self.due_us = 0
 
     def end(self, error: RewindError | None) -> None:
         """End at once, dropping unreported outcomes."""
         with self.deliveries.lock:
-            self.gone = True
-            for held in list(self.deliveries.claims.values()):
-                self._drop(held)
+            self.has_ended = True
+            for claim in list(self.deliveries.claims.values()):
+                self._drop(claim)
             self.deliveries.left = True
         self.deliveries.end(error)
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to this member."""
         accept = self._pending.pop(request, None)
-        if accept is None or self.gone:
+        if accept is None or self.has_ended:
             return accept is not None
         final = None if request.error is None or request.last_refusal is None else request.last_refusal.code
-        is_ours = request.answer is not AllIs  # a parked event that cannot be read ends nothing
-        if is_ours and final in FINAL_ERRORS and final not in PASSING_CODES:
+        can_end_member = request.answer is not AllIs  # failing to read a parked event is not fatal
+        if can_end_member and final in FINAL_ERRORS and final not in TRANSIENT_CODES:
             self.end(request.error)
         else:
             with self.deliveries.lock:
@@ -144,40 +144,40 @@ class LocalMember:
     # ── heartbeats ──────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
-    def _may_attend(self) -> bool:
-        return not self._attending and not (self.leaving and (self.deliveries.claims or self._claiming))
+    def _may_send_heartbeat(self) -> bool:
+        return not self._is_heartbeat_pending and not (self.leaving and (self.deliveries.claims or self._claiming))
 
-    def _attend(self, now_us: int) -> None:
-        if not self._may_attend or now_us < self._attend_us:
+    def _send_heartbeat(self, now_us: int) -> None:
+        if not self._may_send_heartbeat or now_us < self._heartbeat_us:
             return
-        self._attending = True
+        self._is_heartbeat_pending = True
         holds = sorted({*self.deliveries.claims, *self._claiming})
-        self._attend_us = now_us + GROUP_HEARTBEAT_US
-        request = requests.attend(self._spec, holds, leaving=self.leaving)
-        self._begin(request, partial(self._attended, self.leaving), now_us)
+        self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
+        request = requests.heartbeat(self._spec, holds, leaving=self.leaving)
+        self._begin(request, partial(self._heartbeat_answered, self.leaving), now_us)
 
-    def _attended(self, leaving: bool, request: Request) -> None:
-        self._attending = False
+    def _heartbeat_answered(self, leaving: bool, request: Request) -> None:
+        self._is_heartbeat_pending = False
         if request.error is not None:
             self._failed("attending at", self._spec.coordinator, request)
-            self._attend_us = request.sent_us + AGAIN_US
+            self._heartbeat_us = request.sent_us + RETRY_US
         else:
             self._failure_log.record_success("attending at", self._spec.coordinator, request.sent_us)
         if leaving:
-            self.gone = True
+            self.has_ended = True
             self.deliveries.left = True
             self.deliveries.changed()
         elif request.error is None and not self.leaving:
-            self._compare(request.result.unlike, request.sent_us)
+            self._warn_of_other_filter(request.result.unlike, request.sent_us)
             assigned = request.result.partitions & self._spec.starts.keys()
-            for number in self._assigned - assigned:
-                self._failure_log.forget(number)
+            for partition in self._assigned - assigned:
+                self._failure_log.forget(partition)
             self._assigned = assigned
             if not self.deliveries.is_registered:
                 self.deliveries.is_registered = True
                 self.deliveries.changed()
 
-    def _compare(self, unlike: str, now_us: int) -> None:
+    def _warn_of_other_filter(self, unlike: str, now_us: int) -> None:
         """Log a warning if another member has a different filter."""
         if unlike and now_us >= self._warn_unlike_us:
             self._warn_unlike_us = now_us + WARN_AGAIN_US
@@ -186,167 +186,171 @@ class LocalMember:
                 "%s: its members want different events: this one wants %s, but %s; what a member does not want it "
                 "passes over for all, so partitions go to those that want all that any wants, if there are such: give "
                 "all members the same types and prefix",
-                self._what, self._spec.wants, unlike,
+                self._description, self._spec.wire_filter, unlike,
             )  # fmt: skip
 
     # ── claiming ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _claim_assigned(self, now_us: int) -> None:
-        for number in self._assigned - self.deliveries.claims.keys() - self._claiming.keys():
-            if now_us >= self._claim_after_us.get(number, 0):
-                self._claiming[number] = now_us
-                self._begin(requests.claim(self._spec, number), partial(self._claimed, number), now_us)
+        for partition in self._assigned - self.deliveries.claims.keys() - self._claiming.keys():
+            if now_us >= self._claim_after_us.get(partition, 0):
+                self._claiming[partition] = now_us
+                self._begin(requests.claim(self._spec, partition), partial(self._claimed, partition), now_us)
 
-    def _claimed(self, number: int, request: Request) -> None:
-        asked_us = self._claiming.pop(number)
+    def _claimed(self, partition: int, request: Request) -> None:
+        requested_us = self._claiming.pop(partition)
         if request.error is None:
-            self._failure_log.record_success("claiming", number, request.sent_us)
-            self._claim_after_us.pop(number, None)
-            self._granted(number, request.result, asked_us)
+            self._failure_log.record_success("claiming", partition, request.sent_us)
+            self._claim_after_us.pop(partition, None)
+            self._granted(partition, request.result, requested_us)
             return
-        self._claim_after_us[number] = request.sent_us + int(AGAIN_US * (1 + self._random()))
-        if number in self._assigned:
-            self._failure_log.record_failure("claiming", number, str(request.error), asked_us)
+        self._claim_after_us[partition] = request.sent_us + int(RETRY_US * (1 + self._random()))
+        if partition in self._assigned:
+            self._failure_log.record_failure("claiming", partition, str(request.error), requested_us)
 
-    def _granted(self, number: int, granted: Granted, asked_us: int) -> None:
-        self._log(logging.INFO, "%s: has partition %d from position %d on", self._what, number, granted.checkpoint)
-        terms = ClaimTerms(self._spec.max_attempts, self._spec.window, asked_us, self.deliveries.clock())
-        self.deliveries.claims[number] = PartitionClaim(number, granted, terms, self._on_consumed)
+    def _granted(self, partition: int, granted: Granted, requested_us: int) -> None:
+        self._log(
+            logging.INFO, "%s: has partition %d from position %d on", self._description, partition, granted.checkpoint
+        )
+        terms = ClaimTerms(self._spec.max_attempts, self._spec.window, requested_us, self.deliveries.clock())
+        self.deliveries.claims[partition] = PartitionClaim(partition, granted, terms, self._on_consumed)
 
     def _on_consumed(self, batch: Batch) -> None:
         self.deliveries.run_in_core(partial(self._subscriptions.consumed, batch))
 
     # ── tending to claims ───────────────────────────────────────────────────────────────────────────────────────────
 
-    def _tend(self, held: PartitionClaim, now_us: int) -> None:
-        if held.stop_by_us is None and held.partition not in self._assigned:
-            held.stop(now_us if self.leaving else now_us + REVOKE_TIMEOUT_US, now_us)
-        if held.stop_by_us is not None:
-            self._unfollow(held)
+    def _process_claim(self, claim: PartitionClaim, now_us: int) -> None:
+        if claim.stop_by_us is None and claim.partition not in self._assigned:
+            claim.stop(now_us if self.leaving else now_us + REVOKE_TIMEOUT_US, now_us)
+        if claim.stop_by_us is not None:
+            self._unsubscribe(claim)
         else:
-            self._follow(held, now_us)
-            self._replay(held, now_us)
-            self._check_full(held, now_us)
-        if held.tick(now_us):
-            self.deliveries.mark(held)
-        self._read_evicted(held, now_us)
-        if held.reporting.in_flight is None and held.due_us() <= now_us:
-            self._settle(held, now_us)
-        held.scheduled_us = held.due_us()
+            self._subscribe(claim, now_us)
+            self._replay(claim, now_us)
+            self._check_full(claim, now_us)
+        if claim.tick(now_us):
+            self.deliveries.schedule(claim)
+        self._read_evicted(claim, now_us)
+        if claim.reporting.in_flight is None and claim.due_us() <= now_us:
+            self._settle(claim, now_us)
+        claim.scheduled_us = claim.due_us()
 
-    def _follow(self, held: PartitionClaim, now_us: int) -> None:
-        if held not in self._claim_subscriptions:
+    def _subscribe(self, claim: PartitionClaim, now_us: int) -> None:
+        if claim not in self._claim_subscriptions:
             subscription = SubscriptionState(
-                self._spec.origin, {held.partition: held.checkpoint}, self._spec.event_filter, len(self._spec.starts)
+                self._spec.origin, {claim.partition: claim.checkpoint}, self._spec.event_filter, len(self._spec.starts)
             )
-            subscription.consumer = _ClaimConsumer(self, held)
-            self._claim_subscriptions[held] = subscription
+            subscription.consumer = _ClaimConsumer(self, claim)
+            self._claim_subscriptions[claim] = subscription
             self._subscriptions.add(subscription, now_us)
 
-    def _unfollow(self, held: PartitionClaim) -> None:
-        subscription = self._claim_subscriptions.pop(held, None)
+    def _unsubscribe(self, claim: PartitionClaim) -> None:
+        subscription = self._claim_subscriptions.pop(claim, None)
         if subscription is not None:
             self._subscriptions.remove(subscription, 0)
 
-    def _drop(self, held: PartitionClaim) -> None:
-        self._unfollow(held)
-        self.deliveries.drop(held)
-        self._failure_log.forget(held.partition)
+    def _drop(self, claim: PartitionClaim) -> None:
+        self._unsubscribe(claim)
+        self.deliveries.drop(claim)
+        self._failure_log.forget(claim.partition)
 
-    def _check_full(self, held: PartitionClaim, now_us: int) -> None:
+    def _check_full(self, claim: PartitionClaim, now_us: int) -> None:
         what = "handing out events of"
-        if held.full_since_us and now_us - held.full_since_us >= FULL_US:
-            self._failure_log.record_failure(what, held.partition, held.describe_queues(), held.full_since_us)
+        if claim.full_since_us and now_us - claim.full_since_us >= FULL_US:
+            self._failure_log.record_failure(what, claim.partition, claim.describe_queues(), claim.full_since_us)
         else:
-            self._failure_log.record_success(what, held.partition, now_us)
+            self._failure_log.record_success(what, claim.partition, now_us)
 
-    def _settle(self, held: PartitionClaim, now_us: int) -> None:
-        report = held.begin_report(now_us)
-        if held.release_due_us <= now_us and not held.reporting.has_news:
-            held.releasing = held.lost = True
-        request = requests.settle(self._spec, held, report, release=held.releasing)
-        self._begin(request, partial(self._settled, held), now_us)
+    def _settle(self, claim: PartitionClaim, now_us: int) -> None:
+        report = claim.begin_report(now_us)
+        if claim.release_due_us <= now_us and not claim.reporting.has_unreported:
+            claim.releasing = claim.lost = True
+        request = requests.settle(self._spec, claim, report, release=claim.releasing)
+        self._begin(request, partial(self._settled, claim), now_us)
 
-    def _settled(self, held: PartitionClaim, request: Request) -> None:
-        if self.deliveries.claims.get(held.partition) is not held:
+    def _settled(self, claim: PartitionClaim, request: Request) -> None:
+        if self.deliveries.claims.get(claim.partition) is not claim:
             return
-        held.in_doubt = request.error is not None and (held.in_doubt or request.unanswered > 0)
+        claim.in_doubt = request.error is not None and (claim.in_doubt or request.unanswered > 0)
         if request.error is None:
-            self._failure_log.record_success("settling", held.partition, request.sent_us)
-            self._confirmed(held, request.result, request.sent_us)
+            self._failure_log.record_success("settling", claim.partition, request.sent_us)
+            self._confirmed(claim, request.result, request.sent_us)
         elif request.last_refusal is not None and request.last_refusal.code == Code.FENCED:
-            self._log(logging.INFO, "%s: lost partition %d: %s", self._what, held.partition, request.last_refusal.text)
-            held.reporting.confirmed()  # only to clear it: this attempt was refused as a whole
-            self._drop(held)
+            self._log(
+                logging.INFO, "%s: lost partition %d: %s", self._description, claim.partition, request.last_refusal.text
+            )
+            claim.reporting.confirmed()  # this only clears the report, which was refused as a whole
+            self._drop(claim)
         else:
-            held.reporting.put_back(request.sent_us + AGAIN_US)
-            self._failed("settling", held.partition, request)
+            claim.reporting.put_back(request.sent_us + RETRY_US)
+            self._failed("settling", claim.partition, request)
 
-    def _confirmed(self, held: PartitionClaim, settled: SettleResult, asked_us: int) -> None:
-        held.renew(asked_us)
-        if held.releasing:
-            self._log(logging.INFO, "%s: released partition %d", self._what, held.partition)
-            self._drop(held)
+    def _confirmed(self, claim: PartitionClaim, settled: SettleResult, requested_us: int) -> None:
+        claim.renew(requested_us)
+        if claim.releasing:
+            self._log(logging.INFO, "%s: released partition %d", self._description, claim.partition)
+            self._drop(claim)
             return
-        held.observe_level(settled.level, asked_us)
-        for refused in held.confirmed(settled.unparked, settled.replays, asked_us):
+        claim.observe_level(settled.level, requested_us)
+        for refused in claim.confirmed(settled.unparked, settled.replays, requested_us):
             self._log(
                 logging.WARNING,
                 "%s: no room to park position %d of partition %d (%s), so its stream waits; replay or discard some",
-                self._what, refused.position, held.partition, refused.reason,
+                self._description, refused.position, claim.partition, refused.reason,
             )  # fmt: skip
-        self.deliveries.mark(held)
+        self.deliveries.schedule(claim)
 
     # ── evicted events ──────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _read_evicted(self, held: PartitionClaim, now_us: int) -> None:
-        held.wants_reads = False
-        if held.stop_by_us is not None or now_us < self._read_after_us:
+    def _read_evicted(self, claim: PartitionClaim, now_us: int) -> None:
+        claim.wants_reads = False
+        if claim.stop_by_us is not None or now_us < self._read_after_us:
             return
-        for each in held.to_read()[: READS_MAX - len(held.reading)]:
+        for each in claim.to_read()[: READS_MAX - len(claim.reading)]:
             if isinstance(each, HeldEvent):
-                held.reading.add(each.event.stream)
-                request = requests.read_event(self._spec.origin, held.partition, each.position, READ_TIMEOUT_US)
+                claim.reading.add(each.event.stream)
+                request = requests.read_event(self._spec.origin, claim.partition, each.position, READ_TIMEOUT_US)
             else:
-                held.reading.add(each.stream)
-                request = requests.read_backlog(self._spec.origin, held.partition, each, READ_TIMEOUT_US)
-            self._begin(request, partial(self._evicted_read, held, each), now_us)
+                claim.reading.add(each.stream)
+                request = requests.read_backlog(self._spec.origin, claim.partition, each, READ_TIMEOUT_US)
+            self._begin(request, partial(self._evicted_read, claim, each), now_us)
 
-    def _evicted_read(self, held: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
-        held.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
-        if held.lost:
+    def _evicted_read(self, claim: PartitionClaim, wanted: HeldEvent | Backlog, request: Request) -> None:
+        claim.reading.discard(wanted.event.stream if isinstance(wanted, HeldEvent) else wanted.stream)
+        if claim.lost:
             return
         what, now_us = "reading waiting events of", self.deliveries.clock()
         if request.error is not None:
-            self._failed(what, held.partition, request)
-            self._read_after_us = now_us + AGAIN_US
+            self._failed(what, claim.partition, request)
+            self._read_after_us = now_us + RETRY_US
             return
-        self._failure_log.record_success(what, held.partition, now_us)
+        self._failure_log.record_success(what, claim.partition, now_us)
         if isinstance(wanted, HeldEvent):
-            held.put_data(wanted, request.result, now_us)
+            claim.put_data(wanted, request.result, now_us)
         else:
-            held.put_backlog(request.result, self._spec.event_filter, now_us)
-        self.deliveries.mark(held)
+            claim.put_backlog(request.result, self._spec.event_filter, now_us)
+        self.deliveries.schedule(claim)
 
     # ── replays ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def _replay(self, held: PartitionClaim, now_us: int) -> None:
-        for position in sorted(held.replays)[: REPLAYS_MAX - len(held.replaying)]:
-            held.replays.discard(position)
-            held.replaying.add(position)
-            request = requests.read_event(self._spec.origin, held.partition, position, READ_TIMEOUT_US)
-            self._begin(request, partial(self._read_replay, held, position), now_us)
+    def _replay(self, claim: PartitionClaim, now_us: int) -> None:
+        for position in sorted(claim.replays)[: REPLAYS_MAX - len(claim.replaying)]:
+            claim.replays.discard(position)
+            claim.replaying.add(position)
+            request = requests.read_event(self._spec.origin, claim.partition, position, READ_TIMEOUT_US)
+            self._begin(request, partial(self._read_replay, claim, position), now_us)
 
-    def _read_replay(self, held: PartitionClaim, position: int, request: Request) -> None:
-        if held.lost:
+    def _read_replay(self, claim: PartitionClaim, position: int, request: Request) -> None:
+        if claim.lost:
             return
         if request.error is not None:
-            self._failed("reading parked events of", held.partition, request)
-            held.replaying.discard(position)  # the next answer to a report asks for it again
+            self._failed("reading parked events of", claim.partition, request)
+            claim.replaying.discard(position)  # the next answer to a report asks for it again
         else:
-            self._failure_log.record_success("reading parked events of", held.partition, request.sent_us)
-            held.put_replay(request.result, request.sent_us)
-            self.deliveries.mark(held)
+            self._failure_log.record_success("reading parked events of", claim.partition, request.sent_us)
+            claim.put_replay(request.result, request.sent_us)
+            self.deliveries.schedule(claim)
 
 
 class _ClaimConsumer:
@@ -367,7 +371,7 @@ class _ClaimConsumer:
 
 
 class Groups:
-    """The members of a core. `submit` begins a request."""
+    """The group members of a core. `submit` sends a request through the core."""
 
     def __init__(
         self, subscriptions: Subscriptions, random: Callable[[], float], submit: Callable[[Request, int], None]
@@ -409,16 +413,16 @@ class Groups:
             member.end(error(f"group {member.group!r}"))
 
     def tick(self, now_us: int) -> None:
-        """Do what is due."""
+        """Run the members that are due, and remove the finished ones."""
         for deliveries, member in list(self.members.items()):
-            if member.is_forgotten:
+            if member.is_finished:
                 del self.members[deliveries]
-            elif not member.gone and member.due_us <= now_us:
+            elif not member.has_ended and member.due_us <= now_us:
                 member.tick(now_us)
 
     def next_tick_us(self) -> int | None:
         """Return when `tick` is due."""
-        return min((member.due_us for member in self.members.values() if not member.gone), default=None)
+        return min((member.due_us for member in self.members.values() if not member.has_ended), default=None)
 
     def answered(self, request: Request) -> bool:
         """Handle a completed request, and return whether it belonged to a member."""

@@ -1,8 +1,9 @@
 """Reports of a claim's delivery outcomes to the cluster, sent incrementally and retried until confirmed.
 
-One report is in flight at a time. Later outcomes wait for the next, so reports arrive in order. An unanswered report is
-resent, which is safe because reports are idempotent. A report is due after a short delay; at once if a delivery waits
-for its confirmation; or with the next heartbeat if it has only filtered positions.
+A claim is a member's lease on one partition, see `rewind.core.groups.claim`. One report is in flight at a time. Later
+outcomes wait for the next, so reports arrive in order. An unanswered report is resent, which is safe because reports
+are idempotent. A report is due after a short delay; at once if a delivery waits for its confirmation; or with the next
+heartbeat if it has only filtered positions.
 """
 
 from dataclasses import dataclass
@@ -26,7 +27,7 @@ from rewind_cluster.group_messages import (
 SETTLE_DELAY_US = 50_000  # linger time: at most 20 small log entries a second, and few redeliveries after a crash
 NEVER_US = 1 << 62
 
-News = TypeVar("News", Attempt, Park)
+Outcome = TypeVar("Outcome", Attempt, Park)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,21 +55,22 @@ class Reporting:
         self._attempts: dict[int, Attempt] = {}
         self._parks: dict[int, Park] = {}
         self._replayed: set[int] = set()
-        self._delays: dict[int, int] = {}  # by position: when its retry delay ends
-        self._sequence = 0
-        self._begun_us = 0  # of the report in flight
-        self._reported_blocked: int | None = 0  # here and below, None: unknown, because a report was unanswered
+        self._delays: dict[int, int] = {}  # when the retry delay of each position ends
+        self._sequence = 0  # numbers the `Waits`, which carry delays and backlogs
+        self._begun_us = 0  # when the last `Waits` was built; its delays are relative to that
+        # These two hold what the cluster was last sent. None means unknown, because a report was unanswered.
+        self._reported_blocked: int | None = 0
         self._reported_backlogs: list[Backlog] | None = backlogs
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
-        self._news_due_us = NEVER_US
+        self._outcomes_due_us = NEVER_US
 
     @property
     def due_us(self) -> int:
         """When to send the next report, if none is in flight."""
-        return min(self._heartbeat_us, self._news_due_us)
+        return min(self._heartbeat_us, self._outcomes_due_us)
 
     @property
-    def has_news(self) -> bool:
+    def has_unreported(self) -> bool:
         """Whether there are outcomes to report beyond the report in flight."""
         return bool(self._settled or self._attempts or self._parks or self._replayed or self._delays)
 
@@ -81,13 +83,13 @@ class Reporting:
         self._settled.add(first, last)
 
     def settled(self, position: int, now_us: int, *, urgent: bool) -> None:
-        """Note that a position was acknowledged. `urgent`: somebody waits until that is confirmed."""
+        """Record that a position was acknowledged. `urgent`: a delivery waits for the confirmation."""
         self._settled.add(position, position)
         self._attempts.pop(position, None)
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 
     def attempted(self, attempt: Attempt, now_us: int, *, urgent: bool) -> None:
-        """Note that a position has failed, or that it is about to be handed out again."""
+        """Record that a position has failed, or that it is about to be handed out again."""
         self._attempts[attempt.position] = attempt
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 
@@ -104,14 +106,14 @@ class Reporting:
         self._due_by(now_us)
 
     def replayed(self, position: int, now_us: int) -> None:
-        """Note that the replay of a parked position was acknowledged."""
+        """Record that the replay of a parked position was acknowledged."""
         self._replayed.add(position)
         self._due_by(now_us + SETTLE_DELAY_US)
 
     def _due_by(self, due_us: int) -> None:
-        self._news_due_us = min(self._news_due_us, due_us)
+        self._outcomes_due_us = min(self._outcomes_due_us, due_us)
 
-    # ── one at a time ───────────────────────────────────────────────────────────────────────────────────────────────
+    # ── the report in flight ────────────────────────────────────────────────────────────────────────────────────────
 
     def begin(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Report:
         """Return the next report, which is then in flight.
@@ -128,7 +130,7 @@ class Reporting:
         )
         self._replayed.difference_update(self.in_flight.replayed)
         self._heartbeat_us = now_us + GROUP_HEARTBEAT_US
-        self._news_due_us = now_us if self.has_news else NEVER_US
+        self._outcomes_due_us = now_us if self.has_unreported else NEVER_US
         return self.in_flight
 
     def _take_waits(self, now_us: int, blocked_below: int, backlogs: list[Backlog]) -> Waits | None:
@@ -148,7 +150,7 @@ class Reporting:
         assert report is not None
         return report
 
-    def put_back(self, again_us: int) -> None:
+    def put_back(self, retry_us: int) -> None:
         """Requeue the unanswered report in flight, to be resent together with newer outcomes."""
         report = self.confirmed()
         for first, last in report.settled:
@@ -162,7 +164,7 @@ class Reporting:
             self._reported_blocked = self._reported_backlogs = None
             for position, delay_us in report.waits.delays:
                 self._delays.setdefault(position, self._begun_us + delay_us)
-        self._news_due_us = self.not_before_us = again_us
+        self._outcomes_due_us = self.not_before_us = retry_us
 
 
 def encodable(text: str, length_max: int) -> str:
@@ -170,5 +172,5 @@ def encodable(text: str, length_max: int) -> str:
     return text[:length_max].encode(errors="backslashreplace").decode()[:length_max]
 
 
-def _take(news: dict[int, News], count: int) -> list[News]:
-    return [news.pop(position) for position in sorted(news)[:count]]
+def _take(outcomes: dict[int, Outcome], count: int) -> list[Outcome]:
+    return [outcomes.pop(position) for position in sorted(outcomes)[:count]]

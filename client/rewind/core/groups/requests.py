@@ -36,11 +36,11 @@ from rewind_cluster.group_messages import (
 from rewind_cluster.ranges import AllIs
 from rewind_cluster.wire import Frame, check_shape
 
-ATTEND_TIMEOUT_US = 3_000_000  # shorter than a member's expiry; the next heartbeat lists its current claims
+HEARTBEAT_TIMEOUT_US = 3_000_000  # shorter than a member's expiry; the next heartbeat lists its current claims
 EVENT_BYTES_MAX = 1024 * 1024
-BACKLOG_CHUNK_EVENTS = 128  # read at once: an eighth of a window, so that several backlogs go on side by side
+BACKLOG_CHUNK_EVENTS = 128  # an eighth of a window, so that several backlogs are read side by side
 CLAIM_TIMEOUT_US = 5_000_000
-SETTLE_TIMEOUT_US = 5_000_000  # the retry then includes all newer outcomes
+SETTLE_TIMEOUT_US = 5_000_000  # the retry after this timeout includes all newer outcomes
 
 Frames = Sequence[Frame]
 
@@ -60,21 +60,21 @@ class MemberSpec:
     window: int = GROUP_WINDOW
 
     @property
-    def wants(self) -> Wanted:
-        """Which events are wanted, as members compare it."""
+    def wire_filter(self) -> Wanted:
+        """The filter in the form in which members' filters are compared."""
         types = self.event_filter.types
         return Wanted(None if types is None else frozenset(types), self.event_filter.prefix)
 
 
 @dataclass(frozen=True, slots=True)
 class PendingMember:
-    """A member that has not joined yet. It has no `starts` until `start_position`, a new group's start, is resolved."""
+    """A member that has not joined yet. `start_position`, where a new group would start, must be resolved first."""
 
     spec: MemberSpec
     start_position: StartPosition
 
     def resolved_spec(self) -> MemberSpec:
-        """Return the member."""
+        """Return the member's spec, with the resolved start positions."""
         return replace(self.spec, starts=self.start_position.positions())
 
 
@@ -95,8 +95,8 @@ class SettleResult:
     level: int
 
 
-def attend(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
-    """Return a request for the partitions that a member should have, an `Assignment`."""
+def heartbeat(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
+    """Return a heartbeat request. Its result is an `Assignment`. `holds`: the partitions held or being claimed."""
     types, prefix = spec.event_filter.wire_types(), spec.event_filter.prefix
     is_short = sum(map(len, types or ())) <= WANTED_BYTES_MAX
 
@@ -118,11 +118,11 @@ def attend(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
         return Assignment(frozenset(unpack_numbers(message.partitions)), message.unlike)
 
     text = f"attending group {spec.group!r}"
-    return _to_leader(text, ATTEND_TIMEOUT_US, make, AssignmentIs, accept, spec.coordinator)
+    return _to_leader(text, HEARTBEAT_TIMEOUT_US, make, AssignmentIs, accept, spec.coordinator)
 
 
 def claim(spec: MemberSpec, partition: int) -> Request:
-    """Return a request for the claim on a partition, a `Granted`."""
+    """Return a request to claim a partition. Its result is a `Granted`."""
 
     def make(number: int, deadline_us: int) -> ClaimGroup:
         return ClaimGroup(
@@ -155,9 +155,9 @@ def claim(spec: MemberSpec, partition: int) -> Request:
     return _to_leader(text, CLAIM_TIMEOUT_US, make, ClaimIs, accept, partition)
 
 
-def settle(spec: MemberSpec, held: PartitionClaim, report: Report, *, release: bool) -> Request:
+def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *, release: bool) -> Request:
     """Return a request that sends a report. Its result is a `SettleResult`."""
-    partition = held.partition
+    partition = partition_claim.partition
 
     def make(number: int, deadline_us: int) -> SettleGroup:
         return SettleGroup(
@@ -165,7 +165,7 @@ def settle(spec: MemberSpec, held: PartitionClaim, report: Report, *, release: b
             partition,
             spec.origin.context,
             spec.group,
-            held.epoch,
+            partition_claim.epoch,
             report.settled,
             report.attempts,
             report.parks,
@@ -185,7 +185,7 @@ def settle(spec: MemberSpec, held: PartitionClaim, report: Report, *, release: b
 
 def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -> Request:
     """Return a request for one event, by its position, to any replica."""
-    found = read_range(
+    request = read_range(
         origin,
         partition,
         ReadConsistency(fresh=False, at_least=position),
@@ -196,29 +196,29 @@ def read_event(origin: Origin, partition: int, position: int, timeout_us: int) -
         bytes_max=EVENT_BYTES_MAX,
         reverse=False,
     )
-    accept_range = found.accept
+    accept_range = request.accept
 
     def accept(message: AllIs, frames: Frames) -> Event:
-        taken: ContextRange = accept_range(message, frames)
-        for event in taken.rows.events():
+        chunk: ContextRange = accept_range(message, frames)
+        for event in chunk.rows.events():
             if event.position == position:
                 return event
         raise ProtocolError(f"a node does not send position {position}")
 
-    found.accept = accept
-    return found
+    request.accept = accept
+    return request
 
 
 def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: int) -> Request:
-    """Return a request for the first events of a backlog, a list that is not empty."""
+    """Return a request for the first events of a backlog. Its result is a non-empty list."""
     count = min(BACKLOG_CHUNK_EVENTS, backlog.last_version - backlog.version + 1)
     newest = ReadConsistency(fresh=True, at_least=0)
     read = StreamRead(
         origin, partition, backlog.stream, newest, timeout_us, after=backlog.version - 1, limit=count, reverse=False
     )
-    found = read.next_request()
-    assert found is not None
-    accept_chunk = found.accept
+    request = read.next_request()
+    assert request is not None
+    accept_chunk = request.accept
 
     def accept(message: Any, frames: Frames) -> list[Event]:
         try:
@@ -229,14 +229,14 @@ def read_backlog(origin: Origin, partition: int, backlog: Backlog, timeout_us: i
             raise ProtocolError(f"a node does not send version {backlog.version}")
         return events
 
-    found.accept = accept
-    return found
+    request.accept = accept
+    return request
 
 
 def _to_leader(text: str, timeout_us: int, make: Any, answer: type[Any], accept: Any, partition: int) -> Request:
     return Request(text, timeout_us, make, answer, accept, target=RequestTarget.LEADER, partition=partition)
 
 
-def _check_partition(told: int, asked: int) -> None:
-    if told != asked:
-        raise ProtocolError(f"a node answered for partition {told}, not {asked}")
+def _check_partition(answered: int, requested: int) -> None:
+    if answered != requested:
+        raise ProtocolError(f"a node answered for partition {answered}, not {requested}")

@@ -1,8 +1,9 @@
 """The unsettled events of one claimed partition, in a queue for each stream, within a fixed amount of memory.
 
-A stream that does not move on must not fill the window, or it would stop the others. So all but the first of its events
-can be evicted. The stream then has a *backlog*: a range of versions that is read from the log again when its turn has
-come. Later events of the stream only extend that range. The first event, while it waits, can give up its data, too.
+A stream that makes no progress must not fill the window, or it would block the others (head-of-line blocking). So all
+but the first of its events can be evicted. The stream then has a *backlog*: a range of versions that is read from the
+log again when its turn has come. Later events of the stream only extend that range. While the first event waits for a
+retry, its data can be dropped too, and read again later.
 """
 
 from collections import deque
@@ -13,7 +14,7 @@ from typing import Generic, TypeVar
 from rewind.events import Event
 from rewind_cluster.group_messages import BACKLOGS_BYTES_MAX, Backlog, backlog_bytes
 
-OPEN_BYTES_MAX = 4 * 1024 * 1024  # of events that were begun and are not settled; as much again is on its way
+OPEN_BYTES_MAX = 4 * 1024 * 1024  # this bounds the data of unsettled events; as much again can be in transit
 
 
 class EventState(Enum):
@@ -21,12 +22,12 @@ class EventState(Enum):
 
     QUEUED = "behind another event of its stream, or another suspect"
     READY = "may be handed out"
-    IN_HAND = "with the application"
+    DELIVERED = "with the application"
     WAITING = "until its delay is over"
     LOADING = "its data is read again"
-    RETURNING = "the request to redeliver it is in flight"
+    ANNOUNCING = "the request to redeliver it is in flight"
     PARKING = "the request to park it is in flight"
-    SETTLED = "dealt with"
+    SETTLED = "acknowledged or parked"
 
 
 @dataclass(slots=True, eq=False)
@@ -40,10 +41,10 @@ class OpenEvent:
     due_us: int = 0
     reason: str | None = None  # why it is parked
     suspect: bool = False  # it may have crashed a consumer
-    loaded: bool = True  # `event` has its data
-    taker: int | None = None  # the thread or task that it was handed to
-    number: int = 0  # rises with each event that the member hands out
-    polled: int = 0  # the size of its batch, if `poll` has handed it out
+    loaded: bool = True  # false while the data of `event` is dropped
+    consumer_id: int | None = None  # the thread or task that it was delivered to
+    number: int = 0  # its place in the order of the member's deliveries
+    batch_size: int = 0  # 0 unless `poll` has delivered it
 
     @property
     def position(self) -> int:
@@ -57,8 +58,9 @@ E = TypeVar("E", bound=OpenEvent)
 class Window(Generic[E]):
     """The open events of a claim: about `size` at most, and twice as many while backlogs are read.
 
-    `queues`: by stream; the others wait for the first. `unread`: by stream, the part of its backlog that is in no
-    queue. That is empty, with `version` beyond `last_version`, while the last events of a backlog are in the queue.
+    `open`: the events by position. `queues`: the events of each stream, of which only the first can be delivered.
+    `unread`: the part of each stream's backlog that is not in its queue. Once a backlog's last events are in the queue,
+    its entry stays as an empty range, with `version` beyond `last_version`.
     """
 
     def __init__(self, size: int, backlogs: list[Backlog]) -> None:
@@ -75,7 +77,7 @@ class Window(Generic[E]):
 
     @property
     def has_room_to_read(self) -> bool:
-        """Whether evicted events may come back. They have room of their own: the rest may be full of waiting ones."""
+        """Whether evicted events may be read back. They have extra room, because waiting events may fill the rest."""
         return len(self.open) < 2 * self._size and self._bytes < 2 * OPEN_BYTES_MAX
 
     def add(self, held: E) -> bool:
@@ -154,7 +156,7 @@ class Window(Generic[E]):
     # ── data of waiting events ──────────────────────────────────────────────────────────────────────────────────────
 
     def unload(self, held: E) -> None:
-        """Drop the data of a waiting event, if it is bytes that the window is short of."""
+        """Drop the data of a waiting event, if the window is at its byte limit."""
         if self._bytes >= OPEN_BYTES_MAX and held.event.data:
             self._bytes -= len(held.event.data)
             held.event, held.loaded = held.event._replace(data=b""), False

@@ -13,7 +13,7 @@ from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
 LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system
-GC_ALLOCATIONS = 50_000  # between two collections: imports create no garbage
+GC_ALLOCATIONS = 50_000  # allocations between two garbage collections; imports create no garbage
 
 
 def main() -> None:

@@ -6,14 +6,14 @@
     ├── ForeignClusterError          5  the data directory belongs to another cluster
     └── RemovedNodeError             8  the cluster has removed this node for ever
 
-4, 6 and 7 are storage's: see `rewind_node.storage.errors`.
+Codes 4, 6 and 7 belong to storage errors; see `rewind_node.storage.errors`.
 
 A supervisor restarts a node unless the code is 2, 5, 6 or 8, which are reserved for permanent errors.
 
 A message is one line that says what is wrong and what to do. `rewind_node.cli` prints it; nobody prints a traceback.
 """
 
-INTERNAL_ERROR = 1  # a bug of ours, or an unforeseen refusal of the operating system
+INTERNAL_ERROR = 1  # a bug in Rewind, or an unexpected error from the operating system
 
 
 class NodeExit(Exception):  # noqa: N818 - an exit, as `SystemExit` is one
@@ -33,7 +33,7 @@ class UsageError(NodeExit):
 
 
 class AddressUnavailableError(NodeExit):
-    """A node cannot listen on one of its addresses at the moment: another program does, or it is not there yet."""
+    """A node cannot listen on one of its addresses now, because it is in use or not assigned to the machine yet."""
 
     code = 3
 

@@ -40,7 +40,8 @@ __all__ = ["MemoryCluster"]
 PARTITIONS = cast("int", DEFAULTS["partitions"])
 ANY_PORT = "127.0.0.1:0"
 POLL_US = 10_000  # the longest delay in noticing that the cluster is closed, or a failure is over
-BOOTSTRAP_US = COORDINATOR_GRACE_US + 1_000_000  # elections; then new leaders wait before they serve consumer groups
+# Time for the elections, and for the new leaders' wait before they serve consumer groups.
+BOOTSTRAP_US = COORDINATOR_GRACE_US + 1_000_000
 
 
 class _Failure(Enum):
@@ -65,14 +66,14 @@ class MemoryCluster:
             raise ValueError(f"partitions must be a number from 1 to {PARTITIONS_MAX}, not {partitions!r}")
         self._transport = _FailingTransport()
         self._node = _bootstrap(self._transport, partitions)
-        self._turning = threading.Lock()  # failures begin and end between two turns
+        self._turn_lock = threading.Lock()  # failures begin and end between two turns
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="rewind-node", daemon=True)
         self._thread.start()
 
     @property
     def url(self) -> str:
-        """What `rewind.connect` and `REWIND_SERVERS` take, in any process of this machine."""
+        """The address for `rewind.connect` or `REWIND_SERVERS`, valid in any process on this machine."""
         return f"rewind://{self._node.state.me.address}"
 
     def __enter__(self) -> Self:
@@ -108,7 +109,7 @@ class MemoryCluster:
             self._fail(before)
 
     def _fail(self, failure: _Failure | None) -> None:
-        with self._turning:
+        with self._turn_lock:
             self._transport.failure = failure
             self._node.set_storage_full(failure is _Failure.FULL_DISK, exhausted=False)
 
@@ -117,7 +118,7 @@ class MemoryCluster:
         try:
             while not self._closed:
                 ready = transport.poll(min(POLL_US, node.deadline_us - monotonic_us()))
-                with self._turning:
+                with self._turn_lock:
                     transport.send_backlogs(node.client_protocol.disconnected)
                     turn(node, transport, ready, node.state.store, monotonic_us(), wall_us(), monotonic_us)
         finally:
@@ -162,7 +163,7 @@ class _FailingTransport(Transport):
         self._answers: list[tuple[bytes, Frames]] = []
 
     def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
-        def take(route: bytes, frames: Frames, _caller: Caller = ANONYMOUS) -> None:
+        def deliver(route: bytes, frames: Frames, _caller: Caller = ANONYMOUS) -> None:
             message: Any = _decoded(frames) if self.failure else None
             if self.failure is _Failure.HELD_APPENDS and isinstance(message, AppendBatch):
                 self._appends.append((route, frames))
@@ -173,8 +174,8 @@ class _FailingTransport(Transport):
 
         held, self._appends = self._appends, []
         for route, frames in held:
-            take(route, frames)
-        super().receive(ready, on_peer, take)
+            deliver(route, frames)
+        super().receive(ready, on_peer, deliver)
 
     def send_backlogs(self, on_gone: Callable[[bytes], None]) -> None:
         super().send_backlogs(on_gone)
@@ -193,4 +194,4 @@ def _decoded(frames: Frames) -> Any:
     try:
         return CLIENT_CODEC.decode(frames[0])
     except ProtocolError:
-        return None  # the node says what is wrong with it
+        return None  # the node reports the error itself

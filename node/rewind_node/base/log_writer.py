@@ -36,12 +36,12 @@ class LogWriter(io.RawIOBase):
         super().__init__()
         self.notice: Callable[[int], str] = _plain_notice
         self.json_fields: dict[str, Any] | None = None  # if set, plain lines become JSON objects with these fields
-        self.lost = 0  # lines since the start
+        self.lost = 0  # the lines dropped since the start
         self._descriptor = descriptor
         self._changed = threading.Condition()  # its lock is reentrant, because a finalizer can write too
         self._waiting: deque[tuple[int, bytes]] = deque()  # how many lines were lost before each text, and the text
         self._waiting_bytes = 0
-        self._just_lost = 0  # since the last text that found room
+        self._just_lost = 0  # the lines dropped since the last text was queued
         self._started = False
 
     def write(self, text: Any, /) -> int:
@@ -68,7 +68,7 @@ class LogWriter(io.RawIOBase):
             return self._changed.wait_for(lambda: not self._waiting, timeout_s)
 
     def writable(self) -> bool:
-        """Return that it can be written to, for `io`."""
+        """Return True, as `io` requires of a writable file."""
         return True
 
     def fileno(self) -> int:
@@ -79,7 +79,7 @@ class LogWriter(io.RawIOBase):
         """Return whether the descriptor is a terminal."""
         return os.isatty(self._descriptor)
 
-    # The thread's part.
+    # The background thread.
 
     def _run(self) -> None:
         missing, torn = 0, False
@@ -89,7 +89,7 @@ class LogWriter(io.RawIOBase):
                 lost_before, data = self._waiting[0]
             missing += lost_before
             notice = self.notice(missing).encode() if missing else b""
-            written = self._put(b"\n" * torn + notice + data)
+            written = self._write_all(b"\n" * torn + notice + data)
             if written is None:
                 missing, torn = 0, False
             else:
@@ -101,8 +101,8 @@ class LogWriter(io.RawIOBase):
                 self._waiting_bytes -= len(data)
                 self._changed.notify_all()
 
-    def _put(self, data: bytes) -> int | None:
-        """Write, for however long it takes; return None or, if that failed, how many bytes were written before."""
+    def _write_all(self, data: bytes) -> int | None:
+        """Write all of `data`, blocking. Return None on success, or the number of bytes written before an error."""
         written = 0
         while written < len(data):
             try:
@@ -115,7 +115,7 @@ class LogWriter(io.RawIOBase):
 
 
 def _as_json(data: bytes, fields: dict[str, Any]) -> bytes:
-    """Return the logger's output as it is, and other text as one JSON object a line."""
+    """Return the logger's output unchanged, and other text as one JSON object per line."""
     if data.startswith(b'{"'):
         return data
     timestamp = datetime.now(UTC).isoformat().replace("+00:00", "Z")
@@ -148,7 +148,7 @@ def standard_error_taken_over() -> Iterator[None]:
 
 
 def wrap_plain_lines(**fields: Any) -> None:
-    """Write as JSON from now on what reaches standard error past the logger: warnings, tracebacks, a last message."""
+    """Wrap in JSON, from now on, the text that bypasses the logger: warnings, tracebacks and the exit message."""
     if isinstance(writer := getattr(sys.stderr, "buffer", None), LogWriter):
         writer.json_fields = fields
 

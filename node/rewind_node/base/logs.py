@@ -111,18 +111,18 @@ class Audit:
     def __init__(self, log: Any) -> None:
         self._log = log
         self._since_us = 0
-        self._written: dict[str, set[tuple[str, ...]]] = {}  # by event
-        self._left_out = 0
+        self._written: dict[str, set[tuple[str, ...]]] = {}  # the details already written in this interval, by event
+        self._suppressed = 0
 
     def note(self, now_us: int, event: str, **details: str) -> None:
-        """Write a line, unless it has just been written."""
+        """Write an audit line, unless the same line, or too many, were already written in this interval."""
         if now_us - self._since_us >= AUDIT_QUIET_US:
-            if self._left_out:
-                self._log.info("left out lines that were repeats, or too many", lines=self._left_out, audit=True)
-            self._since_us, self._written, self._left_out = now_us, {}, 0
+            if self._suppressed:
+                self._log.info("left out lines that were repeats, or too many", lines=self._suppressed, audit=True)
+            self._since_us, self._written, self._suppressed = now_us, {}, 0
         written, line = self._written.setdefault(event, set()), tuple(details.values())
         if line in written or len(written) >= AUDIT_LINES_MAX:
-            self._left_out += 1
+            self._suppressed += 1
         else:
             written.add(line)
             self._log.info(event, **details, audit=True)

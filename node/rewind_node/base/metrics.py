@@ -2,9 +2,11 @@
 
 The loop counts with plain attributes, without locks: `metrics.events_appended += 3`. Once a second or so it hands a
 `snapshot()` to the admin process, which serves it to Prometheus. Names are Prometheus's: prefix, unit last, `_total`
-for counters. Reasons are words of our own code, never text that came over the wire, so their number is bounded; groups
-are named `context/group`, and their number has a limit. Reasons are exposed from the start, as 0: what appears only
-when it first happens is missed by whoever looks for an increase.
+for counters.
+
+Label cardinality is bounded: a `reason` is a constant of this program, never text from the network, and the number of
+groups (`context/group`) is limited. Every reason is exposed from the start as 0, because a query for an increase misses
+a series that appears only with its first event.
 """
 
 from bisect import bisect_left
@@ -32,7 +34,7 @@ HANDSHAKES_REFUSED = (
     "version",
 )
 
-# From a turn that found nothing to do up to a disk that hangs; doubling, so that 17 buckets span five decades.
+# The buckets double, so 17 of them span five orders of magnitude: from an idle turn to a hanging disk.
 SECONDS_BOUNDS = tuple(0.0001 * 2**power for power in range(17))
 
 ACTIVITY_STEP_US = 10_000_000
@@ -40,7 +42,7 @@ ACTIVITY_STEPS = 6
 
 
 class Histogram:
-    """How often a duration fell into each bucket. `bounds` are upper ones, in seconds; one more bucket has no bound."""
+    """A histogram of durations. `bounds` are the buckets' upper bounds in seconds; one more bucket is unbounded."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -84,7 +86,7 @@ def _zeros() -> dict[str, int]:
 
 @dataclass(slots=True)
 class Metrics:
-    """One node's numbers since it started."""
+    """One node's metrics. Counters start at 0 with the process."""
 
     events_appended: int = field(
         default=0,
@@ -184,7 +186,7 @@ class Metrics:
     )
 
     def snapshot(self) -> dict[str, dict[str, Any]]:
-        """Return all numbers in the form the admin process takes: counters, gauges and histograms by name."""
+        """Return all metrics for the admin process: counters, gauges and histograms, each by name."""
         snapshot: dict[str, dict[str, Any]] = {"counters": {}, "gauges": {}, "histograms": {}}
         for attribute, definition in _ATTRIBUTES:
             value = getattr(self, attribute)
@@ -216,7 +218,8 @@ class _Sample(NamedTuple):
 class Activity:
     """A node's load over the last minute, for dashboards that have no Prometheus behind them.
 
-    Differences of the node's counters. `cpu_s` and `memory_bytes` are set by the process that runs the node.
+    It is computed from samples of the node's counters. `cpu_s` and `memory_bytes` are set by the process that runs the
+    node.
     """
 
     def __init__(self, metrics: Metrics, now_us: int) -> None:
@@ -226,7 +229,7 @@ class Activity:
         self._samples = deque([self._sample(now_us)], maxlen=ACTIVITY_STEPS + 1)
 
     def advance(self, now_us: int) -> None:
-        """Move the window on if a step is over."""
+        """Take a new sample, and drop the oldest, if `ACTIVITY_STEP_US` has passed since the last."""
         if now_us - self._samples[-1].at_us >= ACTIVITY_STEP_US:
             self._samples.append(self._sample(now_us))
 

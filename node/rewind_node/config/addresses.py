@@ -10,7 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 PORT_MAX = 65_535
 HOST_NAME_MAX = 253
-HOST_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")  # `_` is no rule of DNS but common in container networks
+HOST_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")  # DNS forbids `_`, but it is common in container networks
 
 
 def split(address: str) -> tuple[str, int]:
@@ -28,7 +28,7 @@ def split(address: str) -> tuple[str, int]:
 
 
 def listening(address: str) -> str:
-    """Return the address in its canonical form if a node may listen on it."""
+    """Return the canonical form of a listen address, or raise `ValueError`."""
     host, port = split(address)
     host = {"localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)  # noqa: S104 - asked for; options.py wants --insecure
     if _ip(host) is None:
@@ -37,7 +37,7 @@ def listening(address: str) -> str:
 
 
 def dialled(address: str) -> str:
-    """Return the address in its canonical form if others may dial it."""
+    """Return the canonical form of an address that others dial, or raise `ValueError`."""
     host, port = split(address)
     if is_wildcard(host):
         raise ValueError(f"{address!r} is a wildcard, which nobody can dial")
@@ -64,7 +64,7 @@ def is_loopback(host: str) -> bool:
 
 
 def has_domain(name: str) -> bool:
-    """Whether a name is that of a host, with its domain, so that other machines can look it up."""
+    """Whether a name is a host name with a domain, which other machines can resolve."""
     return "." in name and _ip(name) is None and _is_host_name(name)
 
 
@@ -86,5 +86,5 @@ def _is_host_name(host: str) -> bool:
     labels = host.removesuffix(".").split(".")
     # An all-numeric last label is a mistyped IPv4 address, never a name (RFC 1123, section 2.1).
     mistyped = labels[-1].isdigit()
-    # ZeroMQ takes no name that begins with anything but a letter or a digit, and says so only at the connect.
+    # ZeroMQ rejects a name that does not begin with a letter or a digit, but only when it connects.
     return len(host) <= HOST_NAME_MAX and all(map(HOST_LABEL.match, labels)) and not mistyped and host[0] != "_"

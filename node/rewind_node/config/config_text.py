@@ -11,19 +11,20 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-FILE_BYTES_MAX = 1 << 20  # a thousand times a file with all options and their comments
+FILE_BYTES_MAX = 1 << 20  # a thousand times the size of a file with all options and their comments
 LINE_SHOWN_CHARS = 60
-WIDE_ENCODINGS = (b"\xff\xfe", b"\xfe\xff")  # the marks of UTF-16, which Windows calls "Unicode", and of UTF-32
+# The byte order marks of UTF-16, which Windows calls "Unicode", and of UTF-32.
+WIDE_ENCODINGS = (b"\xff\xfe", b"\xfe\xff")
 TYPOGRAPHIC_QUOTES = "“”„‟‘’‚‛«»′″"  # noqa: RUF001 - what word processors and web pages make of quotes
-ODD_SPACE = re.compile(r"[^\S \t\r\n]|[\u200b-\u200d\u2060\ufeff]")  # looks like a space, or like nothing
+ODD_SPACE = re.compile(r"[^\S \t\r\n]|[\u200b-\u200d\u2060\ufeff]")  # Unicode spaces and zero-width characters
 BARE_VALUE = re.compile(r"\s*[\w.-]+\s*=\s*(?P<value>[A-Za-z/~][^\s#]*)")
-PLACE = re.compile(r"(?P<why>.*) \(at line (?P<line>\d+), column \d+\)\Z", re.DOTALL)
+ERROR_LOCATION = re.compile(r"(?P<why>.*) \(at line (?P<line>\d+), column \d+\)\Z", re.DOTALL)
 KEY_TEXT = re.compile(r"secrets\s*=\s*\[|PRIVATE KEY-----")
 COMMENT = re.compile(r"\s#(\s|\Z)")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
-    """Return what a TOML file holds. Raises `ValueError`, and `OSError` where it cannot be read at all."""
+    """Parse a TOML file. Raises `ValueError` if it is invalid, and `OSError` if it cannot be read."""
     with path.open("rb") as file:
         data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
@@ -53,16 +54,16 @@ def _parsed(data: bytes) -> dict[str, Any]:
         raise ValueError(_explained(str(error), lines)) from None
 
 
-def _explained(why: str, lines: list[str]) -> str:
-    """Return a parser's complaint with the line that it is about, and what most likely is wrong there."""
-    place = PLACE.match(why)
-    if place is None:
-        return why
-    number = int(place["line"])
+def _explained(message: str, lines: list[str]) -> str:
+    """Return the parser's error message with the offending line, and a hint at the likely mistake."""
+    location = ERROR_LOCATION.match(message)
+    if location is None:
+        return message
+    number = int(location["line"])
     line = lines[number - 1]
     shown = line if len(line) <= LINE_SHOWN_CHARS else line[:LINE_SHOWN_CHARS] + "…"
     hint = _hint(line)
-    return f"line {number}, {shown!r}: {place['why']}" + (f"; {hint}" if hint else "")
+    return f"line {number}, {shown!r}: {location['why']}" + (f"; {hint}" if hint else "")
 
 
 def _hint(line: str) -> str:

@@ -1,9 +1,9 @@
 """The options of `rewind-node run`: one table, from which flags, variables and keys of the configuration file follow.
 
 An option `data_dir` is the flag `--data-dir`, the variable `REWIND_DATA_DIR` and the TOML key `data-dir` (`data_dir` is
-taken too). A flag beats a variable, a variable beats the file, the file beats the default. Everything is checked here,
-before a socket is opened or a file touched; every mistake is a `UsageError` of one line that names where it came from.
-`config_text` handles the syntax of files, variables and paths.
+taken too). The order of precedence is flag, variable, file, default. All options are validated here, before a socket or
+a data file is opened. A mistake raises a one-line `UsageError` that names the source of the value. `config_text`
+handles the syntax of files, variables and paths.
 """
 
 import os
@@ -19,9 +19,9 @@ from rewind_cluster.names import CONTEXT_NAME, PARTITIONS_MAX
 from rewind_node.config import addresses, config_text
 from rewind_node.exits import UsageError
 
-REPLICATION_FACTOR_MAX = 7  # more copies cost every append and hardly ever pay
+REPLICATION_FACTOR_MAX = 7  # more replicas slow down every append and are rarely worth it
 LABEL_VALUE = re.compile(r"[^\x00-\x1f\x7f-\x9f]{1,255}\Z")
-LABELS_MAX = 32  # all of them are in every node's memory and in the map
+LABELS_MAX = 32  # all labels are stored in the map, and so in every node's memory
 ELECTION_TIMEOUT_MS_RANGE = (50, 60_000)
 HEARTBEAT_MS_RANGE = (5, 30_000)
 LOG_LEVELS = ("debug", "info", "warning", "error")
@@ -33,14 +33,14 @@ FALSE_WORDS = ("0", "false", "no", "off")
 class Bootstrap(StrEnum):
     """Whether the first seed may create a cluster when all seeds are empty."""
 
-    AUTO = "auto"  # after the members of an existing cluster have had time to dial it
+    AUTO = "auto"  # only after the members of an existing cluster have had time to dial this node
     IMMEDIATE = "immediate"
     NEVER = "never"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeOptions:
-    """How one node runs. Addresses are canonical `host:port`; what is not advertised otherwise is where it listens."""
+    """A node's options. Addresses are canonical `host:port`; an advertised one defaults to its listen address."""
 
     name: str
     data_dir: Path
@@ -152,7 +152,7 @@ def _labels(value: object) -> dict[str, str]:
     return labels
 
 
-def _whole(low: int, high: int) -> Callable[[object], int]:
+def _integer(low: int, high: int) -> Callable[[object], int]:
     def parse(value: object) -> int:
         if isinstance(value, str) and value.isascii() and value.isdecimal() and len(value) < len(str(high)) + 3:
             value = int(value)
@@ -164,7 +164,7 @@ def _whole(low: int, high: int) -> Callable[[object], int]:
 
 
 def _replication_factor(value: object) -> int:
-    number = _whole(1, REPLICATION_FACTOR_MAX)(value)
+    number = _integer(1, REPLICATION_FACTOR_MAX)(value)
     if number % 2 == 0:
         raise ValueError(f"{number} is even; {number} copies survive no more failures than {number - 1}, so take that")
     return number
@@ -193,7 +193,7 @@ def _switch(value: object) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One row of the table. `field` is what it sets in `NodeOptions`; `parse` raises `ValueError`."""
+    """The definition of one option. It sets `field` of `NodeOptions`; `parse` raises `ValueError`."""
 
     name: str
     parse: Callable[[object], Any]
@@ -203,12 +203,12 @@ class Option:
 
     @property
     def flag(self) -> str:
-        """How the command line spells it."""
+        """The option's command-line flag."""
         return "--" + self.name.replace("_", "-")
 
     @property
     def variable(self) -> str:
-        """How the environment spells it."""
+        """The option's environment variable."""
         return "REWIND_" + self.name.upper()
 
 
@@ -237,13 +237,13 @@ OPTIONS = (
         "WHEN",
         "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate, or never.",
     ),
-    _option("partitions", _whole(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is bootstrapped now."),
+    _option("partitions", _integer(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is bootstrapped now."),
     _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
     _option("label", _labels, "KEY=VALUE", "The node's location, for example zone=west; repeatable.", "labels"),
     _option(
-        "election_timeout_ms", _whole(*ELECTION_TIMEOUT_MS_RANGE), "MS", "Silence after which a leader is replaced."
+        "election_timeout_ms", _integer(*ELECTION_TIMEOUT_MS_RANGE), "MS", "Silence after which a leader is replaced."
     ),
-    _option("heartbeat_ms", _whole(*HEARTBEAT_MS_RANGE), "MS", "How often a leader sends a heartbeat."),
+    _option("heartbeat_ms", _integer(*HEARTBEAT_MS_RANGE), "MS", "How often a leader sends a heartbeat."),
     _option("log_level", _one_of(LOG_LEVELS), "LEVEL", f"The lowest level that is logged: {', '.join(LOG_LEVELS)}."),
     _option("log_format", _one_of(LOG_FORMATS), "FORMAT", f"How it is logged: {' or '.join(LOG_FORMATS)}."),
     _option("key", _path, "FILE", "The cluster's key: encrypt all traffic and require authentication."),
@@ -267,7 +267,7 @@ def resolve(flags: Mapping[str, object], environment: Mapping[str, str]) -> Node
     """Return the options of a node that is to run."""
     values = given_values(flags, environment, REQUIRED)
     options = NodeOptions(**values)
-    _check_together(options, values)
+    _check_combination(options, values)
     return options
 
 
@@ -284,7 +284,7 @@ def given_values(
             (option.variable, _variable(option.variable, environment)),
             (f"{config_path}: {_key(option.name)}", config.get(option.name)),
         ):
-            # A variable that is set to nothing is how container files say "not set".
+            # An empty variable counts as not set, as is usual in container files.
             if given is not None and given not in ("", ()):
                 values[option.field] = _parse(option, source, given)
                 break
@@ -304,7 +304,7 @@ def config_file(flags: Mapping[str, object], environment: Mapping[str, str]) -> 
 
 
 def _key(name: str) -> str:
-    """Return what an option is called in a file."""
+    """Return an option's key in the configuration file."""
     return name.replace("_", "-")
 
 
@@ -316,7 +316,7 @@ def _parse(option: Option, source: str, given: object) -> Any:
 
 
 def _variable(name: str, environment: Mapping[str, str]) -> str | None:
-    """Return what a variable holds, None if it is not set."""
+    """Return an environment variable's value, or None if it is not set."""
     given = environment.get(name)
     # A data directory's name can contain quotes, because earlier versions treated them as part of the path.
     return given if given is None or os.path.lexists(given) else config_text.bare(given)
@@ -345,7 +345,7 @@ def _read_config(path: str) -> dict[str, object]:
 
 
 def _check_labels(path: str, values: Mapping[str, object], known: Sequence[str]) -> None:
-    """Refuse an option that was added at the end of a file, where `[label]` takes it for a label."""
+    """Refuse an option that was added at the end of a file, where TOML makes it a key of the `[label]` table."""
     labels = values.get("label")
     for key in labels if isinstance(labels, dict) else ():
         name = key.replace("-", "_")
@@ -354,7 +354,7 @@ def _check_labels(path: str, values: Mapping[str, object], known: Sequence[str])
 
 
 def _advertise_name(values: dict[str, Any]) -> None:
-    """Give a node that listens on all interfaces its name as its host, if the name is one that others can look up."""
+    """Advertise the node's name as its host, if it listens on all interfaces and the name has a domain."""
     if not addresses.has_domain(values.get("name", "")):
         return
     for listened, advertised in LISTENED_AND_ADVERTISED:
@@ -363,7 +363,7 @@ def _advertise_name(values: dict[str, Any]) -> None:
             values.setdefault(advertised, addresses.dialled(addresses.join(values["name"], port)))
 
 
-def _check_together(options: NodeOptions, given: Mapping[str, object]) -> None:
+def _check_combination(options: NodeOptions, given: Mapping[str, object]) -> None:
     for listened, advertised in LISTENED_AND_ADVERTISED:
         flag = "--" + advertised.replace("_", "-")
         host, _ = addresses.split(getattr(options, listened))
@@ -396,7 +396,7 @@ class HttpOptions:
     The defaults are those of a node on loopback without a key.
     """
 
-    is_secure: bool = False  # the node lets no client in without credentials
+    is_secure: bool = False  # the node requires credentials from every client
     beyond_loopback: bool = False
     clients_beyond_loopback: bool = False
     metrics_open: bool = False
@@ -405,7 +405,7 @@ class HttpOptions:
 
 
 def http_options(options: NodeOptions) -> HttpOptions:
-    """Return what follows from a node's options."""
+    """Return the HTTP process's options."""
     return HttpOptions(
         is_secure=options.key is not None and not options.insecure,
         beyond_loopback=not addresses.is_loopback(addresses.split(options.http_listen)[0]),

@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 from rewind_node.exits import UsageError
 
 FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
-RETRY_POLLS = 10  # a failed read is repeated this rarely, because its cause may not show in `stat`
+RETRY_POLLS = 10  # a failed read is retried after this many polls, because `stat` may not show that its cause is gone
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ def check_regular(path: Path) -> None:
     try:
         found = path.stat()
     except OSError:
-        return  # the reader reports this in its own words
+        return  # the function that reads the file reports this error
     if not stat.S_ISREG(found.st_mode):
         raise UsageError(f"{path} is not a regular file")
     if found.st_size > FILE_BYTES_MAX:

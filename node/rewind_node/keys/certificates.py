@@ -18,7 +18,7 @@ EXPIRY_NOTICE_S = 14 * 86_400
 # A short-lived certificate from an authority is renewed automatically, usually with a third of its lifetime left.
 EXPIRY_NOTICE_SHARE = 5
 PEM_CERTIFICATE = re.compile(rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE)
-DER_VERSION, DER_UTC_TIME = 0xA0, 0x17  # tags
+DER_VERSION, DER_UTC_TIME = 0xA0, 0x17  # DER tags
 DER_LONG_LENGTH = 0x80
 
 
@@ -47,10 +47,10 @@ def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
     try:
         context.load_cert_chain(certificate, key, refuse_password)
     except OSError as error:
-        why = (getattr(error, "reason", None) or "not in PEM, or swapped").replace("_", " ").lower()
+        reason = (getattr(error, "reason", None) or "not in PEM, or swapped").replace("_", " ").lower()
         raise UsageError(
-            f"--http-cert {certificate} and --http-key {key} are not a certificate and its key ({why}): give the two "
-            "PEM files that were made together"
+            f"--http-cert {certificate} and --http-key {key} are not a certificate and its key ({reason}): give the "
+            "two PEM files that were made together"
         ) from None
     return context
 
@@ -85,7 +85,7 @@ def read_validity(certificate: str, key: str) -> Validity:
     try:
         blocks = PEM_CERTIFICATE.findall(Path(certificate).read_bytes().removeprefix(b"\xef\xbb\xbf"))
         starts, ends, warnings = zip(*(_validity(base64.b64decode(block)) for block in blocks), strict=True)
-    except (OSError, ValueError, IndexError):  # replaced since the line above
+    except (OSError, ValueError, IndexError):  # the file may have been replaced since it was validated above
         raise UsageError(f"--http-cert: the dates of {certificate} cannot be read") from None
     return Validity(max(starts), min(ends), min(warnings))
 

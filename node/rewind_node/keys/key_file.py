@@ -31,7 +31,7 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_node.config.watched_files import WatchedFiles
 from rewind_node.exits import UsageError
 
-HEAD = """\
+HEADER = """\
 # The key of a Rewind cluster. Whoever has this file can do everything there.
 # Nodes listen with the first secret, and accept a second one during a key rotation.
 """
@@ -163,7 +163,7 @@ def _name(key: ClusterKey) -> str:
 def _text(keys: Sequence[ClusterKey], new: str, revision: int) -> str:
     # The secrets come last, so that a file which is only partly copied is never valid.
     fields = f"revision = {revision}\n" + (f'new = "{fingerprint(new)}"\n' if new else "")
-    return HEAD + fields + "secrets = [\n" + "".join(f'    "{key.secret}",  # {_name(key)}\n' for key in keys) + "]\n"
+    return HEADER + fields + "secrets = [\n" + "".join(f'    "{key.secret}",  # {_name(key)}\n' for key in keys) + "]\n"
 
 
 def _replace(path: Path, text: str) -> None:
@@ -186,7 +186,7 @@ class KeyFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.contents = read_key_file(path)
-        self._is_pipe = not path.is_file()  # it can be read only once
+        self._is_pipe = not path.is_file()  # a pipe can be read only once
         self._watched = WatchedFiles([path], lambda: read_key_file(path))
         self.trouble = ""
         if is_exposed(path):

@@ -93,7 +93,7 @@ class Client:
     """Runs the `rewind` command as a subprocess against this cluster."""
 
     def __init__(self, cluster: LocalCluster, program: tuple[str, ...], log_file: Path) -> None:
-        self._words = [*program, "--servers", cluster.servers, "--credentials=", "--json"]
+        self._command = [*program, "--servers", cluster.servers, "--credentials=", "--json"]
         self._log_file = log_file
 
     @contextmanager
@@ -102,7 +102,7 @@ class Client:
         with (
             self._log_file.open("w+b") as log,
             subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                dying_with_this_process([*self._words, *arguments]),
+                dying_with_this_process([*self._command, *arguments]),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -119,8 +119,8 @@ class Client:
                 process.kill()
             if code != 0:
                 log.seek(0)
-                words = log.read().decode(errors="replace").strip().split("\n")[-1]
-                raise DemoError(f"rewind {arguments[0]} ended with exit code {code}: {words or 'it said nothing'}")
+                last_line = log.read().decode(errors="replace").strip().split("\n")[-1]
+                raise DemoError(f"rewind {arguments[0]} ended with exit code {code}: {last_line or 'it said nothing'}")
 
 
 def _import(command: Client, file: Path, total: int, loss: LeaderLoss, console: Console) -> dict[str, Any]:
@@ -155,19 +155,19 @@ def _messages(output: IO[bytes]) -> Iterator[dict[str, Any]]:
     # Reading has a thread of its own, so that the main one, which kills and starts nodes, never waits for the import.
     reader = threading.Thread(target=_read_lines, args=(output, lines), daemon=True)
     reader.start()
-    heard_at = time.monotonic()
+    last_line_at = time.monotonic()
     while True:
         try:
             line = lines.get(timeout=TICK_S)
         except Empty:
-            if time.monotonic() - heard_at > SILENCE_MAX_S:
+            if time.monotonic() - last_line_at > SILENCE_MAX_S:
                 raise DemoError(f"rewind import has said nothing for {SILENCE_MAX_S:.0f} s") from None
             yield {}
             continue
         if not line:
             reader.join()
             return
-        heard_at = time.monotonic()
+        last_line_at = time.monotonic()
         try:
             yield json.loads(line)
         except ValueError:

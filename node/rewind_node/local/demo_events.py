@@ -28,28 +28,28 @@ BOOKS = (
     ("Solaris", 1050),
 )
 
-Happening = tuple[datetime, str, str, dict[str, Any]]  # when, stream, type, data
+TimedEvent = tuple[datetime, str, str, dict[str, Any]]  # when, stream, type, data
 
 
 def write_events(path: Path, seed: int = SEED) -> int:
     """Write about 20,000 events of 1,500 streams as JSON lines; return how many."""
     random = Random(seed)  # noqa: S311 - these are no secrets
-    happenings = [happening for number in range(ACCOUNTS) for happening in _account(number, random)]
-    happenings += [happening for number in range(ORDERS) for happening in _order(number, random)]
+    events = [timed for number in range(ACCOUNTS) for timed in _account(number, random)]
+    events += [timed for number in range(ORDERS) for timed in _order(number, random)]
     # The sort is stable and the times of one stream ascend, so that each stream keeps its order.
-    happenings.sort(key=lambda happening: happening[0])
+    events.sort(key=lambda timed: timed[0])
     with path.open("w", encoding="utf-8") as file:
-        for when, stream, kind, data in happenings:
+        for when, stream, kind, data in events:
             event = {"stream": stream, "type": kind, "data": data, "time": when.isoformat()}
             file.write(json.dumps(event, ensure_ascii=False, separators=(",", ":")) + "\n")
-    return len(happenings)
+    return len(events)
 
 
 def _times(random: Random, count: int) -> list[datetime]:
     return sorted(OPENING + timedelta(seconds=random.uniform(0, DAYS * 86_400)) for _ in range(count))
 
 
-def _account(number: int, random: Random) -> Iterator[Happening]:
+def _account(number: int, random: Random) -> Iterator[TimedEvent]:
     stream, balance = f"account-{number + 1:04}", 0
     opened, *times = _times(random, random.randint(*TRANSACTIONS_PER_ACCOUNT))
     yield opened, stream, "AccountOpened", {"owner": random.choice(NAMES), "currency": "EUR"}
@@ -63,7 +63,7 @@ def _account(number: int, random: Random) -> Iterator[Happening]:
             yield when, stream, "MoneyDeposited", {"cents": amount, "balance": balance}
 
 
-def _order(number: int, random: Random) -> Iterator[Happening]:
+def _order(number: int, random: Random) -> Iterator[TimedEvent]:
     stream, cart = f"order-{number + 1:04}", random.sample(BOOKS, random.randint(1, 4))
     times = iter(_times(random, len(cart) + 4))
     yield next(times), stream, "OrderStarted", {"customer": random.choice(NAMES)}

@@ -38,7 +38,7 @@ def run_dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: in
                 with console.status("Starting the nodes …"):
                     cluster.start()
                     cluster.wait_ready()
-                _introduce(cluster, directory, console)
+                _print_welcome(cluster, directory, console)
                 return Watch(cluster, console).run()
         except NodeExitedError as error:
             if error.code == AddressUnavailableError.code:
@@ -58,7 +58,7 @@ def _directory(given: Path | None) -> Iterator[Path]:
         yield Path(temporary)
 
 
-def _introduce(cluster: LocalCluster, directory: Path, console: Console) -> None:
+def _print_welcome(cluster: LocalCluster, directory: Path, console: Console) -> None:
     table = Table(box=None, padding=(0, 1), header_style="dim")
     for heading in ("node", "pid", "clients", "peers", "dashboard"):
         table.add_column(heading)
@@ -104,33 +104,33 @@ class Watch:
         self._cluster = cluster
         self._console = console
         self._restart_delay_s = restart_delay_s
-        self._restarts: dict[str, float] = {}  # by name: the monotonic time at which a killed node is restarted
-        self._ended: dict[str, int] = {}  # nodes that exited by themselves, with their exit codes
+        self._restarts: dict[str, float] = {}  # node name → the monotonic time at which it is restarted
+        self._exit_codes: dict[str, int] = {}  # nodes that exited by themselves, with their exit codes
 
     def run(self) -> int:
         """Supervise until all nodes have exited by themselves; return the exit code of the last."""
-        while len(self._ended) < len(self._cluster.nodes):
+        while len(self._exit_codes) < len(self._cluster.nodes):
             for node in self._cluster.nodes:
-                self._look_after(node)
+                self._supervise(node)
             time.sleep(WATCH_INTERVAL_S)
-        return list(self._ended.values())[-1]
+        return list(self._exit_codes.values())[-1]
 
-    def _look_after(self, node: LocalNode) -> None:
+    def _supervise(self, node: LocalNode) -> None:
         code = node.exit_code()
-        if code is None or node.name in self._ended:
+        if code is None or node.name in self._exit_codes:
             return
         if code >= 0:
-            self._ended[node.name] = code
-            self._say(node, f"ended with exit code {code} and stays down: {node.last_log_line()}")
+            self._exit_codes[node.name] = code
+            self._print(node, f"ended with exit code {code} and stays down: {node.last_log_line()}")
         elif node.name not in self._restarts:
             self._restarts[node.name] = time.monotonic() + self._restart_delay_s
-            self._say(node, f"was killed by {signal.Signals(-code).name}")
+            self._print(node, f"was killed by {signal.Signals(-code).name}")
         elif time.monotonic() >= self._restarts[node.name]:
             del self._restarts[node.name]
             self._cluster.start_node(node)
-            self._say(node, f"was started again, pid {node.pid}")
+            self._print(node, f"was started again, pid {node.pid}")
 
-    def _say(self, node: LocalNode, text: str) -> None:
+    def _print(self, node: LocalNode, text: str) -> None:
         self._console.print(
             f"{time.strftime('%H:%M:%S')}  {node.name} {escape_text(text)}", markup=False, soft_wrap=True
         )

@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from rewind_cluster.names import CONTROL
 from rewind_node.exits import NodeExit
 from rewind_node.local.local_cluster import LocalCluster, LocalNode
 
-KILL_AT = 1 / 3  # of the events acknowledged
-CONTROL = 0  # the partition without events
+KILL_AT = 1 / 3  # the leader is killed once this share of the events is acknowledged
 POLL_INTERVAL_S = 0.2
 TAKEOVER_TIMEOUT_S = 60.0
 
@@ -22,16 +22,16 @@ class NoTakeoverError(NodeExit):
 
 
 class LeaderLoss:
-    """Kills one leader of `cluster` when a third of `total` events is acknowledged. `say` prints a line."""
+    """Kills one leader of `cluster` when a third of `total` events is acknowledged. `print_line` prints a line."""
 
-    def __init__(self, cluster: LocalCluster, total: int, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: LocalCluster, total: int, print_line: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._kill_at = total * KILL_AT
-        self._say = say
+        self._print = print_line
         self._victim: LocalNode | None = None
         self._polled_at = 0.0
         self._replaced = False
-        self.led: tuple[int, ...] = ()  # the partitions with events that the killed node led
+        self.led: tuple[int, ...] = ()  # the data partitions that the killed node led
 
     @property
     def killed(self) -> str | None:
@@ -58,20 +58,20 @@ class LeaderLoss:
         self._replaced = True
         self._cluster.start_node(self._victim)
         new_leaders = ", ".join(sorted({str(leaders[partition]) for partition in self.led}))
-        self._say(f"  {new_leaders} took over; {self._victim.name} is started again.")
+        self._print(f"  {new_leaders} took over; {self._victim.name} is started again.")
 
     def finish(self) -> None:
         """Wait until the partitions have new leaders and the killed node is ready again."""
         if self._victim is None:
             return
-        give_up = time.monotonic() + TAKEOVER_TIMEOUT_S
+        deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
         while not self._replaced:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 raise NoTakeoverError(f"nobody took over from {self._victim.name} within {TAKEOVER_TIMEOUT_S:.0f} s")
             time.sleep(POLL_INTERVAL_S)
             self.tick()
         self._cluster.wait_ready()
-        self._say(f"  {self._victim.name} has caught up and serves again.")
+        self._print(f"  {self._victim.name} has caught up and serves again.")
 
     def _kill_leader(self, acknowledged: int) -> None:
         status = self._cluster.status()
@@ -87,7 +87,7 @@ class LeaderLoss:
         self.led = tuple(p for p, leader in sorted(leaders.items()) if leader == name and p != CONTROL)
         which = "partition" if len(self.led) == 1 else "partitions"
         partitions = ", ".join(map(str, self.led))
-        self._say(f"  kill -9 {pid} after {acknowledged:,} events: {name} is gone, which led {which} {partitions}.")
+        self._print(f"  kill -9 {pid} after {acknowledged:,} events: {name} is gone, which led {which} {partitions}.")
 
 
 def leaders_of(status: dict[str, Any]) -> dict[int, str | None]:

@@ -97,7 +97,7 @@ class LocalNode:
 
 
 class LocalCluster:
-    """Nodes of one cluster below `directory`. `program` is what `run` and its flags are appended to."""
+    """The nodes of one cluster, with their data below `directory`. `program` is the `rewind-node` command."""
 
     def __init__(
         self,
@@ -171,12 +171,12 @@ class LocalCluster:
         running = [node.process for node in self.nodes if node.process]
         for process in running:
             process.terminate()
-        give_up = time.monotonic() + STOP_TIMEOUT_S
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         try:
             for process in running:
-                process.wait(max(0.0, give_up - time.monotonic()))
+                process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
-            pass  # it and those not yet waited for are killed below
+            pass  # all remaining processes are killed below
         finally:
             for process in running:
                 process.kill()
@@ -186,12 +186,12 @@ class LocalCluster:
 
     def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until every node serves. Raises `NodeExitedError` or `NotReadyError`."""
-        give_up = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         for node in self.nodes:
-            while (complaint := readiness_problem(node)) is not None:
-                self._check_running()  # all of them, because this node can be waiting for one that has exited
-                if time.monotonic() > give_up:
-                    raise NotReadyError(f"node {node.name} is not ready after {timeout_s:.0f} s: {complaint}")
+            while (problem := readiness_problem(node)) is not None:
+                self._check_running()  # checks all nodes, because this one may be waiting for another that has exited
+                if time.monotonic() > deadline:
+                    raise NotReadyError(f"node {node.name} is not ready after {timeout_s:.0f} s: {problem}")
                 time.sleep(POLL_INTERVAL_S)
         self._check_running()
 
@@ -264,10 +264,10 @@ def fetch(node: LocalNode, path: str) -> Any:
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Make SIGTERM and SIGHUP raise `KeyboardInterrupt` within the block, so that cleanup code runs."""
-    asked = (signal.SIGTERM, signal.SIGHUP)
-    before = [signal.signal(number, signal.default_int_handler) for number in asked]
+    signals = (signal.SIGTERM, signal.SIGHUP)
+    before = [signal.signal(number, signal.default_int_handler) for number in signals]
     try:
         yield
     finally:
-        for number, handler in zip(asked, before, strict=True):
+        for number, handler in zip(signals, before, strict=True):
             signal.signal(number, handler)

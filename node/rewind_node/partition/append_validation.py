@@ -1,6 +1,7 @@
 """Append validation against the tail of a leader's log: limits, partition ownership, versions and marks.
 
-Validation changes nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
+A *run* is a batch of consecutive appends, and a *part* is the events of one append to one stream. Validation changes
+nothing. `rewind_node.partition.appender` logs the valid appends and refuses the others.
 """
 
 import msgspec

@@ -66,17 +66,17 @@ class Selection:
             return None
         if len(offsets) == count:
             return count, logged.whole
-        return len(offsets), pack_row(_cut(logged, count, offsets))
+        return len(offsets), pack_row(_partial_row(logged, count, offsets))
 
     def _offsets(self, logged: LoggedRun, count: int, within: range) -> list[int] | range:
         offsets: list[int] | range = within
         if self.prefix:
             prefix = self.prefix
-            wanted = [stream.startswith(prefix) for stream in logged.run.streams]
-            if not any(wanted):
+            matches = [stream.startswith(prefix) for stream in logged.run.streams]
+            if not any(matches):
                 return []
-            if not all(wanted):
-                by_event = _per_event(wanted, logged.run)
+            if not all(matches):
+                by_event = _per_event(matches, logged.run)
                 offsets = [offset for offset in within if by_event[offset]]
         if self.types is not None and offsets:
             types, wanted_types = unpack_types(logged.events, count), self.types
@@ -91,7 +91,7 @@ def _per_event(values: list[Any], run: RecordBatch) -> list[Any]:
     return list(chain.from_iterable(map(repeat, values, run.counts)))
 
 
-def _cut(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
+def _partial_row(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
     """Return the row of some of a run's events."""
     run = logged.run
     ids, types, datas, metadatas = unpack_events(logged.events)
@@ -101,7 +101,7 @@ def _cut(logged: LoggedRun, count: int, offsets: list[int] | range) -> EventRow:
     versions = run.first_versions
     if run.counts is not None:
         pairs = zip(run.first_versions, run.counts, strict=True)
-        versions = [first + ahead for first, length in pairs for ahead in range(length)]
+        versions = [first + step for first, length in pairs for step in range(length)]
     events = Events(
         b"".join([ids[offset * ID_BYTES : (offset + 1) * ID_BYTES] for offset in offsets]),
         [types[offset] for offset in offsets],

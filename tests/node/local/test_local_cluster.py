@@ -177,7 +177,7 @@ class Watched:
         self.watch = Watch(cluster, self.console, restart_delay_s=0)
 
     def look(self, node: LocalNode) -> str:
-        self.watch._look_after(node)
+        self.watch._supervise(node)
         return self.console.export_text()
 
 

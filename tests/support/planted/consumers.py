@@ -8,7 +8,7 @@ from rewind.core.receive_buffer import ReceiveBuffer
 from rewind.core.rows import Cursor
 from rewind_node.clients.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
-from rewind_node.partition.selection import _cut
+from rewind_node.partition.selection import _partial_row
 
 PLANTS = (
     Plant(
@@ -154,10 +154,10 @@ PLANTS = (
         ("everything", "calm", "crashes"),
         (
             Change(
-                _cut,
+                _partial_row,
                 """
-                - versions = [first + ahead for first, length in pairs for ahead in range(length)]
-                + versions = [first for first, length in pairs for ahead in range(length)]
+                - versions = [first + step for first, length in pairs for step in range(length)]
+                + versions = [first for first, length in pairs for step in range(length)]
                 """,
             ),
         ),

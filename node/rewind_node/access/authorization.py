@@ -97,8 +97,9 @@ class Authorizer:
         if code is Code.ACCESS_DENIED:
             self.audit("denied a request", client, reason=text)
         if isinstance(message, AppendBatch):
-            if message.partition in state.replicas:  # see `Client.refused`
-                client.refused[message.partition] = max(message.epoch, client.refused.get(message.partition, -1))
+            # Other partitions are not recorded, so that a client cannot grow its state without bound.
+            if message.partition in state.replicas:
+                client.refuse_epoch(message.partition, message.epoch)
             send_epoch = SendEpoch(client, message.partition, message.session, message.epoch)
             state.outbox.refuse(send_epoch, unpack_runs(frames), denial, denial)
         elif isinstance(message, Subscribe):

@@ -50,7 +50,7 @@ LEADERLESS_MAX_US = 3_000_000  # longer than any election, so this replica is is
 class Subscription:
     """A subscription as this node serves it.
 
-    `through`: the position read so far. `reported`: the position reported to the client, so `told <= through`.
+    `through` is the position read so far, and `reported` the position last sent to the client, which is never higher.
     """
 
     __slots__ = (
@@ -78,7 +78,7 @@ class Subscription:
         self.context = message.context
         self.selection = selection
         self.through = self.reported = message.after
-        self.last_timestamp = 0  # of the event at `through`, if that has not been reported yet
+        self.last_timestamp = 0  # the timestamp of the event at `through`, until that is reported
         self.queued = False  # whether it is in a queue to be served
         self.ended = False
         self.sent_us: int | None = None  # when the last message was sent, None before the first
@@ -256,7 +256,7 @@ class Subscriptions:
             replica = self._state.replicas.get(partition)
             if replica is not None and self._applied.get(partition) != replica.applied:
                 self._applied[partition] = replica.applied
-                positions: dict[int, int] = {}  # by context
+                positions: dict[int, int] = {}  # each context's newest position
                 for subscription in subscriptions:
                     if subscription.context not in positions:
                         positions[subscription.context] = self._position(subscription)

@@ -61,6 +61,10 @@ class Client:
         """Return whether this client may use a session of `owner`. Ownerless ones are open on an unencrypted port."""
         return owner == self.id or (not owner and self.user is None)
 
+    def refuse_epoch(self, partition: int, epoch: int) -> None:
+        """Refuse the rest of an epoch's appends to a partition, and those of earlier epochs."""
+        self.refused[partition] = max(epoch, self.refused.get(partition, -1))
+
     def send_epoch(self, partition: int, session: int, epoch: int) -> "SendEpoch":
         """Return a batch's send epoch, so that its answers are sent together with those of earlier batches."""
         send_epoch = self._send_epochs.get(partition)

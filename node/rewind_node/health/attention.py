@@ -4,7 +4,7 @@ All is well when each of these is known to hold. What is unknown or stale does n
 
 1. Every partition, partition 0 included, has as many voters as it should, and its leader has confirmed recently that
    all of them are in sync.
-2. Every node is connected, has reported recently, is ready, and hears every other node.
+2. Every node is connected, has reported recently, is ready, and can reach every other node.
 3. No node has a warning about itself, such as a file that would stop its next start.
 
 So any one node may be stopped, or lose its disk.

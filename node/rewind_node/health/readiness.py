@@ -71,7 +71,7 @@ def _replica_reasons(state: State) -> list[str]:
     unconfirmed = [each for each in _assigned(state) if each not in state.repairs and not _has_caught_up(state, each)]
     leaderless = [each for each in unconfirmed if each in state.replicas and not state.leaders.of(each)[1]]
     leaders = {state.leaders.of(partition)[1] for partition in state.replicas} - {"", state.me.id}
-    # A leader that this node hears may still refuse its connection, because of its key.
+    # A leader whose messages arrive here may still refuse this node's connection, because of its key.
     lines = handshake_failure_lines(state) if unconfirmed or not all(map(state.peers.is_up, leaders)) else []
     if unconfirmed and (unconnected := _unconnected(state)):
         lines.append(f"no connection to {unconnected}: see whether they run, and whether the network lets them through")

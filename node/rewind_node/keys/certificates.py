@@ -33,7 +33,7 @@ class Validity(NamedTuple):
 def read_certificate(certificate: str, key: str) -> ssl.SSLContext:
     """Return a TLS server context for these files, or raise `UsageError`."""
 
-    def refuse_password() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
+    def refuse_password() -> NoReturn:  # without this callback, OpenSSL would prompt at the terminal
         raise UsageError(f"--http-key: {key} needs a password; remove it: openssl pkey -in FILE -out NEW")
 
     for flag, path in (("--http-cert", certificate), ("--http-key", key)):

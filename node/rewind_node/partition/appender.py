@@ -296,7 +296,7 @@ class Appender:
             draft.add(pack_run(stored, run.events), run.event_count, RUN, stored, pending)
             session.pending.add(pending)
             self._uncommitted.heads[context].update(validated.heads)
-        if run.marks:  # in the same entry as its events, so that both commit atomically
+        if run.marks:  # marks go into the same entry as their events, so that both commit atomically
             self._uncommitted.marks(context).update(run.marks)
             if run.streams:
                 draft.add_marks(Marking(NO_SESSION, 0, 0, run.marks), [])
@@ -414,8 +414,7 @@ class Appender:
         waiting = [*self._uncommitted.resign(), *unproposed]
         resolved = [waiter for waiters in waiting for pending in waiters.pending for waiter in pending.waiters]
         for send_epoch, first, last in (*resolved, *self.conflicts.resign()):
-            refused = send_epoch.client.refused
-            refused[self._partition] = max(send_epoch.epoch, refused.get(self._partition, -1))
+            send_epoch.client.refuse_epoch(self._partition, send_epoch.epoch)
             for sequence in range(first, last + 1):
                 self._outbox.answer(send_epoch, [sequence, Code.OPEN, reason])
         for client, request in (*(each for waiters in waiting for each in waiters.sessions), *self._sessions_to_open):

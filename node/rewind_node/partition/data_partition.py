@@ -146,7 +146,7 @@ class DataPartition(Replica):
         else:
             term, node = leader
             code, detail = Code.NOT_LEADER, [node, term]
-        client.refused[self.partition] = max(batch.epoch, client.refused.get(self.partition, -1))
+        client.refuse_epoch(self.partition, batch.epoch)
         send_epoch = SendEpoch(client, self.partition, batch.session, batch.epoch)
         self._outbox.refuse(send_epoch, runs, (code, *detail), (code, *detail))
 

@@ -69,8 +69,8 @@ class SequenceRanges(Generic[R]):
 
     def find(self, sequence: int) -> R | None:
         """Return the run that holds a number, or None."""
-        place = bisect_right(self._firsts, sequence)
-        run = self._by_first[self._firsts[place - 1]] if place else None
+        above = bisect_right(self._firsts, sequence)
+        run = self._by_first[self._firsts[above - 1]] if above else None
         return run if run is not None and sequence <= run.last_sequence else None
 
     def remove(self, run: R) -> None:
@@ -178,9 +178,9 @@ class SessionTable:
 
 def appended_outcome(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
     """Return the outcome of a committed run of appends, which is in the record at `offset` of `entry`."""
-    session, first_sequence, low, place, streams, versions, counts, parts = run
+    session, first_sequence, low, event_offset, streams, versions, counts, parts = run
     last_versions = versions if counts is None else run.last_versions
-    answer = [_OK, last_versions, entry.first_position + place, entry.timestamp + place, counts, parts]
+    answer = [_OK, last_versions, entry.first_position + event_offset, entry.timestamp + event_offset, counts, parts]
     return SessionRun(session, first_sequence, len(parts or streams), entry.index, offset, low, answer)
 
 
@@ -200,15 +200,15 @@ def wrong_version(
 
 def answer_of(run: SessionRun, first: int, last: int) -> Answer:
     """Return the answer to those of a run's appends that have the numbers `first` to `last`."""
-    skipped, taken = first - run.first_sequence, last - first + 1
-    if taken == run.count:
+    skipped, count = first - run.first_sequence, last - first + 1
+    if count == run.count:
         return [first, *run.answer]
     code, last_versions, position, timestamp, counts, parts = run.answer
     if parts is not None:
-        parts = parts[: skipped + taken]
+        parts = parts[: skipped + count]
         skipped, parts = sum(parts[:skipped]), parts[skipped:]
-        taken = sum(parts)
-    start, stop = skipped, skipped + taken
+        count = sum(parts)
+    start, stop = skipped, skipped + count
     before = start if counts is None else sum(counts[:start])
     return [
         first,

@@ -192,12 +192,12 @@ class StreamReader:
         for row, _ in self._rows(context, stream, expected, head, reverse=False):
             append = runs.part(self._store, self._partition, stream, row)
             skipped = version + 1 - append.first_version
-            taken = min(row.last_version, last_version) - version
-            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + taken))
+            count = min(row.last_version, last_version) - version
+            stored = fingerprints(unpack_events(append.events).slice(skipped, skipped + count))
             start = (version - expected) * FINGERPRINT_BYTES
             if not _are_same(stored, wanted[start : start + len(stored)]):
                 return None
-            version += taken
+            version += count
             if version == last_version:
                 ahead = version - append.first_version
                 return version, append.position + ahead, append.timestamp + ahead

@@ -83,7 +83,7 @@ class UncommittedState:
         self._sessions: dict[int, TailSession] = {}
         self._marks: dict[int, dict[str, int]] = {}  # a full copy of each context's marks, made on first use
         self._opened: set[int] = set()  # sessions that the tail opens
-        self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # by the entry's index
+        self._waiters: dict[int, tuple[Waiters, Entry]] = {}  # entry index → its waiters, and the entry
         for entry in tail:
             self._restore(entry)
 

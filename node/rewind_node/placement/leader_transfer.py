@@ -117,9 +117,8 @@ class LeaderBalancer:
             placement = cluster_map.placement(partition)
             eligible = tuple(node for node in placement.nodes if cluster_map.state(node) is NodeState.ACTIVE)
             if eligible:
-                order[partition] = (
-                    eligible[:1] if placement.index else eligible
-                )  # an explicit placement names its leader first
+                # An explicit placement names its leader first.
+                order[partition] = eligible[:1] if placement.index else eligible
         if {partition: set(nodes) for partition, nodes in order.items()} != {
             partition: set(nodes) for partition, nodes in self._order.items()
         }:

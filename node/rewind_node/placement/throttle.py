@@ -115,9 +115,10 @@ class RebalanceThrottle:
             votes = replica.raft.replica in replica.raft.membership.voters
             # A finished learner may be promoted at any moment, and appends then wait for it.
             if backlog and (votes or backlog.ends_copy or not wait):
-                (backlog.deliver_all if votes or self._duty_cycle.is_quiet(state.now_us) else backlog.deliver_slice)(
-                    state.now_us
-                )
+                if votes or self._duty_cycle.is_quiet(state.now_us):
+                    backlog.deliver_all(state.now_us)
+                else:
+                    backlog.deliver_slice(state.now_us)
                 state.touch(replica)
                 received = received or not backlog.ends_copy
             if votes:

@@ -144,7 +144,7 @@ def test_leaders_are_killed_and_their_loss_is_measured(cluster: RealCluster) -> 
 
         def over() -> bool:
             for node in cluster.nodes:
-                watch._look_after(node)
+                watch._supervise(node)
             return process.poll() is not None
 
         eventually(over, "the benchmark ends", WAIT_MAX_S)

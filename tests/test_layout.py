@@ -20,7 +20,7 @@ LAYERS = {
         "server testing local",
         "loop",
         "core admin",
-        "clients",
+        "clients recovery",
         "health",
         "access placement",
         "peers",

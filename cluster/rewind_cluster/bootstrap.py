@@ -110,6 +110,10 @@ class BootstrapRecord:
         """Return the index of a partition's last inherited entry, 0 for none."""
         return self.lineage.fork_points[partition].index if self.lineage else 0
 
+    def first_term(self, partition: int) -> int:
+        """Return the term in which a partition's first replicas start, before any election."""
+        return self.lineage.fork_points[partition].term if self.lineage else 0
+
     def pack(self) -> bytes:
         """Return the record's bytes."""
         fields = self.cluster_id, self.partitions, self.replication_factor, [node.pack() for node in self.nodes]
@@ -143,8 +147,14 @@ class BootstrapRecord:
         factor allows, on consecutive nodes, all voters. The number of voters is always odd, because an even number
         tolerates no more failures. With even placement a partition starts where the previous one ends. Partitions then
         share whole sets of nodes, so a node has few peers and each message to one carries more.
+
+        With a lineage the replicas are where the inherited logs are, and the planner does the rest.
         """
         count = len(self.nodes)
+        if self.lineage is not None:
+            fork = self.lineage.fork_points[partition]
+            held = range(count) if partition == CONTROL else fork.voters + fork.learners
+            return Membership({ReplicaId(k + 1): Member(self.nodes[k].id, k in fork.voters) for k in held})
         if partition == CONTROL:
             voters = odd(min(CONTROL_VOTERS_MAX, count))
             places = list(range(count))
@@ -161,11 +171,16 @@ class BootstrapRecord:
         return self.places(partition).nodes[0]
 
     def places(self, partition: int) -> Placement:
-        """Return the initial placement of a partition's voters, in order of leader preference."""
-        voters = [
-            (member.node, replica) for replica, member in self.placement(partition).members.items() if member.voter
-        ]
+        """Return the initial placement of a partition's voters, in order of leader preference.
+
+        The learners of an inherited data partition come last, because they are to vote once they have caught up.
+        """
+        members = self.placement(partition).members
+        voters = [(member.node, replica) for replica, member in members.items() if member.voter]
         first = partition % len(voters)
+        if self.lineage is not None and partition != CONTROL:
+            learners = [(member.node, replica) for replica, member in members.items() if not member.voter]
+            return Placement(0, dict(voters[first:] + voters[:first] + learners))
         if self.is_even and partition != CONTROL:
             # Partitions start at every stride-th node only, so each pass over the nodes moves the leaders on by one.
             stride = gcd(len(self.nodes), len(voters))
@@ -178,7 +193,7 @@ def _fits(lineage: Lineage, partitions: int, nodes: int) -> bool:
     """Return whether a lineage describes every partition, and gives each a voter among the nodes."""
     lengths = {len(lineage.fork_points), *(len(ancestor.limits) for ancestor in lineage.ancestors)}
     has_members = all(fork.voters and max(fork.voters + fork.learners) < nodes for fork in lineage.fork_points)
-    return bool(lineage.ancestors) and lengths == {partitions + 1} and has_members
+    return bool(lineage.ancestors) and lengths == {partitions + 1} and has_members and len(lineage.reported) == nodes
 
 
 def odd(number: int) -> int:

@@ -4,6 +4,7 @@ The map is a state machine that starts from the bootstrap record and applies par
 holds one, and maps that have applied the same index are equal.
 """
 
+import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -28,6 +29,7 @@ from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolEr
 from rewind_cluster.names import (
     CONTEXT_NUMBER_MAX,
     CONTEXTS_MAX,
+    CONTROL,
     DEFAULT_CONTEXT,
     SLOTS,
     are_in_slots,
@@ -39,6 +41,8 @@ from rewind_cluster.records import RecordKind, pack_record
 from rewind_cluster.settings import Settings
 from rewind_cluster.wire import check_shape
 
+RECOVERED_CONTEXTS_MAX = 1000  # created by one entry
+_ABOUT_NODES = (RecordKind.NODE, RecordKind.STATE, RecordKind.PLACE, RecordKind.SETTLED, RecordKind.SECURE)
 _GOING = (NodeState.LEAVING, NodeState.REMOVED)
 
 
@@ -80,7 +84,7 @@ class ClusterMap:
         replicas = odd(bootstrap_record.replication_factor)
         # Bootstrap placement ignores labels, so rebalancing must separate replicas that share a failure domain.
         may_share = len(bootstrap_record.nodes) > replicas and any(node.labels for node in bootstrap_record.nodes)
-        self.settings = Settings(replicas=replicas, balance=may_share)
+        self.settings = Settings(replicas=replicas, balance=may_share or bootstrap_record.lineage is not None)
         self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
@@ -101,7 +105,9 @@ class ClusterMap:
     def apply(self, index: int, kind: int, payload: Sequence[Any]) -> None:
         """Apply one record of partition 0's log; an unknown kind raises `DamagedError`."""
         try:
-            if kind == RecordKind.CONTEXT:
+            if index <= self.bootstrap_record.fork_index(CONTROL) and _is_about_nodes(kind, payload):
+                pass  # The nodes of an ancestor are not this cluster's, and neither is what was placed on them.
+            elif kind == RecordKind.CONTEXT:
                 self._apply_context(payload)
             elif kind == RecordKind.NODE:
                 self._apply_node(index, NodeInfo.unpack(payload[0]))
@@ -227,10 +233,24 @@ class ClusterMap:
     def first_changes(self) -> list[Change]:
         """Return the first changes of partition 0's first leader: the feature level that all bootstrap nodes support.
 
-        The list is always empty for a cluster that was bootstrapped by nodes of level 1.
+        The list is always empty for a cluster that was bootstrapped by nodes of level 1. After the level come the
+        placements that promote the learners of inherited partitions.
         """
         level = min(self.possible_level(), *(node.level for node in self.bootstrap_record.nodes))
-        return [FeatureLevelChange(level)] if level > self.level else []
+        if level > self.level:
+            return [FeatureLevelChange(level)]
+        lineage = self.bootstrap_record.lineage
+        return [
+            PlacementChange(partition, self.placement(partition).nodes)
+            for partition in (self.partitions if lineage else ())
+            if lineage and lineage.fork_points[partition].learners and not self.placement(partition).index
+        ]
+
+    @property
+    def unnamed_contexts(self) -> range:
+        """The context numbers that inherited logs may use, although partition 0 has lost their creation."""
+        lineage = self.bootstrap_record.lineage
+        return range(self.last_context + 1, (lineage.last_context if lineage else 0) + 1)
 
     def state(self, node_id: str) -> NodeState:
         """Return a node's administrative state."""
@@ -328,6 +348,20 @@ class ClusterMap:
         """Return the node with this name, if any; of two, the one that is not leaving."""
         named = [node for node in self.nodes.values() if node.name == name]
         return min(named, key=lambda node: self.state(node.id) is NodeState.LEAVING, default=None)
+
+
+def _is_about_nodes(kind: int, payload: Sequence[Any]) -> bool:
+    return kind in _ABOUT_NODES or (kind == RecordKind.SETTING and payload[0] == "balance")
+
+
+def recovered_context_records(cluster_map: ClusterMap) -> bytes:
+    """Return the records that name the next unnamed contexts `recovered-N`, so that their events are found."""
+    records = []
+    for number in cluster_map.unnamed_contexts[:RECOVERED_CONTEXTS_MAX]:
+        names = (f"recovered-{number}{f'.{attempt}' if attempt else ''}" for attempt in itertools.count())
+        name = next(name for name in names if name not in cluster_map.context_numbers)
+        records.append(pack_record(RecordKind.CONTEXT, (number, name, None)))
+    return b"".join(records)
 
 
 def context_record(cluster_map: ClusterMap, name: str, partition: int | None) -> bytes:

@@ -1,7 +1,8 @@
 """Lineage: the origin of a cluster that was bootstrapped over another cluster's logs, by a restore or a recovery.
 
 Such a cluster has a new ID. Its logs begin with entries of its *source cluster*, up to each partition's *fork point*.
-The source cluster and the clusters that it descends from in turn are the *ancestors*.
+The source cluster and the clusters that it descends from in turn are the *ancestors*. Before the bootstrap, each
+seed describes the logs that it holds in a *log report*.
 """
 
 from collections.abc import Sequence
@@ -9,12 +10,15 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import Meta
+from xxhash import xxh3_128_digest
 
 from rewind_cluster.errors import ProtocolError
-from rewind_cluster.names import PARTITIONS_MAX
+from rewind_cluster.names import CONTEXT_NUMBER_MAX, PARTITIONS_MAX
 from rewind_cluster.wire import ENCODER, Number, Text
 
 ANCESTORS_MAX = 8  # each has a number per partition in the bootstrap record, which every hello carries
+TERMS_REPORTED_MAX = 16  # of a log: logs differ only within their last few terms
+REASONS_MAX = 8  # to wait, in one report: any one of them holds up the bootstrap
 
 T = TypeVar("T")
 
@@ -22,13 +26,15 @@ T = TypeVar("T")
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     """A cluster whose entries this one has inherited.
 
-    `until`: the timestamp to which it was restored, 0 if it was recovered. `limits`: by partition, the checkpoint
+    `until`: the timestamp to which its backup was restored, 0 if none was. `limits`: by partition, the checkpoint
     limit, which is the timestamp up to which the inherited entries are known to be the ones that it had committed.
+    `recovered`: it was replaced by a recovery, so its remaining nodes must not go on.
     """
 
     cluster_id: Text
     until: Number
     limits: Annotated[tuple[Number, ...], Meta(max_length=PARTITIONS_MAX + 1)]
+    recovered: bool = False
 
 
 Ancestors = Annotated[tuple[Ancestor, ...], Meta(max_length=ANCESTORS_MAX)]  # the oldest first, the source cluster last
@@ -51,20 +57,102 @@ class ForkPoint(msgspec.Struct, frozen=True, array_like=True):
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """The part of a bootstrap record that describes the inherited logs.
 
-    `time`: a timestamp above all inherited ones, at which the new cluster's clocks start. `last_context`: the highest
-    context number in any log. `lost`: the names of the source cluster's nodes that a recovery went on without.
+    `time`: the timestamp above which the new cluster's clocks start. `last_context`: the highest context number in any
+    log. `lost`: the names of the source cluster's nodes that a recovery went on without. `reported`: the `logs_digest`
+    of each of the bootstrap record's nodes.
     """
 
     ancestors: Ancestors
     fork_points: Annotated[tuple[ForkPoint, ...], Meta(max_length=PARTITIONS_MAX + 1)]  # by partition
     time: Number
     last_context: Number
-    lost: tuple[Text, ...] = ()
+    lost: tuple[Text, ...]
+    reported: tuple[bytes, ...]
 
     @property
     def source(self) -> Ancestor:
         """The cluster that this one was restored or recovered from."""
         return self.ancestors[-1]
+
+
+class LogEnd(msgspec.Struct, frozen=True, array_like=True):
+    """The last entry of a prepared node's log, and the last one that it has applied and so knows to be committed.
+
+    `term_starts`: its latest terms, each with the index of its first entry. `raft_term`: the replica's current term.
+    `voter`: the log is intact, and a voter's or restored. `damaged`: it is reported only up to its first damage.
+    """
+
+    partition: Number
+    index: Number
+    digest: bytes
+    timestamp: Number
+    term_starts: Annotated[tuple[tuple[Number, Number], ...], Meta(max_length=TERMS_REPORTED_MAX)]
+    raft_term: Number
+    applied: Number
+    applied_term: Number
+    applied_digest: bytes
+    applied_timestamp: Number
+    voter: bool
+    damaged: bool
+
+    @property
+    def last_term(self) -> int:
+        """The term of the last entry, 0 for an empty log."""
+        return self.term_starts[-1][0] if self.term_starts else 0
+
+
+class OldNode(msgspec.Struct, frozen=True, array_like=True):
+    """A node of the source cluster. `peer_address` is empty if it is unknown."""
+
+    id: Text
+    name: Text
+    peer_address: Text
+
+
+class LogReport(msgspec.Struct, frozen=True, array_like=True):
+    """A prepared node's description of its logs, of their cluster, and of the command that prepared it.
+
+    `partitions`, `replication_factor` and `nodes` are 0 or empty if the directory does not know them. `until`: the
+    timestamp to which it was restored, or 0. `recovers`: `rewind-node recover` was run, with the three options that
+    follow. `reasons`: why the node holds up the bootstrap at the moment.
+    """
+
+    source_cluster: Text
+    partitions: Annotated[int, Meta(ge=0, le=PARTITIONS_MAX)]
+    replication_factor: Number
+    ancestors: Ancestors
+    nodes: tuple[OldNode, ...]
+    logs: Annotated[tuple[LogEnd, ...], Meta(max_length=PARTITIONS_MAX + 1)]
+    last_context: Annotated[int, Meta(ge=0, le=CONTEXT_NUMBER_MAX)]
+    until: Number
+    recovers: bool
+    lost: tuple[Text, ...]
+    snapshot_time: Number
+    accept_loss: tuple[Number, ...]
+    reasons: Annotated[tuple[Text, ...], Meta(max_length=REASONS_MAX)] = ()
+
+    @property
+    def has_logs(self) -> bool:
+        """Whether the node has anything that a new cluster could inherit."""
+        return self.until != 0 or any(log.index for log in self.logs)
+
+
+def logs_digest(report: LogReport | None) -> bytes:
+    """Return the digest by which a bootstrap record identifies a node's logs; no bytes for a node without any."""
+    if report is None or not report.has_logs:
+        return b""
+    return xxh3_128_digest(ENCODER.encode([(log.partition, log.digest, log.applied) for log in report.logs]))
+
+
+def unpack_report(packed: bytes) -> LogReport | None:
+    """Return the log report of a hello, None for no bytes, or raise `ProtocolError`."""
+    if not packed:
+        return None
+    report = decode("a log report", packed, LogReport)
+    lengths = {len(ancestor.limits) for ancestor in report.ancestors}
+    if lengths - {report.partitions + 1} or (report.has_logs and not report.partitions):
+        raise ProtocolError("a log report does not fit its number of partitions")
+    return report
 
 
 def pack_ancestors(ancestors: Sequence[Ancestor]) -> bytes:

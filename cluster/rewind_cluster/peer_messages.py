@@ -37,6 +37,7 @@ class PeerHello:
     member_us: int | None = None
     rival: bytes = b""
     expected: list[Any] | None = None
+    log_report: bytes = b""  # of a prepared node, see `rewind_cluster.lineage`
 
 
 @message(PEER_CODEC, 2)
@@ -54,6 +55,7 @@ class PeerWelcome:
     clock: int
     wall_us: int = 0
     member_us: int | None = None
+    log_report: bytes = b""
 
 
 @message(PEER_CODEC, 3)

@@ -113,10 +113,28 @@ class KeyStatus(TypedDict):
     nodes: dict[str, NodeKeys]  # by ID, of the nodes that are up and have a key or a certificate
 
 
+class InheritedEnd(TypedDict):
+    """The last entry that a partition has inherited."""
+
+    partition: int
+    time: str | None  # in ISO 8601; None if it has inherited no records
+
+
+class OriginStatus(TypedDict):
+    """The restore or recovery with which a cluster began."""
+
+    kind: Literal["restore", "recovery"]
+    source_cluster: str
+    time: str  # in ISO 8601: to which it was restored, or at which it was recovered
+    lost: list[str]  # the names of the nodes that a recovery went on without
+    ends: list[InheritedEnd]
+
+
 class Status(TypedDict):
     """The cluster as one node sees it."""
 
     cluster_id: str | None
+    origin: OriginStatus | None  # None for a cluster that began empty
     node: str  # the node that answers
     node_id: str
     native: bool

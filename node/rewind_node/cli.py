@@ -1,4 +1,4 @@
-"""The `rewind-node` command: run a node, a local cluster or the failover demo, or dump a data directory.
+"""The `rewind-node` command: run a node, a local cluster or the failover demo; recover or dump a data directory.
 
 Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.exits`), never a
 traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -52,8 +53,10 @@ def command_line(context: click.Context) -> None:
         context.exit(2)
 
 
-def _node_flags(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add a flag for each row of the table of options. `resolve` decides which value applies."""
+def _node_flags(command: Callable[..., Any], *, offline: bool = False) -> Callable[..., Any]:
+    """Add `--config`, and a flag for each row of the table of options. `resolve` decides which value applies."""
+    text = f"A TOML file with options, its keys spelled like the flags. [{CONFIG_VARIABLE}]"
+    command = click.option("--config", metavar="FILE", help=text)(command)
     for option in reversed(OPTIONS):
         default = DEFAULTS.get(option.field)
         shown = f" [default: {default}]" if isinstance(default, str | int) and default and option.metavar else ""
@@ -66,17 +69,20 @@ def _node_flags(command: Callable[..., Any]) -> Callable[..., Any]:
             multiple=option.name == "label",
             metavar=option.metavar or None,
             help=option.help + shown + required,
+            hidden=offline and option.name != "data_dir",
         )(command)
     return command
+
+
+def _offline_flags(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the flags of `run` to a command that works on a stopped node. Its help shows only those that it needs."""
+    return _node_flags(command, offline=True)
 
 
 @command_line.command(
     epilog=f"Every option is also a variable ({OPTIONS[0].variable}, …) and a key of the --config file."
 )
 @_node_flags
-@click.option(
-    "--config", metavar="FILE", help=f"A TOML file with options, its keys spelled like the flags. [{CONFIG_VARIABLE}]"
-)
 def run(**flags: object) -> int:
     """Run one node in the foreground.
 
@@ -95,6 +101,27 @@ def run(**flags: object) -> int:
     from rewind_node.server import serve  # noqa: PLC0415
 
     return serve(options, watch_config(flags, os.environ))
+
+
+@command_line.command(epilog="It also accepts the options of `run`, and needs only --data-dir of them.")
+@click.option("--cluster", metavar="ID", help="The cluster to recover. Without it nothing is changed.")
+@click.option("--lost", multiple=True, metavar="NODE,…", help="The nodes whose data is gone for good.")
+@click.option("--snapshot-time", metavar="TIME", help="After a rollback: a time shortly before the oldest snapshot.")
+@click.option("--verify", is_flag=True, help="Read every entry first. A damaged log counts up to the damage.")
+@click.option("--accept-loss", multiple=True, metavar="P,…", help="Go on without a voter's log of these partitions.")
+@click.option("--undo", is_flag=True, help="Revert the preparation, before the new cluster has started.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@_offline_flags
+def recover(**flags: Any) -> None:
+    """Prepare a stopped node to recover a cluster that has lost its majority, or was rolled back.
+
+    Run the same command on every node, then start them all. They bootstrap a new cluster from the best logs.
+    """
+    from rewind_node.config.offline import resolve_offline  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.recovery import command  # noqa: PLC0415
+
+    arguments = command.Arguments(**{field.name: flags[field.name] for field in fields(command.Arguments)})
+    command.recover(resolve_offline(flags, os.environ), arguments)
 
 
 @command_line.command()

@@ -7,6 +7,7 @@ from typing import Any
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -66,6 +67,7 @@ class State:
     leaders: Leaders = field(default_factory=Leaders)
     bootstrap_record: BootstrapRecord | None = None
     cluster_id: str = ""  # from the bootstrap record
+    log_report: LogReport | None = None  # while the data directory is prepared for a recovery or a restore
     map: ClusterMap | None = None
     control: ControlPartition | None = None
     replicas: dict[int, Replica] = field(default_factory=dict)

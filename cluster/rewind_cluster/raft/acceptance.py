@@ -36,7 +36,7 @@ def accept(log: RaftLog, history: MembershipHistory, append: Append, *, full: bo
 def append_entries(log: RaftLog, history: MembershipHistory, entries: Sequence[Entry]) -> None:
     """Add entries to the log. A membership takes effect as soon as its entry is appended."""
     for entry in entries:
-        if entry.kind is MEMBERSHIP:
+        if entry.kind is MEMBERSHIP and entry.index > history.fork_index:
             membership = Membership.unpack(entry.body)  # Decoded first, so that a malformed one never enters the log.
             log.append(entry)
             history.adopt(membership, entry.index)

@@ -65,6 +65,10 @@ class RaftLog:
             return 0
         return self._terms[bisect_right(self._term_starts, index) - 1]
 
+    def term_starts(self) -> list[tuple[int, int]]:
+        """Return each term of the log with the index of its first entry, in order."""
+        return list(zip(self._terms, self._term_starts, strict=True))
+
     def last_index_of_terms_to(self, term: int, index: int) -> int:
         """Return the last index up to `index` whose term is at most `term`; 0 if there is none."""
         run = bisect_right(self._terms, term)

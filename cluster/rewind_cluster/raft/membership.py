@@ -177,6 +177,7 @@ class MembershipHistory:
         self.newest_index = newest_index
         self.previous = previous
         self.previous_index = previous_index
+        self.fork_index = 0  # the entries up to here are inherited, and their memberships are another cluster's
         self.changed = False  # Whether it has changed since the driver last persisted it.
 
     def adopt(self, membership: Membership, index: int) -> None:

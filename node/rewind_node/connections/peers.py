@@ -28,6 +28,7 @@ from typing import Any
 
 from rewind_cluster.bootstrap import ADDRESS, NODES_MAX, NodeInfo
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
@@ -66,6 +67,7 @@ class Seed:
     node: NodeInfo
     plan: Plan
     cluster_id: str
+    log_report: LogReport | None = None  # if it is prepared for a recovery or a restore
 
 
 @dataclass(slots=True, eq=False)

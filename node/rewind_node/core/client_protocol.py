@@ -75,6 +75,10 @@ SILENT_US = 2 * PING_INTERVAL_US  # a client that is silent for longer is probed
 SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s
 LEADER_SEARCH_US = 500_000  # a client that still asks a follower so long after its `Hello` reaches no leader
 DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
+SUPERSEDED = (
+    "cluster {} was recovered or restored as cluster {}, and this program may have seen events that were lost: "
+    "restart it"
+)
 
 Handler = Callable[[Client, Any, Frames], None]
 
@@ -228,6 +232,9 @@ class ClientProtocol:
             self._refuse(route, "founding", NOT_CURRENT)
         elif not self._authorizer.knows(caller):
             self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
+        elif any(ancestor.cluster_id == message.cluster_id for ancestor in state.bootstrap_record.ancestors):
+            # Clients of every version give up at this code, whereas they would try the next node for "cluster".
+            self._refuse(route, "version", SUPERSEDED.format(message.cluster_id, state.cluster_id))
         elif message.cluster_id and message.cluster_id != state.cluster_id:
             other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
             text = f"this node belongs to cluster {state.cluster_id}, not {other}; check the addresses"

@@ -56,7 +56,9 @@ class DamagedReplicas:
 
     def start_repair(self, partition: int, reason: str) -> None:
         """Start to repair a replica that is already out of service."""
-        repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason)
+        assert self._state.bootstrap_record is not None
+        fork_index = self._state.bootstrap_record.fork_index(partition)
+        repair = self._state.repairs[partition] = Repair(self._state.store, partition, reason, fork_index)
         history = self._histories.setdefault(partition, RepairHistory())
         if self._state.now_us - history.ended_us >= SERVED_US:
             history.repairs = 0

@@ -41,6 +41,7 @@ from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.placement.reconfiguration import end_joint_memberships, follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
 from rewind_node.placement.throttle import RebalanceThrottle
+from rewind_node.recovery.preparation import report_at_start
 from rewind_node.state import NO_SEED_YET, Pick, State
 from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
@@ -100,7 +101,8 @@ class Node:
             keyring=keyring or Keyring(),
         )
         self._new_id = new_id
-        self._bootstrapper = Bootstrapper(me, plan)
+        self.state.log_report = report_at_start(store)
+        self._bootstrapper = Bootstrapper(me, plan, self.state.log_report)
         self._started_us = now_us
         self._maintenance_us = now_us
         self._report_us = now_us
@@ -122,7 +124,9 @@ class Node:
         self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
         packed = store.node_value(BOOTSTRAP_RECORD_KEY)
-        if packed is not None:
+        if self.state.log_report is not None:
+            log.info("prepared to inherit the logs of a cluster", cluster=self.state.log_report.source_cluster)
+        elif packed is not None:
             self._enter_cluster(check_record(packed))
             self._key_reloader.check_start()
             if self.state.bootstrap_record is not None and contradiction(plan, self.state.bootstrap_record):
@@ -149,6 +153,8 @@ class Node:
         if state.bootstrap_record is not None:
             return
         bootstrap_record = check_record(packed)
+        if bootstrap_record.lineage is not None:
+            state.store.begin_pieces(LEVEL_5_RECORDS)  # older programs would ignore the lineage
         state.store.put_node_value(BOOTSTRAP_RECORD_KEY, packed)
         self.replicas.create_initial(bootstrap_record)
         state.store.commit()
@@ -161,6 +167,10 @@ class Node:
         state.bootstrap_record, state.cluster_id = bootstrap_record, bootstrap_record.cluster_id
         state.map = ClusterMap(bootstrap_record)
         state.keyring.access = state.map.access
+        state.log_report = None
+        if bootstrap_record.lineage is not None:
+            state.clock.observe(bootstrap_record.lineage.time)
+        self.replica_deletion.resume()
         self.replicas.load_all()
         if not state.replicas and not state.repairs:
             state.joining = NO_REPLICAS
@@ -310,7 +320,8 @@ class Node:
         state = self.state
         own, seeds = state.peers.own_addresses(), state.peers.seeds()
         blockers = self.peer_protocol.joining.blockers() or self._bootstrapper.blockers(own, seeds)
-        if not blockers and own:
+        blockers |= self.peer_protocol.prepared.blockers()
+        if not blockers and own and not self._bootstrapper.inherits_logs(seeds):
             blockers = self._bootstrapper.policy_blockers(state.now_us - self._started_us)
         if blockers != self._blockers:
             self._blockers = blockers
@@ -318,7 +329,7 @@ class Node:
             for line, is_mistake in blockers.items():
                 (state.log.warning if is_mistake else state.log.info)("waiting to bootstrap a cluster", reason=line)
         if not blockers and self._bootstrapper.can_bootstrap(own, seeds):
-            bootstrap_record = self._bootstrapper.create_record(seeds, self._new_id)
+            bootstrap_record = self._bootstrapper.create_record(seeds, self._new_id, state.clock.read(state.wall_us))
             self.accept_bootstrap_record(bootstrap_record.pack())
 
     def answer(self) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.errors import ClusterError, ProtocolError
+from rewind_cluster.lineage import unpack_report
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX
 from rewind_cluster.peer_messages import (
     PEER_CODEC,
@@ -49,6 +50,7 @@ from rewind_node.peers.clone_detection import CloneDetector
 from rewind_node.peers.joining import REMOVED, Joining, refusal_for
 from rewind_node.peers.other_clusters import OtherClusters
 from rewind_node.peers.peer_discovery import members_at, seeds_to_share
+from rewind_node.peers.prepared_node import PreparedNode, refusal_by_member
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
 from rewind_node.state import State
 
@@ -73,6 +75,7 @@ class PeerProtocol:
         self._accept_bootstrap_record = accept_bootstrap_record
         self.clone_detector = CloneDetector(state, self)
         self.joining = Joining(state)
+        self.prepared = PreparedNode(state)
         self.other_clusters = OtherClusters(state)
         self._logged: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
         self._nameless_since_us: int | None = None
@@ -108,7 +111,9 @@ class PeerProtocol:
         state = self._state
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
         for link in state.peers.links.values():
-            is_due = members_at(state, link.address) if link.foreign_cluster else link.node is None or is_unknown
+            is_prepared = state.log_report or (link.seed and link.seed.log_report)  # its reasons to wait change
+            is_open = link.node is None or is_unknown or is_prepared
+            is_due = members_at(state, link.address) if link.foreign_cluster else is_open
             if link.up and is_due and not link.self_link:
                 self.hello(link)
 
@@ -168,6 +173,7 @@ class PeerProtocol:
             state.clock.latest,
             state.clocks.own_us(state.now_us),
             self.clone_detector.member_us,
+            log_report=self.prepared.packed_report(),
         )
 
     # Incoming messages.
@@ -221,7 +227,7 @@ class PeerProtocol:
         if message.nonce == state.nonce:
             state.peers.reply(route, self._introduce(PeerWelcome))
             return
-        refusal = check_versions(message, state.cluster_id)
+        refusal = self._refusal_for_lineage(peer, message) or check_versions(message, state.cluster_id)
         if refusal is not None and refusal.code == "cluster":
             self.other_clusters.dialled_by(peer, message)
         if refusal is None and peer.id == state.me.id:
@@ -238,9 +244,15 @@ class PeerProtocol:
             self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
         self._learn_clocks(peer.id, message)
         # An empty node may yet choose another cluster. If it joins this one, it says hello again.
-        if message.cluster_id or not state.cluster_id or self._is_in_map(peer.id):
+        if not message.log_report and (message.cluster_id or not state.cluster_id or self._is_in_map(peer.id)):
             state.peers.admit(route, Incarnation(message.nonce, peer, message.member_us, state.now_us))
         state.peers.reply(route, self._introduce(PeerWelcome))
+
+    def _refusal_for_lineage(self, peer: NodeInfo, message: PeerHello) -> PeerRefused | None:
+        """Return why a node is refused because of a recovery or a restore, on either side."""
+        if self._state.bootstrap_record is not None:
+            return refusal_by_member(self._state.bootstrap_record, peer, message)
+        return self.prepared.refusal(peer, message, _record_in(message))
 
     def _uninvited(self, message: PeerHello) -> PeerRefused | None:
         """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
@@ -307,6 +319,9 @@ class PeerProtocol:
             return
         if state.map is not None and other.id in state.map.removed:
             return
+        if state.log_report is not None and self.prepared.ignores_welcome(link.address, _record_in(message)):
+            return
+        seed = Seed(other, plan_of(message), message.cluster_id, unpack_report(message.log_report))
         if message.bootstrap_record is None:
             self.joining.forget(link.address)
         elif state.bootstrap_record is not None or self._is_cluster_to_join(
@@ -320,7 +335,7 @@ class PeerProtocol:
             self.other_clusters.met_own()
             self.clone_detector.joined()
         was_up = state.peers.is_up(other.id)
-        state.peers.welcomed(link, other, message.nonce, Seed(other, plan_of(message), message.cluster_id))
+        state.peers.welcomed(link, other, message.nonce, seed)
         if not was_up:
             state.log.info("connected to a node", peer=other.name, address=link.address)
             self._replicas.node_connected(other.id)
@@ -349,6 +364,8 @@ class PeerProtocol:
         state = self._state
         if self._is_news(link.address, message):
             state.log.info("a node refused this one", address=link.address, reason=message.text)
+        if self.prepared.handles_refusal(link.address, message):
+            return
         is_choosing = state.bootstrap_record is None and message.cluster_id
         if is_choosing and not self.joining.seed_answered(link.address, message.cluster_id):
             return  # it may be the refusal of a cluster that this node is not meant for
@@ -470,6 +487,11 @@ class PeerProtocol:
             state.log.info(
                 "a peer's entries do not repair this replica", partition=message.partition, reason=str(error)
             )
+
+
+def _record_in(message: PeerHello | PeerWelcome) -> BootstrapRecord | None:
+    packed = message.bootstrap_record
+    return None if packed is None else _check_bootstrap_record(packed, message.cluster_id)
 
 
 def _check_bootstrap_record(packed: bytes, cluster_id: str) -> BootstrapRecord:

@@ -26,6 +26,7 @@ from rewind_node.partition.replica import Replica
 from rewind_node.placement.leader_transfer import choose_transfer_target
 from rewind_node.placement.replica_lifecycle import keep_id
 from rewind_node.placement.replica_progress import has_space
+from rewind_node.recovery.inheritance import inherit_logs
 from rewind_node.state import State
 from rewind_node.storage.store import ReplicaState, Store
 from rewind_node.trackers.catch_up import Backlog
@@ -76,6 +77,9 @@ class Replicas:
 
     def create_initial(self, bootstrap_record: BootstrapRecord) -> None:
         """Create the replicas that a bootstrap record assigns to this node; the caller commits."""
+        if bootstrap_record.lineage is not None:
+            inherit_logs(self._state.store, bootstrap_record, self._state.me.id, self._state.log_report)
+            return
         for partition in range(bootstrap_record.partitions + 1):
             placement = bootstrap_record.placement(partition)
             for replica, member in placement.members.items():
@@ -166,7 +170,8 @@ class Replicas:
         state = self._state
         assert state.bootstrap_record is not None
         for partition, replica in state.replicas.items():
-            if replica.raft.term == 0 and state.bootstrap_record.first_leader(partition) == state.me.id:
+            is_new = replica.raft.term == state.bootstrap_record.first_term(partition)
+            if is_new and state.bootstrap_record.first_leader(partition) == state.me.id:
                 replica.raft.campaign(state.now_us)
                 state.touch(replica)
 
@@ -214,6 +219,7 @@ def _load(state: State, partition: int) -> Replica:
             now=lambda: state.now_us,
             metrics=state.metrics,
         )
+    replica.raft.memberships.fork_index = state.map.bootstrap_record.fork_index(partition)
     state.clock.observe(replica.raft.log.last_timestamp)
     replica.raft.storage_full = state.storage_exhausted
     return replica

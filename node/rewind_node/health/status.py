@@ -18,6 +18,7 @@ from rewind_node.access.overview import key_attention, key_status, security_line
 from rewind_node.connections.peers import PeerReport, report_of
 from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
 from rewind_node.health.group_report import group_rows
+from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.reports import report
 from rewind_node.health.work import RELEASES, Work, is_former, upgrade_notes, work_of
@@ -69,6 +70,7 @@ def status(state: State) -> Status:
     reasons = reasons_not_ready(state)
     return {
         "cluster_id": state.cluster_id or None,
+        "origin": origin(state.bootstrap_record),
         "node": state.me.name,
         "node_id": state.me.id,
         "native": fast.NATIVE is not None,

@@ -17,7 +17,7 @@ from rewind_cluster.client_messages import (
     ListContexts,
 )
 from rewind_cluster.clock import HybridClock
-from rewind_cluster.cluster_map import ClusterMap, context_record, node_record
+from rewind_cluster.cluster_map import ClusterMap, context_record, node_record, recovered_context_records
 from rewind_cluster.control_records import Change
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, InvalidArgumentError
@@ -141,7 +141,7 @@ class ControlPartition(Replica):
     @property
     def idle(self) -> bool:
         """Whether this replica leads with nothing unapplied or queued, so that a change is proposed in this turn."""
-        waits = self._creating or self._nodes or self._changing or self._pending_reply
+        waits = self._creating or self._nodes or self._changing or self._pending_reply or self.map.unnamed_contexts
         return self.leading and not self.raft.transferring and not waits and self.applied == self.raft.log.last_index
 
     def change(self, judge: ChangeValidator, tell: Reply) -> None:
@@ -198,7 +198,9 @@ class ControlPartition(Replica):
             return
         self._answer_existing()
         self._reply_to_change(Code.OK, "")
-        if self._creating:
+        if self.map.unnamed_contexts:
+            self._propose(recovered_context_records(self.map), wall_us)
+        elif self._creating:
             self._propose_context(wall_us)
         elif self._nodes:
             self._propose_node(wall_us)

@@ -62,9 +62,12 @@ class LogCheck:
 
 
 class Repair:
-    """The repair of one replica. `wanted` is the first entry to fetch from the leader, or None."""
+    """The repair of one replica. `wanted` is the first entry to fetch from the leader, or None.
 
-    def __init__(self, store: Store, partition: int, reason: str) -> None:
+    `fork_index`: the last entry that the partition has inherited from another cluster.
+    """
+
+    def __init__(self, store: Store, partition: int, reason: str, fork_index: int = 0) -> None:
         self.partition = partition
         self.reason = reason
         self.wanted: int | None = None
@@ -73,6 +76,7 @@ class Repair:
         self.unrepairable = False
         self._store = store
         self._check = LogCheck(store, partition)
+        self._fork_index = fork_index
         self._verified = False
         self._last_corrupt = 0  # the index at which corruption was last found
         self._state = self._read_state()
@@ -224,7 +228,8 @@ class Repair:
         elif self._stored(entry.index) != entry:
             self._store.replace_entry(self.partition, entry)
             self.repaired += 1
-        self._put_membership(entry)
+        if entry.index > self._fork_index:
+            self._put_membership(entry)
 
     def _put_membership(self, entry: Entry) -> None:
         """Keep the stored memberships consistent with the log: a repaired entry can add or replace a membership.

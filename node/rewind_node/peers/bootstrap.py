@@ -12,35 +12,62 @@ is no longer empty, which prevents a second bootstrap.
 That leaves the case that every seed has lost its data while other members live on, as when a sole seed gets a new disk.
 Those members keep dialling the seeds' addresses, so the first seed waits for them before it bootstraps. If they are
 away for longer, `other_clusters` limits the harm, and `--bootstrap never` rules it out.
+
+If a seed is prepared for a recovery or a restore, the new cluster inherits the seeds' logs: see `lineage`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 
+from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, BootstrapRecord, NodeInfo
 from rewind_cluster.errors import ProtocolError
+from rewind_cluster.lineage import LogReport
 from rewind_cluster.planning.failure_domains import FailureDomains
 from rewind_cluster.settings import Settings
 from rewind_node.config.options import DEFAULTS, Bootstrap, Plan
 from rewind_node.connections.peers import Seed
+from rewind_node.peers.lineage import SeedReport, Seeds
 
 BOOTSTRAP_DELAY_US = 2_000_000  # members redial each 0.5 s, or within 1.5 s where the machine was unreachable
 AWAITING_MEMBERS = "this node bootstraps a new cluster in a moment, unless an existing one has it as a member"
 NEVER_BOOTSTRAPS = "--bootstrap is never, so this node only joins: name a running member in --seeds"
+NO_SEED = "this node has logs for the new cluster, but is no seed: add its peer address to --seeds on every node"
 NO_REPLICAS = "this node holds no events yet and votes for nothing: it waits for the others to give it replicas"
 
 
 class Bootstrapper:
     """Decides whether this node can bootstrap, from the seeds' answers on connections that are up now."""
 
-    def __init__(self, me: NodeInfo, plan: Plan) -> None:
+    def __init__(self, me: NodeInfo, plan: Plan, log_report: LogReport | None = None) -> None:
         self._me = me
         self._plan = plan
+        self._log_report = log_report
 
     def blockers(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
         """Return the reasons against a bootstrap now, each with whether it is a mistake that an operator must fix.
 
         `own_addresses` are the seeds that lead to this node itself. `answers` are the other seeds' replies, by address.
         """
+        blockers = self._seed_blockers(own_addresses, answers)
+        seeds = self._prepared_seeds(answers)
+        if blockers or seeds is None:
+            return blockers
+        if own_addresses.isdisjoint(self._plan.seeds):
+            return {NO_SEED: True} if self._log_report and self._log_report.has_logs else {}
+        return seeds.blockers()
+
+    def inherits_logs(self, answers: Mapping[str, Seed]) -> bool:
+        """Return whether this node or a seed is prepared for a recovery or a restore."""
+        return self._log_report is not None or any(answer.log_report for answer in answers.values())
+
+    def _prepared_seeds(self, answers: Mapping[str, Seed]) -> Seeds | None:
+        if not self.inherits_logs(answers):
+            return None
+        others = (SeedReport(answer.node, answer.log_report) for answer in answers.values())
+        return Seeds([SeedReport(self._me, self._log_report), *others])
+
+    def _seed_blockers(self, own_addresses: frozenset[str], answers: Mapping[str, Seed]) -> dict[str, bool]:
+        inherits_logs = self.inherits_logs(answers)
         blockers: dict[str, bool] = {}
         names: dict[str, str] = {self._me.name: "this node"}
         names_at = {address: [self._me.name] for address in (self._me.address, self._me.peer_address)}
@@ -52,8 +79,10 @@ class Bootstrapper:
                 blockers[f"seed {seed} has not answered yet"] = False
             elif answer.cluster_id:
                 blockers[f"seed {seed} belongs to cluster {answer.cluster_id} already"] = False
-            elif _canonical(answer.plan) != _canonical(self._plan):
-                blockers[f"seed {seed} was started with {_difference(self._plan, answer.plan)}"] = True
+            elif difference := _difference(self._plan, answer.plan, inherits_logs=inherits_logs):
+                blockers[f"seed {seed} was started with {difference}"] = True
+            elif inherits_logs and answer.node.level < feature_levels.V0_3:
+                blockers[f"seed {seed} runs a version that cannot recover or restore a cluster; upgrade it"] = True
             elif answer.node.name in names:
                 blockers[f"seed {seed} has the same name {answer.node.name!r} as {names[answer.node.name]}"] = True
             else:
@@ -77,30 +106,31 @@ class Bootstrapper:
         """Return whether this node is the first seed and nothing blocks a bootstrap."""
         return self._plan.first_seed in own_addresses and not self.blockers(own_addresses, answers)
 
-    def create_record(self, answers: Mapping[str, Seed], new_id: Callable[[], str]) -> BootstrapRecord:
+    def create_record(self, answers: Mapping[str, Seed], new_id: Callable[[], str], clock: int = 0) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
         Every version takes the first nodes of the record as partition 0's voters, so the nodes are ordered such that
-        the first ones are in different failure domains.
+        the first ones are in different failure domains. `clock`: the present timestamp, for a lineage.
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
         domains = FailureDomains(Settings().spread, {node.id: node.labels for node in nodes.values()})
         order = dict.fromkeys([*domains.most_spread(by_name, CONTROL_VOTERS_MAX), *by_name])
         ordered = tuple(nodes[node] for node in order)
-        return BootstrapRecord.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
+        empty = BootstrapRecord.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
+        seeds = self._prepared_seeds(answers)
+        return empty if seeds is None else seeds.with_lineage(empty, clock)
 
 
-def _canonical(plan: Plan) -> tuple[list[str], int, int]:
-    return sorted(plan.seeds), plan.partitions, plan.replication_factor
-
-
-def _difference(mine: Plan, theirs: Plan) -> str:
+def _difference(mine: Plan, theirs: Plan, *, inherits_logs: bool) -> str:
+    """Return how another seed's options differ, or "". Inherited logs bring their own number of partitions."""
     if sorted(mine.seeds) != sorted(theirs.seeds):
         return f"other seeds ({','.join(theirs.seeds)}, here {','.join(mine.seeds)}); start all with the same line"
-    if mine.partitions != theirs.partitions:
+    if mine.partitions != theirs.partitions and not inherits_logs:
         return f"--partitions {theirs.partitions}, here {mine.partitions}; start all with the same number"
-    return f"--replication-factor {theirs.replication_factor}, here {mine.replication_factor}; start all with the same"
+    if (factor := theirs.replication_factor) != mine.replication_factor:
+        return f"--replication-factor {factor}, here {mine.replication_factor}; start all with the same"
+    return ""
 
 
 def duplicate_address_message(address: str, names: Sequence[str]) -> str:
@@ -115,8 +145,9 @@ def contradiction(plan: Plan, bootstrap_record: BootstrapRecord) -> str:
     """Return why a new node's options contradict a cluster, or "".
 
     Only a number of partitions other than the default counts, because a joining node need not know the cluster's.
+    A restored or recovered cluster ignores the option.
     """
-    if plan.partitions in (bootstrap_record.partitions, DEFAULTS["partitions"]):
+    if plan.partitions in (bootstrap_record.partitions, DEFAULTS["partitions"]) or bootstrap_record.lineage:
         return ""
     return (
         f"this node was started with --partitions {plan.partitions}, and the cluster that its seeds belong to has "

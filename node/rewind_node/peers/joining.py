@@ -77,8 +77,9 @@ def _too_old(state: State, peer: NodeInfo) -> PeerRefused | None:
     """Refuse a new node that would stop at an unknown record of partition 0, and so block every replica move."""
     if state.map is None or peer.id in state.map.nodes:
         return None
-    # An older program would also misread an even placement, which applies before partition 0 has logged any level.
-    level = max(state.map.level, feature_levels.V0_3 if state.map.bootstrap_record.is_even else feature_levels.FIRST)
+    # An older program would also misread an even placement or a lineage, which apply before any level is logged.
+    record = state.map.bootstrap_record
+    level = max(state.map.level, feature_levels.V0_3 if record.is_even or record.lineage else feature_levels.FIRST)
     if peer.level >= level:
         return None
     text = f"the cluster has level {level}, and this node's program only {peer.level}: upgrade it"

@@ -137,7 +137,12 @@ def _is_unwritten(state: State) -> bool:
     """Return whether no client has stored anything: a sole voter logs one empty entry in each term, and no other."""
     assert state.map is not None
     control = state.control
-    if control is None or state.repairs or control.applied < control.raft.log.last_index:
+    if (
+        control is None
+        or state.map.bootstrap_record.lineage
+        or state.repairs
+        or control.applied < control.raft.log.last_index
+    ):
         return False
     if state.map.last_context > 1 or state.map.access.users or state.map.access.tokens:
         return False

@@ -23,7 +23,9 @@ ALIVE_US = 2_500_000  # a node counts as alive this long after its last report; 
 def dialled_by(state: State) -> set[str]:
     """Return the addresses to dial. Until the node has a cluster, these include its own if that is a seed."""
     if state.map is None:
-        return set(state.plan.seeds)
+        # A recovery must not begin while a node of the old cluster runs, even one that is no seed.
+        old_nodes = state.log_report.nodes if state.log_report else ()
+        return {*state.plan.seeds, *(node.peer_address for node in old_nodes if node.id != state.me.id)} - {""}
     known = state.map.nodes
     addresses = _seeds_needed(state)
     addresses |= {info.peer_address for info in known.values() if info.id != state.me.id}

@@ -15,7 +15,7 @@ from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.wire import UINT_MAX
 from rewind_node.state import State
-from rewind_node.storage.layout import U64
+from rewind_node.storage.layout import NODE, U64
 from rewind_node.storage.store import Store
 
 GRACE_US = 30_000_000  # deletion waits this long, so that an operator who sees a problem can still stop this node
@@ -27,6 +27,11 @@ def keep_id(store: Store, partition: int, replica: int) -> None:
     """Record a replica's ID, in the commit that creates the replica or starts to delete it."""
     if replica > highest_id(store, partition):
         store.put_node_value(_key(partition), U64.pack(replica))
+
+
+def forget_ids(store: Store, partition: int) -> None:
+    """Forget the IDs that were used in another cluster, in the commit that enters a new one."""
+    store.engine.delete(NODE, [_key(partition).encode()])
 
 
 def highest_id(store: Store, partition: int) -> int:
@@ -66,11 +71,14 @@ class ReplicaDeletion:
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
         self._state = state
         self._withdraw = withdraw
-        # Replicas out of service, and when to delete them: at once if deletion began before the last start.
-        self._going = dict.fromkeys(state.store.half_dropped_partitions(), state.now_us)
+        self._going: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
         self._stuck: set[int] = set()  # replicas whose remaining data cannot be deleted
         self._poll_us = 0
+
+    def resume(self) -> None:
+        """Continue the deletions that began before this node started, or when it entered its cluster."""
+        self._going = dict.fromkeys(self._state.store.half_dropped_partitions(), self._state.now_us)
 
     def make_way(self, partition: int) -> bool:
         """Return whether old data of a partition blocks a new replica, and delete it without delay if allowed.

@@ -19,6 +19,7 @@ from rewind_node.storage.store import Store
 
 PREPARED_KEY = "prepared"
 BOOTSTRAP_RECORD_KEY = "founding"
+NODE_ID_KEY = "node-id"
 
 
 class Restore(msgspec.Struct, frozen=True, array_like=True):

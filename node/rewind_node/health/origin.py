@@ -1,0 +1,28 @@
+"""The origin of a restored or recovered cluster, as the status shows it."""
+
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.clock import microseconds
+from rewind_cluster.formatting import shown_time
+from rewind_cluster.status import OriginStatus
+
+
+def origin(bootstrap_record: BootstrapRecord | None) -> OriginStatus | None:
+    """Return the origin of a cluster, None if it began empty."""
+    if bootstrap_record is None or (lineage := bootstrap_record.lineage) is None:
+        return None
+    source = lineage.source
+    return {
+        "kind": "recovery" if source.recovered else "restore",
+        "source_cluster": source.cluster_id,
+        "time": shown_time(microseconds(lineage.time if source.recovered else source.until)),
+        "lost": list(lineage.lost),
+        "ends": [
+            {"partition": partition, "time": entry_time(fork.timestamp)}
+            for partition, fork in enumerate(lineage.fork_points)
+        ],
+    }
+
+
+def entry_time(timestamp: int) -> str | None:
+    """Return the time of a log's last entry. A log without records has none, because its entries are only counted."""
+    return shown_time(time_us) if (time_us := microseconds(timestamp)) else None

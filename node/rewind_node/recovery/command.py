@@ -1,0 +1,188 @@
+"""The command `rewind-node recover`: its options, and its description of a data directory."""
+
+import json
+import shlex
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS
+from rewind_cluster.formatting import listed, partition_list, shown_time
+from rewind_cluster.lineage import LogReport
+from rewind_cluster.names import CONTEXT_NAME, CONTROL, PARTITIONS_MAX, shown
+from rewind_cluster.terminal import escape_lines
+from rewind_node.config.offline import check_owner, parse_time_us
+from rewind_node.config.options import NodeOptions
+from rewind_node.exits import UsageError
+from rewind_node.health.origin import entry_time
+from rewind_node.recovery import preparation
+from rewind_node.recovery.log_report import old_cluster_map, read_log_report
+from rewind_node.storage.data_directory import SHARD, DataDirectory
+from rewind_node.storage.prepared import NODE_ID_KEY, Prepared, Recovery, read_prepared, stored_ancestors
+from rewind_node.storage.store import Store
+
+CLUSTER_ID_DIGITS = 32
+NO_CLUSTER = "the data directory {} belongs to no cluster: run this on a node that has survived, to learn the ID"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Arguments:
+    """The command's own options, as they were typed."""
+
+    cluster: str | None
+    lost: Sequence[str]
+    snapshot_time: str | None
+    verify: bool
+    accept_loss: Sequence[str]
+    undo: bool
+    as_json: bool
+
+
+def recover(options: NodeOptions, arguments: Arguments) -> None:
+    """Run the command, and print its result. Raises `NodeExit` or `StorageError`."""
+    recovery = _parse(arguments)
+    check_owner(options.data_dir)
+    if (arguments.cluster is None or arguments.undo) and not (options.data_dir / SHARD).is_dir():
+        raise UsageError(NO_CLUSTER.format(options.data_dir))
+    directory = DataDirectory.open(options.data_dir)
+    try:
+        document, lines = _run(directory.store, options, arguments, recovery)
+    finally:
+        directory.close()
+    click.echo(json.dumps(document) if arguments.as_json else escape_lines("\n".join(lines)))
+
+
+def _parse(arguments: Arguments) -> Recovery:
+    """Return the options that are stored, or raise `UsageError`."""
+    has_reason = arguments.lost or arguments.snapshot_time is not None or arguments.verify
+    if arguments.undo and (has_reason or arguments.accept_loss):
+        raise UsageError("--undo reverts the whole preparation: leave out the other options")
+    if arguments.cluster is not None and not arguments.undo and not has_reason:
+        raise UsageError("say what has happened: --lost NODE,…, --snapshot-time TIME or --verify")
+    cluster = arguments.cluster
+    if cluster is not None and (len(cluster) != CLUSTER_ID_DIGITS or cluster.strip("0123456789abcdef")):
+        raise UsageError(f"--cluster: {shown(cluster)} is no cluster ID; rewind-node recover alone shows it")
+    lost, partitions = _items(arguments.lost), _items(arguments.accept_loss)
+    if wrong := [name for name in lost if not CONTEXT_NAME.match(name)]:
+        raise UsageError(f"--lost: {shown(wrong[0])} is no node's name; separate names by commas")
+    if wrong := [text for text in partitions if text not in map(str, range(PARTITIONS_MAX + 1))]:
+        raise UsageError(f"--accept-loss: {shown(wrong[0])} is no partition's number; separate numbers by commas")
+    snapshot_us = 0 if arguments.snapshot_time is None else parse_time_us("--snapshot-time", arguments.snapshot_time)
+    if snapshot_us > time.time_ns() // 1000 + CLOCK_AHEAD_MAX_US:
+        raise UsageError(f"--snapshot-time: {shown_time(snapshot_us)} is in the future; check its time zone")
+    return Recovery(tuple(lost), snapshot_us << COUNTER_BITS, tuple(sorted(map(int, partitions))))
+
+
+def _items(given: Sequence[str]) -> list[str]:
+    return sorted({item.strip() for text in given for item in text.split(",")})
+
+
+def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Recovery) -> tuple[Any, list[str]]:
+    """Do what the options ask for, and return the result as JSON and as text."""
+    cluster_id, before = arguments.cluster or preparation.source_cluster(store), read_prepared(store)
+    if cluster_id is None:
+        raise UsageError(NO_CLUSTER.format(options.data_dir))
+    if arguments.undo:
+        return _undo(store, options, cluster_id)
+    if preparation.is_recovered_from(store, cluster_id):
+        document = _document(store, options, None) | {"source_cluster": cluster_id}
+        return document, [f"this node's cluster was already recovered from cluster {cluster_id}: nothing to do"]
+    prepared = preparation.plan_recovery(store, cluster_id, recovery)
+    if arguments.verify:
+        damaged = preparation.find_damage(store, lambda each: click.echo(f"verifying partition {each}", err=True))
+        recovery = Recovery(recovery.lost, recovery.snapshot_time, recovery.accept_loss, damaged)
+        prepared = preparation.plan_recovery(store, cluster_id, recovery)
+    elif arguments.cluster is None and before is not None and recovery == Recovery():
+        prepared = before
+    report = read_log_report(store, prepared)
+    if arguments.cluster is not None:
+        preparation.prepare_recovery(store, cluster_id, recovery)
+    document = _document(store, options, report)
+    return document, [*_description(document, report), "", *_advice(document, report, options)]
+
+
+def _undo(store: Store, options: NodeOptions, cluster_id: str) -> tuple[Any, list[str]]:
+    if preparation.source_cluster(store) != cluster_id and not preparation.is_recovered_from(store, cluster_id):
+        preparation.plan_recovery(store, cluster_id, Recovery())  # raises for another cluster's directory
+    if preparation.undo_recovery(store):
+        line = f"the preparation is reverted: this directory is again what it was for cluster {cluster_id}"
+    elif stored_ancestors(store) and read_prepared(store) is None:
+        raise UsageError("the new cluster has been bootstrapped, which cannot be undone; nothing was changed")
+    else:
+        line = "this directory is not prepared for a recovery: nothing to undo"
+    return _document(store, options, read_log_report(store, read_prepared(store) or Prepared(cluster_id))), [line]
+
+
+def _document(store: Store, options: NodeOptions, report: LogReport | None) -> dict[str, Any]:
+    """Return the result as `--json` prints it. `report` is None for a directory that is already recovered."""
+    node_id = (store.node_value(NODE_ID_KEY) or b"").decode()
+    nodes, lost, logs = (report.nodes, report.lost, report.logs) if report else ((), (), ())
+    survivors = [node for node in nodes if node.id == node_id or (node.name not in lost and node.id not in lost)]
+    missing = []
+    if report and nodes and (cluster_map := old_cluster_map(store, report.logs)):
+        others = {node.id for node in survivors} - {node_id}
+        here = {log.partition for log in logs if log.voter}
+        missing = [CONTROL] if CONTROL not in here and not others else []
+        missing += [
+            partition
+            for partition in cluster_map.partitions
+            if partition not in here and others.isdisjoint(cluster_map.replica_nodes(partition))
+        ]
+    prepared = read_prepared(store)
+    return {
+        "source_cluster": report.source_cluster if report else None,
+        "node": next((node.name for node in nodes if node.id == node_id), options.name or None),
+        "prepared": prepared is not None and prepared.recovery is not None,
+        "lost": list(lost),
+        "survivors": sorted(node.name for node in survivors),
+        "logs": [
+            {
+                "partition": log.partition,
+                "index": log.index,
+                "term": log.last_term,
+                "time": entry_time(log.timestamp),
+                "voter": log.voter,
+                "damaged": log.damaged,
+            }
+            for log in logs
+        ],
+        "missing": missing,
+    }
+
+
+def _description(document: dict[str, Any], report: LogReport) -> Iterator[str]:
+    yield f"cluster    {report.source_cluster}"
+    if report.nodes:
+        yield f"nodes      {', '.join(sorted(node.name for node in report.nodes))}"
+    if document["node"]:
+        yield f"this node  {document['node']}"
+    yield ""
+    if not report.has_logs:
+        yield "this directory has no logs"
+        return
+    yield f"{'partition':>9}  {'index':>12}  {'term':>6}  {'last entry':<27}  replica"
+    for log in document["logs"]:
+        role = "damaged: counts up to here" if log["damaged"] else "voter" if log["voter"] else "learner"
+        yield f"{log['partition']:>9}  {log['index']:>12}  {log['term']:>6}  {log['time'] or '-':<27}  {role}"
+
+
+def _advice(document: dict[str, Any], report: LogReport, options: NodeOptions) -> Iterator[str]:
+    known = {text for node in report.nodes for text in (node.name, node.id)}
+    if report.nodes and (unknown := sorted(set(report.lost) - known)):
+        yield f"warning: this directory knows no node named {listed(unknown)}; check --lost"
+    if missing := sorted(set(document["missing"]) - set(report.accept_loss)):
+        yield (
+            f"warning: no survivor should have an intact log of {partition_list(missing)}. Add a seed that is restored "
+            "from a backup, or give --accept-loss"
+        )
+    if document["prepared"]:
+        yield "prepared. Run the same command on every other node, list all of them in --seeds, and start them"
+        return
+    lost = report.lost or [name for name in document["survivors"] if name != document["node"]]
+    reason = f"--lost {','.join(lost)}" if lost else "--verify"
+    yield "nothing was changed. Name only the nodes whose data is gone for good, and run on every node:"
+    directory = shlex.quote(str(options.data_dir))
+    yield f"  rewind-node recover --data-dir {directory} --cluster {report.source_cluster} {reason}"

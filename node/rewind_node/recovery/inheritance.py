@@ -1,0 +1,64 @@
+"""Inheritance of logs: the replicas that a node has in a cluster that is bootstrapped over existing logs.
+
+Logs and indexes stay. Everything that tied them to the old cluster is replaced: replica ID, membership, term and vote.
+It all belongs to the commit that stores the bootstrap record, so a directory is in one cluster at any time.
+"""
+
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.lineage import LogEnd, LogReport
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.membership import Membership
+from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, keep_id
+from rewind_node.storage import layout
+from rewind_node.storage.prepared import delete_prepared
+from rewind_node.storage.store import ReplicaState, Store
+
+
+def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, report: LogReport | None) -> None:
+    """Create the replicas that a bootstrap record with a lineage assigns to a node; the caller commits.
+
+    `report`: of this directory, if it is prepared. The deletion of logs that the new cluster cannot use is only begun.
+    """
+    assert bootstrap_record.lineage is not None
+    logs = {log.partition: log for log in report.logs} if report else {}
+    store.repair_states()
+    for partition in sorted({*range(bootstrap_record.partitions + 1), *logs}):
+        forget_ids(store, partition)
+        membership = (
+            bootstrap_record.placement(partition) if partition <= bootstrap_record.partitions else Membership({})
+        )
+        replica = next((replica for replica, member in membership.members.items() if member.node == node_id), None)
+        log = logs.get(partition)
+        if replica is None:
+            if log is not None:
+                _drop(store, partition, whole=partition == CONTROL)
+            continue
+        applied = 0
+        # The map is replayed from the applied entries of partition 0, so only the best log of it is of any use.
+        if log is None or (partition == CONTROL and replica not in membership.voters):
+            _create_empty(store, partition)
+        else:
+            applied = _keep(store, log)
+        keep_id(store, partition, replica)
+        term = bootstrap_record.first_term(partition)
+        store.put_replica_state(partition, ReplicaState(replica, term, 0, applied, membership.pack(), 0, b"", 0))
+    delete_prepared(store)
+
+
+def _keep(store: Store, log: LogEnd) -> int:
+    """Keep a log as far as it was reported, and return the index up to which its indexes are valid."""
+    if not log.damaged:
+        return store.known_state(log.partition).applied
+    store.drop_rows_from(log.partition, log.index + 1)
+    return 0
+
+
+def _create_empty(store: Store, partition: int) -> None:
+    if layout.log_table(partition) in store.engine.tables():
+        _drop(store, partition, whole=True)
+    store.create_partition(partition)
+
+
+def _drop(store: Store, partition: int, *, whole: bool) -> None:
+    while not store.drop_partition(partition, SLICE_BYTES) and whole:
+        pass

@@ -1,0 +1,190 @@
+"""The log report of a prepared directory, read from its store: where each log ends, and what the old cluster was.
+
+Only the entries that are not applied yet are read, and the few that show where terms begin. Partition 0's log is read
+whole. A log in which that finds damage is verified from its start, and counts up to the damage.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.cluster_map import ClusterMap
+from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.group_records import unpack_operation
+from rewind_cluster.lineage import TERMS_REPORTED_MAX, LogEnd, LogReport, OldNode
+from rewind_cluster.names import CONTROL
+from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.membership import Membership
+from rewind_cluster.records import RecordKind, iterate_body
+from rewind_node.partition.applying import apply_to_map
+from rewind_node.partition.repair import LogCheck
+from rewind_node.storage import layout
+from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_record
+from rewind_node.storage.store import LogStore, ReplicaState, Store
+
+SLICE_BYTES = 4 * 1024 * 1024  # of entries in memory at once
+CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS)  # together they name every context that has data
+
+
+class _Log(NamedTuple):
+    end: LogEnd
+    last_context: int
+
+
+class _Prefix(LogStore):
+    """A stored log that is taken to end at a given index."""
+
+    __slots__ = ("_last_index",)
+
+    def __init__(self, store: Store, partition: int, last_index: int) -> None:
+        super().__init__(store, partition)
+        self._last_index = last_index
+
+    def last_index(self) -> int:
+        """Return the index of the last entry that counts."""
+        return self._last_index
+
+
+def read_log_report(store: Store, prepared: Prepared) -> LogReport:
+    """Return the report of a prepared directory. Raises `DamagedError` only for rows of the node itself."""
+    restore, recovery = prepared.restore, prepared.recovery or Recovery()
+    source = restore or stored_bootstrap_record(store)
+    logs = [
+        _read_log(store, partition, recovery.damaged.get(partition), is_restored=restore is not None)
+        for partition in held_partitions(store)
+    ]
+    ends = tuple(log.end for log in logs)
+    is_survivor = isinstance(source, BootstrapRecord)
+    return LogReport(
+        source_cluster=prepared.source_cluster,
+        partitions=source.partitions if source else 0,
+        replication_factor=source.replication_factor if isinstance(source, BootstrapRecord) else 0,
+        ancestors=source.ancestors if source else (),
+        nodes=_old_nodes(store, ends) if is_survivor else (),
+        logs=ends,
+        last_context=max((log.last_context for log in logs), default=0),
+        until=restore.until if restore else 0,
+        recovers=prepared.recovery is not None,
+        lost=recovery.lost,
+        snapshot_time=recovery.snapshot_time,
+        accept_loss=recovery.accept_loss,
+    )
+
+
+def held_partitions(store: Store) -> list[int]:
+    """Return the partitions that have a log in a store, except those whose deletion has begun."""
+    return sorted({*store.partitions(), *store.stateless_partitions()})
+
+
+def verify_log(store: Store, partition: int) -> int | None:
+    """Read a whole log, and return its last intact index if it is damaged, else None."""
+    check = LogCheck(store, partition)
+    try:
+        end = store.farthest_index(partition)
+        while not check.walk(end, SLICE_BYTES):
+            pass
+        store.last_index(partition)  # this raises if rows are missing at the end
+    except DamagedError:
+        return check.next_index - 1
+    return None
+
+
+def old_cluster_map(store: Store, logs: tuple[LogEnd, ...]) -> ClusterMap | None:
+    """Return a survivor's newest map, with the entries that it has not applied; None if it was in no cluster."""
+    bootstrap_record = stored_bootstrap_record(store)
+    if bootstrap_record is None:
+        return None
+    cluster_map = ClusterMap(bootstrap_record)
+    last_index = next((log.index for log in logs if log.partition == CONTROL), 0)
+    if last_index:
+        for data in store.scan_entries(CONTROL, 1, last_index):
+            apply_to_map(cluster_map, Entry.decode(data))
+    return cluster_map
+
+
+def _old_nodes(store: Store, logs: tuple[LogEnd, ...]) -> tuple[OldNode, ...]:
+    """Return the nodes of the old cluster. One that only a membership names has its ID for a name."""
+    cluster_map = old_cluster_map(store, logs)
+    assert cluster_map is not None
+    nodes = {node.id: OldNode(node.id, node.name, node.peer_address) for node in cluster_map.nodes.values()}
+    for log in logs:
+        if log.voter:
+            members = Membership.unpack(store.known_state(log.partition).membership).members.values()
+            unknown = {member.node for member in members} - nodes.keys() - cluster_map.removed.keys()
+            nodes |= {node: OldNode(node, node, "") for node in sorted(unknown)}
+    return tuple(nodes.values())
+
+
+def _read_log(store: Store, partition: int, intact_index: int | None, *, is_restored: bool) -> _Log:
+    """Return the end of a log. `intact_index`: where it ends because of damage that is already known."""
+    state = _replica_state(store, partition)
+    if intact_index is None and state is not None:
+        with suppress(DamagedError):
+            log = RaftLog(store.log_store(partition))
+            is_voter = is_restored or state.replica in Membership.unpack(state.membership).voters
+            if state.applied <= log.last_index:
+                applied = log.last_index if is_restored else state.applied
+                context = _last_context(store, partition, log, state.applied)
+                return _Log(_end(partition, log, state.term, applied, voter=is_voter, damaged=False), context)
+    if intact_index is None:
+        intact_index = verify_log(store, partition)
+    log = RaftLog(store.log_store(partition) if intact_index is None else _Prefix(store, partition, intact_index))
+    term, applied = (state.term, min(state.applied, log.last_index)) if state else (0, 0)
+    context = _last_context(store, partition, log, applied)
+    return _Log(_end(partition, log, term, applied, voter=False, damaged=True), context)
+
+
+def _replica_state(store: Store, partition: int) -> ReplicaState | None:
+    with suppress(DamagedError):
+        return store.replica_state(partition)
+    return None
+
+
+def _end(partition: int, log: RaftLog, term: int, applied: int, *, voter: bool, damaged: bool) -> LogEnd:
+    last_applied = log.entry(applied) if applied else None
+    return LogEnd(
+        partition=partition,
+        index=log.last_index,
+        digest=log.last_digest,
+        timestamp=log.last_timestamp,
+        term_starts=tuple(log.term_starts()[-TERMS_REPORTED_MAX:]),
+        raft_term=max(term, log.last_term),
+        applied=applied,
+        applied_term=last_applied.term if last_applied else 0,
+        applied_digest=last_applied.digest if last_applied else NO_DIGEST,
+        applied_timestamp=last_applied.last_timestamp if last_applied else 0,
+        voter=voter,
+        damaged=damaged,
+    )
+
+
+def _last_context(store: Store, partition: int, log: RaftLog, indexed: int) -> int:
+    """Return the highest context number in a log, from the indexes and from the entries after index `indexed`."""
+    highest = 0
+    try:
+        highest = max(_last_indexed_context(store, table, partition) for table in CONTEXT_TABLES)
+    except DamagedError:
+        indexed = 0
+    for entry in _entries_after(log, 0 if partition == CONTROL else indexed):
+        highest = max(highest, entry.context)
+        if entry.kind is RECORDS and not entry.event_count:
+            groups = (record for record in iterate_body(entry.body) if record.kind == RecordKind.GROUP)
+            highest = max([highest, *(unpack_operation(record.payload).context for record in groups)])
+    return highest
+
+
+def _last_indexed_context(store: Store, table: str, partition: int) -> int:
+    row = next(store.engine.scan(table, *layout.partition_range(partition), reverse=True), None)
+    if row is None:
+        return 0
+    layout.unseal(table, *row)
+    return int(layout.CONTEXT_KEY.unpack_from(row[0])[1])
+
+
+def _entries_after(log: RaftLog, index: int) -> Iterator[Entry]:
+    while index < log.last_index:
+        entries = log.slice(index + 1, log.last_index, SLICE_BYTES)
+        yield from entries
+        index = entries[-1].index

@@ -183,10 +183,11 @@ class CreateContext:
 
 @message(CLIENT_CODEC, 16)
 class ListContexts:
-    """Asks partition 0's leader for all contexts."""
+    """Asks partition 0's leader for all contexts; with `at_least`, any node whose map has reached that index."""
 
     request: int
     deadline_us: int
+    at_least: int | None = None
 
 
 @message(CLIENT_CODEC, 17)

@@ -12,6 +12,7 @@ from rewind.blocking.subscription import Subscription
 from rewind.cli.json_values import load
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import event_fields, iso, notes, shown
+from rewind.cli.surviving_replicas import surviving_replicas
 from rewind.cli.terminal import print_name
 from rewind.cli.times import parse_time
 from rewind.core.feed import NOW, Now
@@ -182,12 +183,24 @@ def create_context(options: Options, name: str, ordered: bool) -> None:
 
 
 @context.command("list")
+@click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "any"]),
+    default="linearizable",
+    show_default=True,
+    help="Where to read: at the leader, or at whichever nodes are reachable, which may lag.",
+)
 @pass_options
-def list_contexts(options: Options) -> None:
+def list_contexts(options: Options, consistency: Consistency) -> None:
     """List the cluster's contexts."""
-    with options.cluster() as store:
-        for found in sorted(store.contexts(), key=lambda found: found.name):
-            _print_context(options, found)
+    if consistency == "any":
+        with surviving_replicas(options) as survivors:
+            contexts = survivors.known_contexts()
+    else:
+        with options.cluster() as store:
+            contexts = store.contexts()
+    for found in sorted(contexts, key=lambda found: found.name):
+        _print_context(options, found)
 
 
 @context.command("delete")
@@ -232,12 +245,16 @@ def _print_context(options: Options, found: Context) -> None:
 )
 @click.option("--types", metavar="T,…", help="Only events of these types.")
 @click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
+@click.option("--ordered", is_flag=True, help="One order over all partitions, causes before their effects.")
 @pass_options
-def tail(options: Options, after: str, types: str | None, prefix: str) -> None:
+def tail(options: Options, after: str, types: str | None, prefix: str, ordered: bool) -> None:
     """Print events as they are appended, until interrupted."""
     start = parse_after(after)
     wanted = None if types is None else types.split(",")
-    with options.store() as store, store.subscribe(after=start, types=wanted, prefix=prefix) as subscription:
+    with (
+        options.store() as store,
+        store.subscribe(after=start, types=wanted, prefix=prefix, ordered=ordered) as subscription,
+    ):
         try:
             while True:
                 for event in subscription.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint

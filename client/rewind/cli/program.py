@@ -18,8 +18,9 @@ from click.exceptions import NoArgsIsHelpError
 from rewind.cli.access import token, unsecure, user
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
+from rewind.cli.export import export
 from rewind.cli.groups import group
-from rewind.cli.import_export import export, import_events
+from rewind.cli.import_command import import_events
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
 from rewind.cli.partitions import balance, partition

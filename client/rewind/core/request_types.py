@@ -159,8 +159,8 @@ def _accept_context(message: ContextIs, _: Frames) -> Context:
     return Context(message.name, message.number, message.partition)
 
 
-def list_contexts(timeout_us: int) -> Request:
-    """Return a request for all contexts."""
+def list_contexts(timeout_us: int, *, at_least: int | None = None) -> Request:
+    """Return a request for all contexts. With `at_least`, any node answers whose map has reached that index."""
 
     def accept(message: ContextsAre, _: Frames) -> list[Context]:
         rows = [check_shape("a context", row, int, str) for row in message.contexts]
@@ -169,7 +169,7 @@ def list_contexts(timeout_us: int) -> Request:
     return Request(
         "listing contexts",
         timeout_us,
-        ListContexts,
+        lambda number, deadline_us: ListContexts(number, deadline_us, at_least),
         ContextsAre,
         accept,
     )
@@ -356,7 +356,7 @@ def get_position(origin: Origin, partition: int, view: ReadConsistency, timeout_
     )
 
 
-def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int) -> Request:
+def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int, *, fresh: bool = True) -> Request:
     """Return a request for a mark, or with None for all of one partition. Its result is their values by name."""
 
     def accept(message: MarksAre, _: Frames) -> dict[str, int]:
@@ -367,10 +367,10 @@ def get_marks(origin: Origin, partition: int, name: str | None, timeout_us: int)
     return Request(
         f"asking for {'all marks' if name is None else f'mark {name!r}'} (partition {partition})",
         timeout_us,
-        lambda number, deadline_us: GetMarks(number, partition, origin.context, name, True, 0, deadline_us),
+        lambda number, deadline_us: GetMarks(number, partition, origin.context, name, fresh, 0, deadline_us),
         MarksAre,
         accept,
         level=feature_levels.MARKS,
-        target=RequestTarget.LEADER,
+        target=RequestTarget.LEADER if fresh else RequestTarget.REPLICA,
         partition=partition,
     )

@@ -4,7 +4,7 @@ import pytest
 
 import rewind
 from rewind import ANY, NewEvent
-from rewind.cli import import_export, program
+from rewind.cli import export, program
 from rewind_node.testing import MemoryCluster
 
 EVENT = NewEvent("T", b"1")
@@ -66,7 +66,7 @@ def test_an_export_says_when_its_marks_may_be_behind_its_events(run, shop, monke
         shop.append_many([("a", EVENT, ANY)], marks={"zähler": 6})
         return shop.read_all()
 
-    monkeypatch.setattr(import_export, "_events", events_while_somebody_writes)
+    monkeypatch.setattr(export, "_events", events_while_somebody_writes)
 
     _, lines, warning = run("export")
 

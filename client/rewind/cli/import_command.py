@@ -1,26 +1,24 @@
-"""`rewind import` and `rewind export`: whole contexts as JSON lines. `rewind.cli.lines` has the format."""
+"""`rewind import`: events from JSON lines. `rewind.cli.lines` has the format."""
 
 import asyncio
 import os
 import stat
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from rewind.blocking.store import INTERRUPT_PATIENCE_S, Store
+from rewind.blocking.store import INTERRUPT_PATIENCE_S
 from rewind.cli.importer import Counts, Importer
 from rewind.cli.input_files import READ_BYTES
 from rewind.cli.json_objects import BadLineError
-from rewind.cli.lines import export_line
 from rewind.cli.options import Options, pass_options, print_json
-from rewind.cli.terminal import EscapingConsole, json_writer
+from rewind.cli.terminal import EscapingConsole
 from rewind.errors import InvalidArgument, RewindError
-from rewind.events import Event
 
 PROGRESS_S = 0.2  # five times a second
 INTERRUPTED = 130
@@ -183,47 +181,3 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
                 speed = counts.events / max(time.monotonic() - began_s, PROGRESS_S)
                 progress.update(task, completed=counts.events, speed=speed)
             await asyncio.sleep(PROGRESS_S)
-
-
-@click.command()
-@click.argument("stream", required=False)
-@click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
-@pass_options
-def export(options: Options, stream: str | None, prefix: str) -> None:
-    """Print the events of the context, or of STREAM, as JSON lines.
-
-    `import` reads this format: the copy has the same events, order and times. The export of a whole context ends with
-    its tracking marks.
-    """
-    if stream is not None and prefix:
-        raise click.UsageError("name a stream or give --prefix, not both")
-    if not sys.__stdout__:
-        raise InvalidArgument("standard output is closed, so the export would be lost; redirect it to a file")
-    write = json_writer()
-    with options.store() as store:
-        is_whole = stream is None and not prefix
-        marks = _marks(store) if is_whole else {}  # read first: a mark ahead of the events would skip work
-        for event in _events(store, stream, prefix):
-            write(export_line(event))
-        sys.stdout.flush()
-        for name, value in marks.items():
-            print_json({"mark": name, "value": value})
-        if is_whole and _marks(store) != marks:
-            click.echo(
-                "rewind: marks rose during the export, so a copy may do some work twice;\n"
-                "for an exact one, stop their writers and export again",
-                err=True,
-            )
-
-
-def _marks(store: Store) -> dict[str, int]:
-    try:
-        return store.marks()
-    except InvalidArgument:  # a node runs a release without marks, so there are none
-        return {}
-
-
-def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
-    if stream is None:
-        return store.read_all(prefix=prefix)
-    return store.read(stream)

@@ -1,0 +1,160 @@
+"""`rewind export`: a context, or a part of it, as JSON lines. `rewind.cli.lines` has the format."""
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+from itertools import chain, islice, takewhile
+
+import click
+
+from rewind import arguments
+from rewind.arguments import Consistency
+from rewind.blocking.store import Store
+from rewind.cli.lines import export_line
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.surviving_replicas import SurvivingReplicas, surviving_replicas
+from rewind.cli.terminal import json_writer
+from rewind.cli.times import parse_time
+from rewind.core.rows import Filter
+from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
+from rewind.events import Event
+from rewind_cluster.formatting import partition_list
+from rewind_cluster.terminal import escape_error
+
+TIMESTAMP_DIGITS = range(18, 21)  # of a timestamp since 1971; an ISO date without dashes has eight
+
+
+@click.command()
+@click.argument("stream", required=False)
+@click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
+@click.option(
+    "--until",
+    metavar="TIME",
+    help="The events up to a time like 2025-03-01T12:00 (UTC), or up to an event's timestamp; without marks.",
+)
+@click.option(
+    "--consistency",
+    type=click.Choice(["linearizable", "any"]),
+    default="linearizable",
+    show_default=True,
+    help="Where to read: at the leaders, or at whichever replicas are reachable, which may lack the newest events.",
+)
+@pass_options
+def export(options: Options, stream: str | None, prefix: str, until: str | None, consistency: Consistency) -> None:
+    """Print the events of the context, or of STREAM, as JSON lines.
+
+    They come in one order, causes before their effects. `import` reads this format: the copy has the same events, order
+    and times. The export of a whole context ends with its tracking marks.
+    """
+    if stream is not None and prefix:
+        raise click.UsageError("name a stream or give --prefix, not both")
+    if until is not None and consistency == "any":
+        raise click.UsageError("--until needs the leaders of all partitions; leave it or --consistency any out")
+    if not sys.__stdout__:
+        raise InvalidArgument("standard output is closed, so the export would be lost; redirect it to a file")
+    if consistency == "any":
+        with surviving_replicas(options) as survivors:
+            survivors.open_context()
+            _export_reachable(survivors, stream, prefix)
+        return
+    end = None if until is None else _parse_until(until)
+    with options.store() as store:
+        if end is None:
+            _export_now(store, stream, prefix)
+        else:
+            _export_until(store, stream, prefix, end)
+
+
+def _parse_until(given: str) -> datetime | int:
+    if given.isascii() and given.isdigit() and len(given) in TIMESTAMP_DIGITS:
+        return int(given)
+    try:
+        return parse_time(given)
+    except InvalidArgument:
+        raise click.BadParameter(
+            "give a time like 2025-03-01T12:00 (UTC), or an event's timestamp", param_hint="--until"
+        ) from None
+
+
+def _export_now(store: Store, stream: str | None, prefix: str) -> None:
+    is_whole = stream is None and not prefix
+    marks = _marks(store) if is_whole else {}  # read first: a mark ahead of the events would skip work
+    _write_events(_events(store, stream, prefix))
+    _write_marks(marks)
+    if is_whole and _marks(store) != marks:
+        _warn(
+            "marks rose during the export, so a copy may do some work twice;\n"
+            "for an exact one, stop their writers and export again"
+        )
+
+
+def _events(store: Store, stream: str | None, prefix: str) -> Iterable[Event]:
+    if stream is not None:
+        return store.read(stream)
+    ordered = store.read_all(prefix=prefix, ordered=True)
+    try:
+        first = list(islice(ordered, 1))
+    except InvalidArgument:  # the cluster's feature level is too low for one order
+        return store.read_all(prefix=prefix)
+    return chain(first, ordered)
+
+
+def _export_until(store: Store, stream: str | None, prefix: str, until: datetime | int) -> None:
+    _write_events(store.read_all(prefix=prefix, until=until) if stream is None else _stream_until(store, stream, until))
+    if stream is None and not prefix and _marks(store):
+        _warn("the context's marks were left out: they have no history, and would be ahead of the exported events")
+
+
+def _stream_until(store: Store, stream: str, until: datetime | int) -> Iterator[Event]:
+    list(store.read_all(until=until, limit=0))  # takes the cut, so that no event up to `until` is still in flight
+    last = arguments.check_until(until)
+    return takewhile(lambda event: event.timestamp <= last, store.read(stream))
+
+
+def _export_reachable(store: SurvivingReplicas, stream: str | None, prefix: str) -> None:
+    """Write what the reachable replicas have. Raises `Unavailable` at the end if a partition is missing."""
+    event_filter = Filter(None, arguments.check_prefix(prefix))
+    partitions = store.partitions if stream is None else (store.partition_of(stream),)
+    replicas = store.best_replicas(partitions, with_marks=stream is None and not prefix)
+    missing = set(partitions)
+    marks: dict[str, int] = {}
+    for partition, replica in sorted(replicas.items()):
+        try:
+            _write_events(
+                store.events_of(replica, event_filter) if stream is None else store.stream_of(replica, stream)
+            )
+        except (DeadlineExceeded, ProtocolError) as error:
+            _warn(escape_error(str(error)))
+        else:
+            missing.remove(partition)
+            marks |= replica.marks
+    _write_marks(dict(sorted(marks.items())))
+    _warn("the newest events may be missing: no leader has confirmed that the replicas are up to date")
+    if missing:
+        raise Unavailable(
+            f"the export is incomplete: no reachable replica gave all of {partition_list(sorted(missing))}; "
+            "start a node that has one, or allow more time with --timeout"
+        )
+
+
+def _marks(store: Store) -> dict[str, int]:
+    try:
+        return store.marks()
+    except InvalidArgument:  # a node runs a release without marks, so there are none
+        return {}
+
+
+def _write_events(events: Iterable[Event]) -> None:
+    write = json_writer()
+    for event in events:
+        write(export_line(event))
+    sys.stdout.flush()
+
+
+def _write_marks(marks: Mapping[str, int]) -> None:
+    for name, value in marks.items():
+        print_json({"mark": name, "value": value})
+
+
+def _warn(text: str) -> None:
+    click.echo(f"rewind: {text}", err=True)

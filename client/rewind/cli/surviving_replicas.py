@@ -1,0 +1,135 @@
+"""Reads without any leader, to get data out of a cluster that has lost its majority: `--consistency any`.
+
+The reachable replicas may differ by much, because one can have been down for days. So all of them are asked, and each
+partition is read from the one that has the most.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from rewind.blocking.store import Store
+from rewind.cli.options import Options
+from rewind.core import request_types
+from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
+from rewind.core.request_types import ContextRange, ReadConsistency
+from rewind.core.requests import Request
+from rewind.core.rows import Filter
+from rewind.errors import DeadlineExceeded, ProtocolError, Unavailable
+from rewind.events import Context, Event
+from rewind.tokens import make_token
+from rewind_cluster import feature_levels
+from rewind_cluster.names import CONTROL
+
+NODE_TIMEOUT_US = 3_000_000  # the default wait for a node that may be gone for good
+ANY_REPLICA = ReadConsistency(fresh=False, at_least=0)
+
+Key = tuple[str, int]  # a node's ID and a partition
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """A reachable replica of a partition: its node, the context's newest position there, and its marks."""
+
+    partition: int
+    node_id: str
+    position: int
+    marks: dict[str, int]
+
+
+class SurvivingReplicas(Store):
+    """A store that reads from whichever nodes answer within `node_timeout_us`."""
+
+    node_timeout_us = NODE_TIMEOUT_US
+
+    @property
+    def partitions(self) -> tuple[int, ...]:
+        """The partitions of the context."""
+        return self._calls.partitions
+
+    def known_contexts(self) -> list[Context]:
+        """Return the contexts according to the reachable node that has applied the most of partition 0."""
+        self._engine.execute(request_types.get_map(self._calls.timeout_us))
+        self._reachable_nodes()
+        request = request_types.list_contexts(self._calls.timeout_us, at_least=self._engine.core.routing.index)
+        try:
+            contexts: list[Context] = self._engine.execute(request)
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(f"{error}; nodes before 0.3.0 cannot do this without a leader") from None
+        return contexts
+
+    def best_replicas(self, partitions: tuple[int, ...], *, with_marks: bool) -> dict[int, Replica]:
+        """Return the reachable replica with the most events, for each of the partitions that has one."""
+        routing, origin, timeout_us = self._engine.core.routing, self._calls.origin, self.node_timeout_us
+        nodes = self._reachable_nodes()
+        replicas = [(node, each) for each in partitions for node in routing.replicas.get(each, ()) if node in nodes]
+        marks = {}
+        if with_marks and routing.level >= feature_levels.MARKS:  # first, so that no mark is ahead of the events
+            marks = self._ask(
+                {key: request_types.get_marks(origin, key[1], None, timeout_us, fresh=False) for key in replicas}
+            )
+            replicas = list(marks)
+        positions = self._ask(
+            {key: request_types.get_position(origin, key[1], ANY_REPLICA, timeout_us) for key in replicas}
+        )
+        found = [Replica(key[1], key[0], position, marks.get(key, {})) for key, position in positions.items()]
+        # Marks only rise and can be set without events, so they decide between replicas with the same events.
+        return {each.partition: each for each in sorted(found, key=lambda it: (it.position, sum(it.marks.values())))}
+
+    def events_of(self, replica: Replica, event_filter: Filter) -> Iterator[Event]:
+        """Yield a replica's events. Raises `DeadlineExceeded` if it stops answering."""
+        through = 0
+        while through < replica.position:
+            request = request_types.read_range(
+                self._calls.origin,
+                replica.partition,
+                ReadConsistency(fresh=False, at_least=replica.position),
+                self._calls.timeout_us,
+                event_filter,
+                after=through,
+                count_max=RANGE_EVENTS_MAX,
+                bytes_max=RANGE_BYTES_TARGET,
+                reverse=False,
+            )
+            request.node_id = replica.node_id
+            chunk: ContextRange = self._engine.execute(request)
+            if not through == chunk.after < chunk.through:
+                raise ProtocolError(f"a node sent positions {chunk.after} to {chunk.through} after {through}")
+            yield from chunk.rows.events()
+            through = chunk.through
+
+    def stream_of(self, replica: Replica, stream: str) -> Iterator[Event]:
+        """Return a stream's events, from a replica that has at least those of `replica`."""
+        token = make_token(self._calls.origin, {replica.partition: replica.position})
+        return self.read(stream, consistency="any", at_least=token)
+
+    def _reachable_nodes(self) -> set[str]:
+        """Return the IDs of the nodes that answer. Asking each for its map gives this client the newest."""
+        asked: set[str] = set()
+        reachable: set[str] = set()
+        while new := self._engine.core.routing.addresses.keys() - asked:
+            asked |= new
+            maps = self._ask({(node_id, CONTROL): request_types.get_map(self.node_timeout_us) for node_id in new})
+            reachable |= {node_id for node_id, _ in maps}
+        return reachable
+
+    def _ask(self, requests: Mapping[Key, Request]) -> dict[Key, Any]:
+        """Send each request to the node in its key, and return the results of those that are answered in time."""
+        replies = {}
+        for key, request in requests.items():
+            request.node_id = key[0]
+            replies[key] = self._engine.prefetch(request)
+        results = {}
+        for key, reply in replies.items():
+            with suppress(DeadlineExceeded, Unavailable):
+                results[key] = self._engine.wait(reply)
+        return results
+
+
+def surviving_replicas(options: Options) -> SurvivingReplicas:
+    """Return a store, to be entered. It waits for each node as long as `--timeout` says, if that is given."""
+    store = SurvivingReplicas(options.target)
+    if options.timeout_s is not None:
+        store.node_timeout_us = options.target.timeout_us
+    return store

@@ -341,7 +341,7 @@ def test_a_node_that_has_lost_two_votes_gets_one_copy_at_a_time(stage: Any) -> N
     new = situation.map.placement(1).replicas[host.node_id]
     assert new != old
     assert len(situation.lost) == 2
-    assert (1, new) not in situation.complete
+    assert (1, new) not in situation.caught_up
     assert not next_changes(situation)
 
 

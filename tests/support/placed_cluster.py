@@ -52,8 +52,13 @@ class PlacedCluster:
     @property
     def situation(self) -> Situation:
         room = {each: self.room.get(each, TERABYTE) for each in self.map.nodes}
-        known = {"silent_us": self.silent, "room": room, "sizes": self.sizes, "unconfirmed": self.unconfirmed}
-        return Situation(self.map, (), **known, complete=self.complete, lost=self.lost, cuts=self.cuts)
+        known = {
+            "unresponsive_us": self.silent,
+            "free_bytes": room,
+            "sizes": self.sizes,
+            "unconfirmed": self.unconfirmed,
+        }
+        return Situation(self.map, (), **known, caught_up=self.complete, lost=self.lost, broken_links=self.cuts)
 
     def step(self) -> list[Change]:
         """Let the controller make its next changes, and check the invariants of each."""

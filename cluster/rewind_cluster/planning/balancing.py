@@ -12,7 +12,7 @@ from rewind_cluster.planning.layout import Layout
 
 
 class Move(NamedTuple):
-    """A partition's replica goes from one node to another."""
+    """A move of a partition's replica from `node` to `target`."""
 
     partition: int
     node: str
@@ -20,60 +20,60 @@ class Move(NamedTuple):
 
 
 def better_moves(layout: Layout, targets: Collection[str]) -> Iterator[Move]:
-    """Yield the moves to these nodes that lower the score, the best first, whether there is room for them or not."""
+    """Yield the moves to `targets` that lower the score, the best first, ignoring their free disk space."""
     if targets:
-        movable = {partition for partition in layout.places if _is_movable(layout, partition)}
-        yield from _separations(layout, movable, targets)
-        yield from _levellings(layout, movable, targets)
+        movable = {partition for partition in layout.placements if _is_movable(layout, partition)}
+        yield from _spreading_moves(layout, movable, targets)
+        yield from _evening_moves(layout, movable, targets)
 
 
-def lacking_room(layout: Layout) -> list[str]:
-    """Return the nodes that are full, or have too little room for a replica that they should get.
+def nodes_short_of_space(layout: Layout) -> list[str]:
+    """Return the nodes that are full, or have too little free disk space for a replica that they should get.
 
     The two are checked separately, because a node reports being full and its free space at different times.
     """
-    room = layout.situation.room
+    free_bytes = layout.situation.free_bytes
     active = [node for node, state in layout.states.items() if state is NodeState.ACTIVE]
-    largest = max(map(layout.needed, layout.places))
-    moves = better_moves(layout, [node for node in active if 0 < room.get(node, 0) < largest])
-    short = {move.target for move in moves if room[move.target] < layout.needed(move.partition)}
-    return [node for node in active if node in short or node in layout.situation.full or room.get(node) == 0]
+    largest = max(map(layout.bytes_needed, layout.placements))
+    moves = better_moves(layout, [node for node in active if 0 < free_bytes.get(node, 0) < largest])
+    short = {move.target for move in moves if free_bytes[move.target] < layout.bytes_needed(move.partition)}
+    return [node for node in active if node in short or node in layout.situation.full or free_bytes.get(node) == 0]
 
 
 def _is_movable(layout: Layout, partition: int) -> bool:
     return (
         partition not in layout.moving
-        and partition not in layout.fixed
+        and partition not in layout.pinned
         and layout.may_send(partition)
-        and layout.answering(partition) == len(layout.places[partition])
+        and layout.responsive_count(partition) == len(layout.placements[partition])
     )
 
 
-def _separations(layout: Layout, movable: set[int], targets: Collection[str]) -> Iterator[Move]:
-    """Yield moves after which replicas share fewer domains."""
+def _spreading_moves(layout: Layout, movable: set[int], targets: Collection[str]) -> Iterator[Move]:
+    """Yield moves after which a partition's replicas share fewer failure domains."""
     for partition in sorted(movable):
-        nodes = layout.places[partition]
+        nodes = layout.placements[partition]
         for node in nodes:
             others = [other for other in nodes if other != node]
             shared = layout.domains.shared(node, others)
             if not any(shared) or layout.states[node] is not NodeState.ACTIVE:
                 continue
-            ranks = [(layout.domains.shared(target, others), len(layout.held[target]), target) for target in targets]
+            ranks = [(layout.domains.shared(target, others), len(layout.hosted[target]), target) for target in targets]
             for shares, _, target in sorted(ranks):
                 if shares < shared and target not in nodes:
                     yield Move(partition, node, target)
 
 
-def _levellings(layout: Layout, movable: set[int], targets: Collection[str]) -> Iterator[Move]:
+def _evening_moves(layout: Layout, movable: set[int], targets: Collection[str]) -> Iterator[Move]:
     """Yield moves from nodes with many replicas to those with few, after which no more domains are shared."""
-    counts = {node: len(layout.held[node]) for node, state in layout.states.items() if state is NodeState.ACTIVE}
+    counts = {node: len(layout.hosted[node]) for node, state in layout.states.items() if state is NodeState.ACTIVE}
     targets = sorted(targets, key=lambda node: (counts[node], node))
     for node in sorted(counts, key=lambda node: (-counts[node], node)):
         for target in targets:
             if counts[target] > counts[node] - 2:
                 break
-            for partition in sorted((layout.held[node] & movable) - layout.held[target]):
-                others = [other for other in layout.places[partition] if other != node]
+            for partition in sorted((layout.hosted[node] & movable) - layout.hosted[target]):
+                others = [other for other in layout.placements[partition] if other != node]
                 if layout.domains.shared(target, others) <= layout.domains.shared(node, others):
                     yield Move(partition, node, target)
 
@@ -85,43 +85,47 @@ def _levellings(layout: Layout, movable: set[int], targets: Collection[str]) -> 
 # bipartite graphs and load balancing", 2006).
 
 
-def next_leader_transfers(places: Mapping[int, Sequence[str]], able: Collection[str]) -> dict[int, str]:
+def next_leader_transfers(placements: Mapping[int, Sequence[str]], eligible: Collection[str]) -> dict[int, str]:
     """Return the shortest chain of transfers that evens out leaders, as new leaders by partition; empty if none.
 
-    `places`: each partition's candidates, the current leader first. `able`: the nodes that may gain or lose
+    `placements`: each partition's candidates, the current leader first. `eligible`: the nodes that may gain or lose
     leaderships.
     """
-    leads = Counter(dict.fromkeys(able, 0))
-    led: dict[str, list[int]] = {node: [] for node in able}
-    for partition, nodes in places.items():
+    leader_counts = Counter(dict.fromkeys(eligible, 0))
+    led: dict[str, list[int]] = {node: [] for node in eligible}
+    for partition, nodes in placements.items():
         if nodes[0] in led:
-            leads[nodes[0]] += 1
+            leader_counts[nodes[0]] += 1
             led[nodes[0]].append(partition)
-    for first in sorted(able, key=lambda node: (-leads[node], node)):
-        if leads[first] < min(leads.values()) + 2:
+    for first in sorted(eligible, key=lambda node: (-leader_counts[node], node)):
+        if leader_counts[first] < min(leader_counts.values()) + 2:
             break
-        if chain := _chain(first, places, led, leads):
+        if chain := _transfer_chain(first, placements, led, leader_counts):
             return chain
     return {}
 
 
-def _chain(
-    first: str, places: Mapping[int, Sequence[str]], led: Mapping[str, Sequence[int]], leads: Mapping[str, int]
+def _transfer_chain(
+    first: str,
+    placements: Mapping[int, Sequence[str]],
+    led: Mapping[str, Sequence[int]],
+    leader_counts: Mapping[str, int],
 ) -> dict[int, str]:
-    """Return the shortest chain from a node to one that leads two fewer."""
-    came: dict[str, tuple[str, int]] = {}  # the node before, and the partition that it hands over
+    """Return the shortest chain of transfers from `first` to a node that leads two fewer, by breadth-first search."""
+    # For each node reached: the node that transfers a leadership to it, and the partition.
+    previous: dict[str, tuple[str, int]] = {}
     reached = [first]
     for node in reached:
-        if leads[node] <= leads[first] - 2:
+        if leader_counts[node] <= leader_counts[first] - 2:
             chain: dict[int, str] = {}
             while node != first:
-                before, partition = came[node]
+                before, partition = previous[node]
                 chain[partition] = node
-                node = before  # noqa: PLW2901 - the search is over: this goes back the way it came
+                node = before  # noqa: PLW2901 - the search is over, and this retraces its path
             return chain
         for partition in led[node]:
-            for other in places[partition]:
-                if other in led and other != first and other not in came:
-                    came[other] = node, partition
+            for other in placements[partition]:
+                if other in led and other != first and other not in previous:
+                    previous[other] = node, partition
                     reached.append(other)
     return {}

@@ -1,4 +1,4 @@
-"""The membership of partition 0: every node has a replica, and some of them vote.
+"""The membership of partition 0, the metadata log: every node has a replica, and some of them vote.
 
 Partition 0 stores all other placements, so its own members are derived from the map, without a `PlacementChange`.
 """
@@ -15,34 +15,35 @@ from rewind_cluster.planning.reconfiguration import begin_joint, end_joint
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
 
-SAFE_VOTERS = 3  # the fewest that survive a failure
+SAFE_VOTERS = 3  # The fewest voters that survive a failure.
 
 
 def next_control_step(
     membership: Membership,
     cluster_map: ClusterMap,
     ready: Collection[ReplicaId],
-    silent: Collection[str],
+    unresponsive: Collection[str],
     leader: ReplicaId,
 ) -> Membership | None:
-    """Return the membership that partition 0's leader should propose next, None where nothing is due.
+    """Return the membership that partition 0's leader should propose next, or None if no change is due.
 
-    `ready` as for `next_step`; `silent`: nodes that have been unresponsive long enough to be replaced as voters.
+    `ready` is as for `reconfiguration.next_step`. `unresponsive`: nodes that have not responded for long enough to be
+    replaced as voters.
     """
     if membership.joint:
         return end_joint(membership, frozenset(ready), leader)
-    placed = {member.node: replica for replica, member in membership.members.items()}
-    going = {node for node in cluster_map.nodes if _is_gone(cluster_map, node)}
-    missing = next((node for node in cluster_map.nodes if node not in placed and node not in going), None)
+    replica_by_node = {member.node: replica for replica, member in membership.members.items()}
+    removable = {node for node in cluster_map.nodes if _is_removable(cluster_map, node)}
+    missing = next((node for node in cluster_map.nodes if node not in replica_by_node and node not in removable), None)
     if missing is not None:
         return membership.add_learner(_replica_id(cluster_map, missing), missing)
     if cluster_map.level < feature_levels.PLACES:
         return None
-    wanted = _wanted_voters(membership, cluster_map, ready, silent)
+    wanted = _wanted_voters(membership, cluster_map, ready, unresponsive)
     if (joint := begin_joint(membership, wanted, frozenset(ready))) is not None:
         return joint
-    for node, replica in placed.items():
-        if node in going and replica not in membership.voters:
+    for node, replica in replica_by_node.items():
+        if node in removable and replica not in membership.voters:
             return membership.without(replica)
     return None
 
@@ -58,13 +59,13 @@ def _replica_id(cluster_map: ClusterMap, node: str) -> ReplicaId:
     return seed_replicas.get(node) or ReplicaId(NODES_MAX + cluster_map.joined[node])
 
 
-def _is_gone(cluster_map: ClusterMap, node: str) -> bool:
+def _is_removable(cluster_map: ClusterMap, node: str) -> bool:
     """Return whether a node is leaving and holds no needed replica of a data partition."""
     return cluster_map.state(node) is NodeState.LEAVING and cluster_map.is_empty(node)
 
 
 def _wanted_voters(
-    membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], silent: Collection[str]
+    membership: Membership, cluster_map: ClusterMap, ready: Collection[ReplicaId], unresponsive: Collection[str]
 ) -> frozenset[ReplicaId]:
     """Return the desired voters: responsive nodes that are not leaving, in as many failure domains as possible.
 
@@ -73,38 +74,38 @@ def _wanted_voters(
     A leaving node keeps its vote while it has data and no other node can take it, which may be days. It counts as one
     with its successor, or the group would grow temporarily just when a voter is dead.
     """
-    there = {
+    candidates = {
         replica: member.node
         for replica, member in membership.members.items()
-        if member.node in cluster_map.nodes and not _is_gone(cluster_map, member.node)
+        if member.node in cluster_map.nodes and not _is_removable(cluster_map, member.node)
     }
-    names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in there.values()}
-    count = odd(min(CONTROL_VOTERS_MAX, len(there), max(len(names), len(membership.voters), SAFE_VOTERS)))
+    names = {cluster_map.nodes[cluster_map.successor(node) or node].name for node in candidates.values()}
+    count = odd(min(CONTROL_VOTERS_MAX, len(candidates), max(len(names), len(membership.voters), SAFE_VOTERS)))
     domains = FailureDomains(cluster_map.settings.spread, {node.id: node.labels for node in cluster_map.nodes.values()})
     if count > SAFE_VOTERS and _fewer_are_safer(cluster_map, domains):
         count = SAFE_VOTERS
     wanted: dict[ReplicaId, str] = {}
     while len(wanted) < count:
 
-        def worth(replica: ReplicaId) -> tuple[object, ...]:
-            node, votes = there[replica], replica in membership.voters
-            leaves = cluster_map.state(node) is NodeState.LEAVING
-            able = node not in silent and (votes or replica in ready)
-            return leaves, not able, domains.shared(node, wanted.values()), not votes, replica
+        def rank(replica: ReplicaId) -> tuple[object, ...]:
+            node, is_voter = candidates[replica], replica in membership.voters
+            is_leaving = cluster_map.state(node) is NodeState.LEAVING
+            is_eligible = node not in unresponsive and (is_voter or replica in ready)
+            return is_leaving, not is_eligible, domains.shared(node, wanted.values()), not is_voter, replica
 
-        best = min(there.keys() - wanted.keys(), key=worth)
-        wanted[best] = there[best]
+        best = min(candidates.keys() - wanted.keys(), key=rank)
+        wanted[best] = candidates[best]
     return frozenset(wanted)
 
 
 def _fewer_are_safer(cluster_map: ClusterMap, domains: FailureDomains) -> bool:
     """Return whether three voters survive the loss of a failure domain that five would not, as in zones a, a, a, b, c.
 
-    Partition 0 then tolerates the same failures as data partitions of three replicas. Only labels count here, not who
-    answers, so that an outage does not change the size of the group.
+    Partition 0 then tolerates the same failures as data partitions of three replicas. Only labels count here, not
+    responsiveness, so that an outage does not change the size of the group.
     """
     if not domains.labels or cluster_map.settings.replicas > SAFE_VOTERS:
         return False
     staying = [node for node in cluster_map.nodes if cluster_map.state(node) is not NodeState.LEAVING]
-    most = domains.most_spread(staying, CONTROL_VOTERS_MAX)
-    return domains.tolerance(most[:SAFE_VOTERS]) > domains.tolerance(most)
+    most_spread = domains.most_spread(staying, CONTROL_VOTERS_MAX)
+    return domains.tolerance(most_spread[:SAFE_VOTERS]) > domains.tolerance(most_spread)

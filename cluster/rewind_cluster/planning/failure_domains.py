@@ -1,12 +1,13 @@
 """Failure domains: the zones, racks and hosts that nodes' labels name.
 
-Two nodes share a domain if its label and all earlier labels in `spread` are equal. A node without a label shares no
-domain of that kind, because its location is unknown.
+The setting `spread` lists the labels that define domains, outermost first. Two nodes share a domain if they have equal
+values for its label and all earlier ones. A node without a label shares no domain of that kind, because its location is
+unknown.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-Sharing = tuple[int, ...]  # by label, outermost first: how many nodes share it; the smaller tuple is the better one
+Sharing = tuple[int, ...]  # For each label, outermost first, how many other nodes share the domain. Smaller is better.
 
 
 class FailureDomains:

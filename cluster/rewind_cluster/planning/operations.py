@@ -51,34 +51,36 @@ def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -
     if not all(type(value) is str for value in arguments.values()):
         raise InvalidArgumentError(f"{verb!r} takes texts only")
     changes = operation(Layout(situation), **arguments)
-    return [*_level_rise(situation, changes), *changes]
+    return [*_level_increase(situation, changes), *changes]
 
 
-def _level_rise(situation: Situation, changes: Sequence[Change]) -> list[Change]:
+def _level_increase(situation: Situation, changes: Sequence[Change]) -> list[Change]:
     """Return the feature level increase that the changes need, if they remove the dead nodes that block it."""
     cluster_map = situation.map
     if cluster_map.level >= feature_levels.PLACES or holds_level(changes):
         return []
-    gone = {change.node for change in changes if isinstance(change, StateChange) and change.state not in _STAYING}
-    gone.intersection_update(situation.silent_us)
-    others = [node for node in cluster_map.nodes.values() if node.id not in gone]
+    removed_ids = {
+        change.node for change in changes if isinstance(change, StateChange) and change.state not in _STAYING
+    }
+    removed_ids.intersection_update(situation.unresponsive_us)
+    others = [node for node in cluster_map.nodes.values() if node.id not in removed_ids]
     old = [node for node in others if node.level < feature_levels.PLACES]
-    away = [node for node in others if node.id in situation.silent_us or node.id in situation.unconfirmed]
-    in_the_way = {node.id for node in (*old, *away)}
+    absent = [node for node in others if node.id in situation.unresponsive_us or node.id in situation.unconfirmed]
+    blocking = {node.id for node in (*old, *absent)}
     or_remove = ""
-    if gone and in_the_way <= situation.silent_us.keys():
-        together = ",".join(sorted(cluster_map.nodes[node].name for node in gone | in_the_way))
+    if removed_ids and blocking <= situation.unresponsive_us.keys():
+        together = ",".join(sorted(cluster_map.nodes[node].name for node in removed_ids | blocking))
         or_remove = f", or remove all at once: {together}"
     if old:
         names = listed([node.name for node in old])
         raise InvalidArgumentError(f"{names} cannot do this yet: upgrade first{or_remove}")
-    if not gone:  # otherwise a dead node would block the increase forever
+    if not removed_ids:  # With nodes to remove, go on: otherwise a dead node would block the increase forever.
         raise InvalidArgumentError(level_obstacle(cluster_map, feature_levels.PLACES))
     if cluster_map.settings.hold_level:
         raise InvalidArgumentError(LEVEL_HELD)
-    if away:  # the map knows what a node ran last, not what it will be started with
+    if absent:  # The map knows which version a node ran last, not which it will be restarted with.
         raise InvalidArgumentError(
-            f"{listed([node.name for node in away])} may be going back to an older version, which this would lock "
+            f"{listed([node.name for node in absent])} may be going back to an older version, which this would lock "
             f"out: start with this version first{or_remove}"
         )
     return [FeatureLevelChange(feature_levels.PLACES)]
@@ -94,7 +96,7 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
         return []
     changes: list[Change] = [SettingChange("replicas", replicas)] if replicas else []
     settings = layout.settings.change("replicas", replicas) if replicas else layout.settings
-    _check_rest(layout, leaving, settings.replicas, ", or say --replicas {}")
+    _check_enough_nodes_remain(layout, leaving, settings.replicas, ", or say --replicas {}")
     lost = [each for name in names for each in _lost_disks(layout, name)]
     return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in (*leaving, *lost))]
 
@@ -105,32 +107,34 @@ def _is_removed(layout: Layout, name: str) -> bool:
 
 
 def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
-    """Return the earlier nodes of this name that are disconnected but not yet leaving: they are removed with it."""
-    meant = _node(layout, name)
-    earlier = takewhile(lambda node: node is not meant, layout.nodes.values())
+    """Return earlier nodes of this name that lost their disk: disconnected, but not yet leaving. Remove them too."""
+    named = _node(layout, name)
+    earlier = takewhile(lambda node: node is not named, layout.nodes.values())
     namesakes = (node for node in earlier if node.name == name and layout.states[node.id] in _STAYING)
     return [node for node in namesakes if not layout.is_connected(node.id)]
 
 
-def _check_rest(layout: Layout, leaving: Sequence[NodeInfo], replicas: int, or_say: str = "") -> None:
-    """Raise `InvalidArgumentError` if too few nodes would be left. `or_say`: an alternative to suggest."""
+def _check_enough_nodes_remain(
+    layout: Layout, leaving: Sequence[NodeInfo], replicas: int, alternative: str = ""
+) -> None:
+    """Raise `InvalidArgumentError` if too few nodes would be left. `alternative`: an alternative to suggest."""
     left, names = _nodes_left(layout, leaving), listed([node.name for node in leaving])
     if not left:
         raise InvalidArgumentError(f"{names} cannot go: no other node would be left")
-    needed = min(replicas, max(map(len, layout.places.values())))
+    needed = min(replicas, max(map(len, layout.placements.values())))
     if left < needed:
         would = "node would" if left == 1 else "nodes would"
         raise InvalidArgumentError(
             f"{names} cannot go: {left} {would} be left, and partitions have {needed} replicas; start another "
-            f"node first{or_say.format(odd(left))}"
+            f"node first{alternative.format(odd(left))}"
         )
 
 
 def _nodes_left(layout: Layout, leaving: Sequence[NodeInfo]) -> int:
     """Count the remaining nodes by name, because after a disk loss the map can list an old and a new node under one."""
-    going = {node.name for node in leaving}
+    departing = {node.name for node in leaving}
     others = [node for node in layout.nodes.values() if layout.states[node.id] in _STAYING and node not in leaving]
-    return len({node.name for node in others if node.name not in going or layout.is_connected(node.id)})
+    return len({node.name for node in others if node.name not in departing or layout.is_connected(node.id)})
 
 
 def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
@@ -138,13 +142,13 @@ def _replace(layout: Layout, node: str, successor: str) -> list[Change]:
     if _is_removed(layout, node):
         return []
     old = _node(layout, node)
-    going = [old, *_lost_disks(layout, node)]
-    if new in going:
+    departing = [old, *_lost_disks(layout, node)]
+    if new in departing:
         raise InvalidArgumentError(f"{old.name} cannot replace itself; start another node")
     _check_target(layout, new)
-    _check_rest(layout, [old], layout.settings.replicas)
-    # The new node was started for this, so that nothing else has to move.
-    leaving = [StateChange(each.id, NodeState.LEAVING, new.id) for each in going]
+    _check_enough_nodes_remain(layout, [old], layout.settings.replicas)
+    # The new node was started as a replacement, so no rebalance is needed.
+    leaving = [StateChange(each.id, NodeState.LEAVING, new.id) for each in departing]
     return [*leaving, SettingChange("balance", "no")]
 
 
@@ -152,15 +156,17 @@ def _drain(layout: Layout, node: str) -> list[Change]:
     drained = _node(layout, node)
     if layout.states[drained.id] is NodeState.LEAVING:
         raise InvalidArgumentError(f"{drained.name} is leaving; to keep it, run: rewind node undrain {drained.name}")
-    for partition in sorted(layout.held[drained.id]):
-        others = [other for other in layout.places[partition] if other != drained.id]
-        able = [other for other in others if layout.answers(other) and layout.states[other] is NodeState.ACTIVE]
-        if not able:
+    for partition in sorted(layout.hosted[drained.id]):
+        others = [other for other in layout.placements[partition] if other != drained.id]
+        eligible = [
+            other for other in others if layout.is_responsive(other) and layout.states[other] is NodeState.ACTIVE
+        ]
+        if not eligible:
             raise InvalidArgumentError(
                 f"{drained.name} cannot be drained: no other node that is up and not drained could lead partition "
                 f"{partition}"
             )
-        if all(other in layout.situation.full for other in able):
+        if all(other in layout.situation.full for other in eligible):
             raise InvalidArgumentError(
                 f"{drained.name} cannot be drained: the other nodes that could lead partition {partition} have too "
                 "little free disk space; free some first"
@@ -178,23 +184,24 @@ def _undrain(layout: Layout, node: str) -> list[Change]:
     successor = layout.nodes.get(layout.successors[kept.id])
     if successor is not None and successor.name == kept.name:
         if node != kept.id and list(layout.nodes).index(successor.id) < list(layout.nodes).index(kept.id):
-            return []  # the former node is being kept already: a retry must not turn that around
-        if not layout.answers(kept.id):
+            return []  # The former node has been restored already, and a retry must not reverse that.
+        if not layout.is_responsive(kept.id):
             raise InvalidArgumentError(
                 f"the former {kept.name} does not answer, so its replacement stays; start it with its old data first"
             )
-        changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))  # it was only a replacement
-    return [*changes, *_given_back(layout, kept.id)]
+        # The successor was only a replacement, so it leaves instead.
+        changes.append(StateChange(successor.id, NodeState.LEAVING, kept.id))
+    return [*changes, *_reverted_moves(layout, kept.id)]
 
 
-def _given_back(layout: Layout, node: str) -> Iterator[PlacementChange]:
+def _reverted_moves(layout: Layout, node: str) -> Iterator[PlacementChange]:
     """Yield the previous placement of each partition that is moving off a node, if its other nodes are usable."""
     cluster_map = layout.situation.map
     for partition in cluster_map.moving:
         before = cluster_map.settled(partition).nodes
         others = [other for other in before if other != node]
         is_leaving = node in before and node not in cluster_map.placement(partition).nodes
-        if is_leaving and all(layout.states.get(other) in _STAYING and layout.answers(other) for other in others):
+        if is_leaving and all(layout.states.get(other) in _STAYING and layout.is_responsive(other) for other in others):
             yield PlacementChange(partition, before)
 
 
@@ -203,7 +210,7 @@ def _given_back(layout: Layout, node: str) -> Iterator[PlacementChange]:
 
 def _move(layout: Layout, partition: str, source: str, target: str) -> list[Change]:
     number, old, new = _partition(layout, partition), _node(layout, source), _node(layout, target)
-    nodes = layout.places[number]
+    nodes = layout.placements[number]
     if old.id not in nodes and new.id in nodes and layout.situation.map.is_pinned(number):
         return []
     if old.id not in nodes:
@@ -213,17 +220,18 @@ def _move(layout: Layout, partition: str, source: str, target: str) -> list[Chan
     _check_target(layout, new)
     _check_majority(layout, number)
     _check_space(layout, new)
-    room, needed = layout.room.get(new.id, 0), layout.needed(number)
-    if room < needed:
+    free_bytes, needed = layout.free_bytes.get(new.id, 0), layout.bytes_needed(number)
+    if free_bytes < needed:
         raise InvalidArgumentError(
-            f"{new.name} has {format_bytes(max(room, 0))} of room, and partition {number} needs {format_bytes(needed)}"
+            f"{new.name} has {format_bytes(max(free_bytes, 0))} of room, and partition {number} needs "
+            f"{format_bytes(needed)}"
         )
     return [PlacementChange(number, tuple(new.id if node == old.id else node for node in nodes), by_hand=True)]
 
 
 def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
     number, first = _partition(layout, partition), _node(layout, node)
-    nodes = layout.places[number]
+    nodes = layout.placements[number]
     if first.id not in nodes:
         raise InvalidArgumentError(f"{first.name} has no replica of partition {number}; {_holders(layout, number)}")
     if layout.states[first.id] is not NodeState.ACTIVE:
@@ -242,9 +250,9 @@ def _balance(_layout: Layout) -> list[Change]:
 
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
-    layout.settings.change(name, value)  # raises if the value is invalid
+    layout.settings.change(name, value)  # This raises if the value is invalid.
     if name in _SETTINGS_OF_V0_3 and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
-        raise InvalidArgumentError(obstacle)  # older nodes would stop at a setting that they do not know
+        raise InvalidArgumentError(obstacle)  # Older nodes would stop at a setting that they do not know.
     return [SettingChange(name, value)]
 
 
@@ -263,7 +271,8 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
         raise InvalidArgumentError(
             f"there is no node {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )
-    named.sort(key=lambda node: not layout.is_connected(node.id))  # a node that lost its disk may still be listed
+    # A node that lost its disk may still be listed, so prefer connected ones.
+    named.sort(key=lambda node: not layout.is_connected(node.id))
     return min(named, key=lambda node: (layout.states[node.id] is NodeState.LEAVING) != leaving)
 
 
@@ -297,7 +306,7 @@ def _check_majority(layout: Layout, partition: int) -> None:
 
 
 def _holders(layout: Layout, partition: int) -> str:
-    names = [layout.nodes[node].name for node in layout.places[partition]]
+    names = [layout.nodes[node].name for node in layout.placements[partition]]
     return f"{listed(names)} {'has one' if len(names) == 1 else 'have'}"
 
 

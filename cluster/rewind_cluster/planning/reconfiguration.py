@@ -28,28 +28,28 @@ def next_step(
 ) -> Membership | None:
     """Return the membership that a group's leader should propose next, None if it has converged or must wait.
 
-    The first step names the placement, adds learners on its nodes and drops unwanted learners. A leader should transfer
-    leadership before it proposes a step that demotes itself.
+    The first step records the placement's index, adds learners on its nodes and drops unwanted learners. A leader
+    should transfer leadership before it proposes a step that demotes itself.
     """
     if membership.place > placement.index:
-        return None  # this leader's map is behind the membership
+        return None  # This leader's map is older than the membership.
     wanted = frozenset(placement.replicas.values())
     if membership.joint:
-        return _needed(end_joint(membership, frozenset(ready), leader), wanted)
+        return _without_unwanted_learners(end_joint(membership, frozenset(ready), leader), wanted)
     if membership.place < placement.index or not wanted <= membership.members.keys():
         learners = {replica: Member(node, voter=False) for node, replica in placement.replicas.items()}
-        return Membership({**learners, **_needed(membership, wanted).members}, placement.index)
+        return Membership({**learners, **_without_unwanted_learners(membership, wanted).members}, placement.index)
     return begin_joint(membership, wanted, frozenset(ready))
 
 
-def _needed(membership: Membership, wanted: Replicas) -> Membership:
+def _without_unwanted_learners(membership: Membership, wanted: Replicas) -> Membership:
     """Return a membership without the learners that are not wanted."""
     kept = {replica: each for replica, each in membership.members.items() if each.voter or replica in wanted}
     return replace(membership, members=kept)
 
 
 def has_converged(membership: Membership, placement: Placement, ready: Collection[ReplicaId]) -> bool:
-    """Return whether a committed membership is that of a placement, and all are ready: then it has converged."""
+    """Return whether a committed membership matches a placement, and all its replicas are ready."""
     wanted = set(placement.replicas.values())
     return (
         membership.place == placement.index
@@ -62,7 +62,7 @@ def has_converged(membership: Membership, placement: Placement, ready: Collectio
 def begin_joint(membership: Membership, wanted: Replicas, ready: Replicas) -> Membership | None:
     """Return the joint membership that leads to the best available voters, None if they are the current ones."""
     voters = frozenset(membership.voters)
-    goal = wanted if wanted <= ready else _strongest(voters, wanted, ready)
+    goal = wanted if wanted <= ready else _most_tolerant_voters(voters, wanted, ready)
     return None if goal == voters else membership.joint_with(goal)
 
 
@@ -73,26 +73,30 @@ def end_joint(membership: Membership, ready: Replicas, leader: ReplicaId) -> Mem
     reach all new voters, and that one would transfer it again.
     """
     old, new = membership.voter_sets
-    goes_on = leader in membership.incoming or new <= ready or _spare(new, ready) > _spare(old, ready)
-    return membership.with_voters(new if goes_on else old)
+    moves_forward = (
+        leader in membership.incoming
+        or new <= ready
+        or _failures_tolerated(new, ready) > _failures_tolerated(old, ready)
+    )
+    return membership.with_voters(new if moves_forward else old)
 
 
-def _strongest(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:
+def _most_tolerant_voters(voters: Replicas, wanted: Replicas, ready: Replicas) -> Replicas:
     """Return the most fault-tolerant voter set that is available while some desired voters are not ready.
 
     A ready voter keeps its vote. The size stays between the current and the desired one.
     """
-    comers = sorted((wanted - voters) & ready)
+    joining = sorted((wanted - voters) & ready)
     dead = sorted(voters - ready, key=lambda replica: (replica in wanted, replica))
     sizes = sorted((len(voters), len(wanted)))
     goals = [
-        voters.union(comers[:come]).difference(dead[:go])
-        for come, go in product(range(len(comers) + 1), range(len(dead) + 1))
-        if sizes[0] <= len(voters) + come - go <= sizes[1]
+        voters.union(joining[:added]).difference(dead[:dropped])
+        for added, dropped in product(range(len(joining) + 1), range(len(dead) + 1))
+        if sizes[0] <= len(voters) + added - dropped <= sizes[1]
     ]
-    return max(goals, key=lambda goal: (_spare(goal, ready), -majority(len(goal)), -len(goal ^ voters)))
+    return max(goals, key=lambda goal: (_failures_tolerated(goal, ready), -majority(len(goal)), -len(goal ^ voters)))
 
 
-def _spare(voters: Replicas, ready: Replicas) -> int:
-    """Return how many further failures a group survives, below 0 where it has no majority."""
+def _failures_tolerated(voters: Replicas, ready: Replicas) -> int:
+    """Return how many further failures a group survives; negative if it has no majority."""
     return len(voters & ready) - majority(len(voters))

@@ -43,7 +43,7 @@ class _Command:
         self._message = message
         self._fail = fail
         situation = current_situation(state)
-        situation = replace(situation, pace=situation.pace or TRANSFER_RATE_ASSUMED)
+        situation = replace(situation, copy_rate=situation.copy_rate or TRANSFER_RATE_ASSUMED)
         changes = changes_for(message.verb, message.arguments, situation)
         self._forecast = Forecast(situation, changes)
         self._remarks = remarks_on(message.verb, message.arguments, changes, situation)

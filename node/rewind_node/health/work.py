@@ -13,7 +13,7 @@ from rewind_cluster.bootstrap import NodeInfo
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
 from rewind_cluster.formatting import format_bytes, format_transfer_time, listed, partition_list
-from rewind_cluster.planning.balancing import lacking_room
+from rewind_cluster.planning.balancing import nodes_short_of_space
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, obstacles_of
 
@@ -42,7 +42,9 @@ def work_of(situation: Situation, copied: Copied) -> Work:
     lacks_replicas = any(
         len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions
     )
-    if not (cluster_map.moving or has_leaving or lacks_replicas or situation.silent_us or cluster_map.settings.balance):
+    if not (
+        cluster_map.moving or has_leaving or lacks_replicas or situation.unresponsive_us or cluster_map.settings.balance
+    ):
         return Work()
     return _WorkDescriber(Layout(situation), copied).describe()
 
@@ -114,7 +116,7 @@ class _WorkDescriber:
         self._map = layout.situation.map
         self._names = display_names(layout.situation.map)
         over_replicated = {
-            partition for partition, nodes in layout.places.items() if len(nodes) > layout.settings.replicas
+            partition for partition, nodes in layout.placements.items() if len(nodes) > layout.settings.replicas
         }
         self._blocked = {
             partition: reason for partition, reason in obstacles_of(layout).items() if partition not in over_replicated
@@ -168,12 +170,12 @@ class _WorkDescriber:
 
     def _copy_text(self, partition: int) -> str:
         percent = min(self._copied(partition, node) for node in self._incoming[partition])
-        rate, time = self._layout.situation.pace, self._time_left([partition])
+        rate, time = self._layout.situation.copy_rate, self._time_left([partition])
         return f"partition {partition} at {percent} %" + (f" ({format_bytes(rate)}/s, {time})" if time else "")
 
     def _time_left(self, partitions: list[int]) -> str:
         """Return the estimated time to copy the rest of these partitions, "" if it is unknown."""
-        rate = self._layout.situation.pace
+        rate = self._layout.situation.copy_rate
         if not rate or not self._blocked.keys().isdisjoint(partitions):
             return ""
         missing = 0
@@ -205,7 +207,7 @@ class _WorkDescriber:
 
     def _describe_network(self) -> None:
         """Describe network partitions, which block moves that would leave voters unable to elect a leader."""
-        known = [pair for pair in self._layout.situation.cuts if set(pair) <= self._names.keys()]
+        known = [pair for pair in self._layout.situation.broken_links if set(pair) <= self._names.keys()]
         if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):
             self._work.lines.append(f"that may wait for the network: no connection between {', or '.join(pairs)}")
 
@@ -216,6 +218,6 @@ class _WorkDescriber:
         waits = ""
         if absent := [self._names[node] for node in active if not layout.is_connected(node)]:
             waits = f"; that goes on until {listed(absent)} can take part, or is removed"
-        elif short := [self._names[node] for node in lacking_room(layout)]:
+        elif short := [self._names[node] for node in nodes_short_of_space(layout)]:
             waits = f"; that waits for room on {listed(short)}, or ends with: rewind settings balance no"
         return f"replicas are being spread evenly{waits}"

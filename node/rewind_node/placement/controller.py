@@ -155,15 +155,15 @@ def current_situation(state: State) -> Situation:
     return Situation(
         state.map,
         [member.node for member in state.membership(CONTROL).members.values()],
-        silent_us=state.failure_detector.unresponsive(others, state.now_us),
-        room=room,
+        unresponsive_us=state.failure_detector.unresponsive(others, state.now_us),
+        free_bytes=room,
         full={*state.peers.full, *([state.me.id] if state.storage_full else [])},
         sizes=sizes,
-        complete=set(_caught_up(state)),
+        caught_up=set(_caught_up(state)),
         lost=lost,
-        pace=state.transfer_rate.bytes_per_s,
+        copy_rate=state.transfer_rate.bytes_per_s,
         unconfirmed=[node for node in others if running.get(node) != state.map.nodes[node].level],
-        cuts=_disconnected_pairs(state),
+        broken_links=_disconnected_pairs(state),
     )
 
 

@@ -33,7 +33,7 @@ def silence(cluster, *names):
 
 def operate(cluster, verb, **arguments):
     """Apply an operation, and return the lines that it prints and its forecast for programs."""
-    situation = replace(cluster.situation, pace=PACE)
+    situation = replace(cluster.situation, copy_rate=PACE)
     changes = changes_for(verb, arguments, situation)
     forecast = Forecast(situation, changes)
     while forecast.advance():
@@ -46,7 +46,7 @@ def operate(cluster, verb, **arguments):
 def work(cluster):
     while cluster.step():
         pass
-    return work_of(replace(cluster.situation, pace=PACE), lambda *_: 0).lines
+    return work_of(replace(cluster.situation, copy_rate=PACE), lambda *_: 0).lines
 
 
 @pytest.mark.parametrize("just_stopped", [False, True])

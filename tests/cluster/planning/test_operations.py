@@ -40,7 +40,7 @@ def test_a_node_that_is_removed_gives_all_it_has_to_others(cluster):
     cluster.sizes = dict.fromkeys(cluster.map.partitions, 2 * GIGABYTE)
 
     changes = changes_for("node remove", {"node": "n2"}, cluster.situation)
-    seen = forecast(cluster, changes, pace=50_000_000)
+    seen = forecast(cluster, changes, copy_rate=50_000_000)
     cluster.write(*changes)
     cluster.run(Random(1))
 

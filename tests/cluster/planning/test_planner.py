@@ -228,7 +228,7 @@ def test_a_copy_whose_target_is_full_goes_elsewhere():
     cluster.write(PlacementChange(1, ("n1", "n2", "n4")))
     room = dict.fromkeys(cluster.map.nodes, 1)
 
-    changes = next_changes(Situation(cluster.map, (), room=room, full=["n4"]))
+    changes = next_changes(Situation(cluster.map, (), free_bytes=room, full=["n4"]))
 
     assert [set(change.nodes) - {"n3", "n5"} for change in changes] == [{"n1", "n2"}]
 
@@ -310,7 +310,7 @@ def test_a_plan_predicts_the_moves():
     cluster.run(Random(1))
 
     assert len(planned) == cluster.copies == len([each for each in planned if "n2" not in each.nodes])
-    assert not layout.held["n2"]
+    assert not layout.hosted["n2"]
 
 
 def test_replicas_bootstrapped_into_one_zone_are_separated_automatically():

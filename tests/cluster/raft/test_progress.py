@@ -44,7 +44,7 @@ def test_a_pipeline_that_is_refused_message_by_message_is_given_up_once() -> Non
 
 
 def test_a_refusal_counts_again_after_a_silence() -> None:
-    progress = Progress(ReplicaId(2), voter=True, next=11, match=4, state=ProgressState.REPLICATE, given_up=20)
+    progress = Progress(ReplicaId(2), voter=True, next=11, match=4, state=ProgressState.REPLICATE, abandoned_through=20)
     progress.sent(12, 10)
     progress.tick()
     progress.tick()

@@ -5,7 +5,7 @@ from simulator.flavours import FLAVOURS
 from planted.plant import Change, Plant
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.placements import PartitionPlacement
-from rewind_cluster.planning.balancing import _levellings
+from rewind_cluster.planning.balancing import _evening_moves
 from rewind_cluster.planning.reconfiguration import begin_joint, next_step
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
@@ -258,9 +258,9 @@ PLANTS = (
         ALL,
         (
             Change(
-                _levellings,
+                _evening_moves,
                 """
-                + there = [layout.situation.map.settled(partition).nodes for partition in layout.places]
+                + there = [layout.situation.map.settled(partition).nodes for partition in layout.placements]
                 + counts = {node: sum(node in nodes for nodes in there) for node in counts}
                   targets = sorted(targets, key=lambda node: (counts[node], node))
                 """,

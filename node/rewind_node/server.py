@@ -42,14 +42,14 @@ from rewind_node.storage.store import Store
 from rewind_node.transport import Transport
 from rewind_node.transport.descriptor_reserve import DescriptorReserve
 
-GC_ALLOCATIONS = 100_000  # containers made and not freed between two looks for cycles: several turns at full load
+GC_ALLOCATIONS = 100_000  # net container allocations between two garbage collections: several turns at full load
 GC_GENERATION = 50
 
 
 def serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None = None) -> int:
     """Run a node until SIGTERM or SIGINT and return the exit code; an early exit raises an error with its own code.
 
-    `config`: the configuration file, from which the self-check learns the options of the next start.
+    `config` is the configuration file, from which the self-check learns the options of the next start.
     """
     stopping = Stopping()
     try:
@@ -83,23 +83,23 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
         )
         if fast.NATIVE is None:
             log.info("slower without the native module: install again where a C compiler and Python's headers are")
-        # What exists by now lives as long as the process, and a turn makes thousands of objects but no cycles: left at
-        # its defaults the collector costs more than a microsecond per append.
+        # The objects created so far live as long as the process, and a turn creates thousands of objects but no cycles.
+        # With its default settings the collector would cost more than a microsecond per append.
         gc.collect()
         gc.freeze()
         gc.set_threshold(GC_ALLOCATIONS, GC_GENERATION, GC_GENERATION)
         published, lookups = admin, LookupScheduler(node.state, admin.channel, monotonic_us)
         self_check = SelfCheck(node.state, options, key_file, config)
 
-        def now_and_then(with_status: bool) -> None:
+        def refresh_and_publish(with_status: bool) -> None:
             if key_file is not None:
                 key_file.refresh()
                 keyring.keys, keyring.new, keyring.revision = key_file.contents
-                keyring.file_error = key_file.trouble
+                keyring.file_error = key_file.error
             self_check.run()
             _publish(published, node, directory, with_status=with_status)
 
-        run(node, transport, directory, descriptors, stopping, lookups, now_and_then)
+        run(node, transport, directory, descriptors, stopping, lookups, refresh_and_publish)
         log.info("stopped")
     except BootstrapRevoked as revoked:
         log.warning("discarding the empty cluster that this node has bootstrapped, to join", reason=str(revoked))

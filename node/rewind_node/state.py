@@ -46,11 +46,11 @@ class State:
     plan: Plan
     store: Store
     options: RaftOptions
-    nonce: bytes
+    nonce: bytes  # random bytes that distinguish this process from others with the same node ID
     pid: int
     pick: Pick
     log: Any
-    now_us: int  # the monotonic clock as each turn begins
+    now_us: int  # the monotonic clock at the start of this turn
     wall_us: int  # the wall clock at the same moment
     clocks: WallClocks
     clock: HybridClock
@@ -59,7 +59,7 @@ class State:
     outbox: Outbox
     ranges: RangeReader
     activity: Activity
-    version: str  # of this program
+    version: str  # this program's version
 
     keyring: Keyring = field(default_factory=Keyring)
     key_usage: KeyUsage = field(default_factory=KeyUsage)
@@ -68,10 +68,10 @@ class State:
     bootstrap_record: BootstrapRecord | None = None
     cluster_id: str = ""  # from the bootstrap record
     log_report: LogReport | None = None  # while the data directory is prepared for a recovery or a restore
-    map: ClusterMap | None = None
-    control: ControlPartition | None = None
+    map: ClusterMap | None = None  # the cluster's metadata; None until the node belongs to a cluster
+    control: ControlPartition | None = None  # the replica of partition 0, the metadata log
     replicas: dict[int, Replica] = field(default_factory=dict)
-    repairs: dict[int, Repair] = field(default_factory=dict)  # of damaged replicas, which are not among the above
+    repairs: dict[int, Repair] = field(default_factory=dict)  # corrupt replicas are here instead of in `replicas`
     touched: dict[int, Replica] = field(default_factory=dict)  # the replicas that have work in this turn
 
     sync: InSyncReplicas = field(default_factory=InSyncReplicas)
@@ -79,24 +79,25 @@ class State:
     failure_detector: FailureDetector = field(default_factory=FailureDetector)
     sizes: Sizes = field(default_factory=Sizes)
     transfer_rate: TransferRate = field(default_factory=TransferRate)
-    backlogs: dict[int, Backlog] = field(default_factory=dict)  # of the data partitions' replicas that do not vote yet
-    converged: dict[int, int] = field(default_factory=dict)  # by partition led here: index of the placement reached
+    backlogs: dict[int, Backlog] = field(default_factory=dict)  # the queued appends of each learner, by data partition
+    # The index of the placement that each partition led here has converged on.
+    converged: dict[int, int] = field(default_factory=dict)
     free_bytes: int | None = None  # free disk space in bytes beyond the reserve, None if unknown
 
     joining: str = ""  # why this node has no replicas yet, or ""
-    bootstrap_blockers: list[str] = field(
-        default_factory=lambda: [NO_SEED_YET]
-    )  # what it waits for before there is a cluster
-    # Problems that this node has found with itself and that do not keep it from serving, by topic. All nodes show them.
+    # The conditions that this node waits for before it belongs to a cluster.
+    bootstrap_blockers: list[str] = field(default_factory=lambda: [NO_SEED_YET])
+    # Problems that this node has found with itself and that do not stop it from serving, by topic. They appear in the
+    # status of every node.
     warnings: dict[str, list[str]] = field(default_factory=dict)
     conflict: str = ""  # why appends are refused, if another cluster also has this node as a member
-    draining: bool = False
-    storage_full: bool = False
-    storage_exhausted: bool = False
-    out_of_descriptors: bool = False  # clients have used up their file descriptors
+    draining: bool = False  # the node is shutting down gracefully
+    storage_full: bool = False  # free disk space is below the reserve, so appends are refused
+    storage_exhausted: bool = False  # the reserve is running out too
+    out_of_descriptors: bool = False  # client connections have used up their share of file descriptors
 
     def touch(self, replica: Replica) -> Replica:
-        """Let a replica take part in this turn."""
+        """Mark a replica as having work in this turn, and return it."""
         self.touched[replica.partition] = replica
         return replica
 

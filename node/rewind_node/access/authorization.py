@@ -38,7 +38,7 @@ class Authorizer:
             details |= {"user": user, "host": client.caller.host, "program": client.program[:PROGRAM_SHOWN_MAX]}
         self._audit.note(self._state.now_us, event, **details)
 
-    def knows(self, caller: Caller) -> bool:
+    def is_admitted(self, caller: Caller) -> bool:
         """Return whether a caller is admitted: the port is open, or its key belongs to a user."""
         keyring = self._state.keyring
         return not keyring.locks_clients or keyring.user_of(caller.key) is not None

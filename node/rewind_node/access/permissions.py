@@ -14,7 +14,7 @@ from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Permission, conc
 from rewind_cluster.access.users import User
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_node.partition.contexts import absence
+from rewind_node.partition.contexts import missing_context_error
 
 Denial = tuple[Code, str]
 Check = Callable[[User, ClusterMap, Any], Denial | None]
@@ -65,7 +65,7 @@ def _in_context(
             user, permissions, context.name, message.group[:SHOWN_MAX] if Permission.CONSUME in permissions else ""
         )
     if context is None and any(grant.includes(permission) for grant in user.grants for permission in permissions):
-        return absence(cluster_map, message.context)
+        return missing_context_error(cluster_map, message.context)
     return _denied(user, "has no right in this context", f"--{permissions[0]} CONTEXT")
 
 

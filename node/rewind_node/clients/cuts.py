@@ -20,7 +20,7 @@ from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_cluster.ranges import WHOLE_LOG, Cut, CutIs, CutRow
 from rewind_node.connections.clients import Client
-from rewind_node.partition.contexts import absence
+from rewind_node.partition.contexts import missing_context_error
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.state import State, is_map_current
@@ -103,7 +103,7 @@ class Cuts:
                 return Code.CONTEXT_LAGGING, "this node does not know the cluster's feature level yet; retry"
             return Code.INVALID, f"resolved timestamps need level {feature_levels.V0_3}: {obstacle}"
         if message.context != WHOLE_LOG and message.context not in cluster_map.contexts:
-            return absence(cluster_map, message.context)
+            return missing_context_error(cluster_map, message.context)
         if self._unanswered >= REQUESTS_MAX:
             return Code.OVERLOADED, f"{REQUESTS_MAX} requests wait for resolved timestamps; retry later"
         return None

@@ -37,7 +37,7 @@ from rewind_cluster.group_messages import (
 )
 from rewind_cluster.names import PARTITIONS_MAX, slot
 from rewind_node.connections.clients import Client
-from rewind_node.partition.contexts import absence
+from rewind_node.partition.contexts import missing_context_error
 from rewind_node.partition.group_requests import GroupRequestHandler
 from rewind_node.partition.replica import PendingRead
 from rewind_node.state import State
@@ -72,7 +72,7 @@ class GroupProtocol:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif context is None:
-            self._fail(client, message.request, *absence(state.map, message.context), message.partition)
+            self._fail(client, message.request, *missing_context_error(state.map, message.context), message.partition)
         elif message.partition not in self._allowed_partitions(message, context):
             text = f"partition {message.partition} has no part in it, or does not coordinate group {message.group}"
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)

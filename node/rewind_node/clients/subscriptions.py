@@ -28,7 +28,7 @@ from rewind_cluster.ranges import (
     pack_rows,
 )
 from rewind_node.connections.clients import Client
-from rewind_node.partition.contexts import DELETED, absence
+from rewind_node.partition.contexts import DELETED, missing_context_error
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import Limits, Range
 from rewind_node.partition.selection import Selection
@@ -170,7 +170,7 @@ class Subscriptions:
             code = Code.DAMAGED if partition in state.repairs else Code.NOT_READY
             return code, f"no sound replica of partition {partition} is here; ask another node"
         if state.map is None or message.context not in state.map.contexts:
-            return absence(state.map, message.context)
+            return missing_context_error(state.map, message.context)
         if state.draining or self._is_leaderless(partition):
             return Code.NOT_READY, f"this node stops, or sees no leader of partition {partition}; ask another"
         if count >= CLIENT_SUBSCRIPTIONS_MAX:

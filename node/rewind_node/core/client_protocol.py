@@ -64,16 +64,16 @@ from rewind_node.clients.subscriptions import Subscriptions
 from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.connections.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.health.status import status
-from rewind_node.partition.contexts import absence, deletion
+from rewind_node.partition.contexts import deletion_changes, missing_context_error
 from rewind_node.partition.data_partition import DataPartition, Read
 from rewind_node.partition.selection import Selection
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
-REQUEST_BYTES_MAX = 72 * 1024  # of a header: the largest has a filter of 256 types and a prefix, 257 bytes each
-CLIENTS_MAX = 4096  # connections with a state; a process of an application needs one
-SILENT_US = 2 * PING_INTERVAL_US  # a client that is silent for longer is probed once per ping interval
-SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half of it at 1 Mbit/s
-LEADER_SEARCH_US = 500_000  # a client that still asks a follower so long after its `Hello` reaches no leader
+REQUEST_BYTES_MAX = 72 * 1024  # the largest header has a filter of 256 types and a prefix, 257 bytes each
+CLIENTS_MAX = 4096  # counts connections that have a state; an application process needs one
+PROBE_AFTER_US = 2 * PING_INTERVAL_US  # a client that is silent for longer is probed once per ping interval
+SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half this time at 1 Mbit/s
+LEADER_SEARCH_US = 500_000  # a client that still asks a follower this long after its `Hello` cannot reach the leader
 DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
 SUPERSEDED = (
     "cluster {} was recovered or restored as cluster {}, and this program may have seen events that were lost: "
@@ -97,16 +97,16 @@ class ClientProtocol:
             Ping: self._ping,
             GetMap: self._get_map,
             GetStatus: self._get_status,
-            FindContext: self._in_time(self._find_context),
-            CreateContext: self._in_time(self._create_context),
-            DeleteContext: self._in_time(self._delete_context),
-            ListContexts: self._in_time(self._list_contexts),
-            Operate: self._in_time(self._operate),
-            OpenSession: self._in_time(self._open_session),
+            FindContext: self._with_deadline(self._find_context),
+            CreateContext: self._with_deadline(self._create_context),
+            DeleteContext: self._with_deadline(self._delete_context),
+            ListContexts: self._with_deadline(self._list_contexts),
+            Operate: self._with_deadline(self._operate),
+            OpenSession: self._with_deadline(self._open_session),
             AppendBatch: self._append,
-            **dict.fromkeys(get_args(Read), self._in_time(self._read)),
-            **dict.fromkeys(get_args(GroupRequest), self._in_time(self._group)),
-            Cut: self._in_time(lambda client, message, _: cuts.handle(client, message)),
+            **dict.fromkeys(get_args(Read), self._with_deadline(self._read)),
+            **dict.fromkeys(get_args(GroupRequest), self._with_deadline(self._group)),
+            Cut: self._with_deadline(lambda client, message, _: cuts.handle(client, message)),
             Subscribe: lambda client, message, _: subscriptions.subscribe(client, message),
             Consumed: lambda client, message, _: subscriptions.consumed(client, message),
             Unsubscribe: lambda client, message, _: subscriptions.unsubscribe(client, message),
@@ -163,7 +163,7 @@ class ClientProtocol:
                 self._subscriptions.deny(client, text)
                 self._refuse(client.route, "access", text)
             elif not set(user.grants) >= set(client.user.grants):
-                self._forget(client.route)  # it repeats its requests, and is denied what was revoked
+                self._forget(client.route)  # the client retries its requests, and the revoked ones are denied
                 state.outbox.send_to_route(client.route, HelloRequired(state.me.id))
             else:
                 client.user = user
@@ -172,7 +172,7 @@ class ClientProtocol:
 
     def expire(self) -> None:
         """Drop the states of connections that are closed or have been silent for too long."""
-        latest_us = self._state.now_us - SILENT_US
+        latest_us = self._state.now_us - PROBE_AFTER_US
         for client in [client for client in self._clients.values() if client.heard_us < latest_us]:
             self._probe(client)
 
@@ -228,9 +228,9 @@ class ClientProtocol:
             self._refuse(
                 route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.bootstrap_blockers)}"
             )
-        elif not self._authorizer.knows(caller) and not is_map_current(state):
+        elif not self._authorizer.is_admitted(caller) and not is_map_current(state):
             self._refuse(route, "founding", NOT_CURRENT)
-        elif not self._authorizer.knows(caller):
+        elif not self._authorizer.is_admitted(caller):
             self._refuse(route, "access", f"{UNKNOWN_KEY} NAME")
         elif any(ancestor.cluster_id == message.cluster_id for ancestor in state.bootstrap_record.ancestors):
             # Clients of every version give up at this code, whereas they would try the next node for "cluster".
@@ -272,15 +272,15 @@ class ClientProtocol:
 
     # Deadlines.
 
-    def _past(self, deadline_us: int) -> bool:
+    def _is_expired(self, deadline_us: int) -> bool:
         now_us = self._state.now_us
         return not now_us <= deadline_us <= now_us + DEADLINE_AHEAD_MAX_US
 
-    def _in_time(self, handler: Handler) -> Handler:
+    def _with_deadline(self, handler: Handler) -> Handler:
         """Wrap a handler so that it rejects requests that arrive after their deadline."""
 
         def handle(client: Client, message: Any, frames: Frames) -> None:
-            if self._past(message.deadline_us):
+            if self._is_expired(message.deadline_us):
                 self._fail(client, message.request, Code.DEADLINE_PAST, "the request arrived after its deadline")
             else:
                 handler(client, message, frames)
@@ -307,7 +307,11 @@ class ClientProtocol:
 
     def _find_context(self, client: Client, message: FindContext, _frames: Frames) -> None:
         state = self._state
-        if state.map is not None and message.name in state.map.context_numbers and self._map_will_do(client, message):
+        if (
+            state.map is not None
+            and message.name in state.map.context_numbers
+            and self._may_answer_locally(client, message)
+        ):
             context = state.map.contexts[state.map.context_numbers[message.name]]
             state.outbox.send(client, ContextIs(message.request, context.number, context.name, context.partition))
         elif state.control is not None and state.control.leading:
@@ -316,7 +320,7 @@ class ClientProtocol:
         else:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
 
-    def _map_will_do(self, client: Client, message: FindContext) -> bool:
+    def _may_answer_locally(self, client: Client, message: FindContext) -> bool:
         """Return whether to answer from the local map, though only the leader knows that the context still exists.
 
         A client that cannot reach a leader must still be able to read this node's data.
@@ -354,7 +358,7 @@ class ClientProtocol:
             reply(Code.NOT_READY, "the cluster is bootstrapping")
         else:
             self._state.touch(control)
-            control.change(lambda: deletion(control.map, message.name, message.number), reply)
+            control.change(lambda: deletion_changes(control.map, message.name, message.number), reply)
 
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
         state = self._state
@@ -414,7 +418,7 @@ class ClientProtocol:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, "no replica of the partition is here")
         elif state.conflict:
             self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)
-        elif self._past(batch.deadline_us):
+        elif self._is_expired(batch.deadline_us):
             self._refuse_batch(client, batch, runs, Code.DEADLINE_PAST, "it arrived after its deadline")
         else:
             state.touch(replica)
@@ -424,7 +428,7 @@ class ClientProtocol:
         self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], code: Code, text: str
     ) -> None:
         if self._state.map is not None and batch.partition in self._state.map.partitions:
-            client.refused[batch.partition] = max(batch.epoch, client.refused.get(batch.partition, -1))
+            client.refuse_epoch(batch.partition, batch.epoch)
         send_epoch = SendEpoch(client, batch.partition, batch.session, batch.epoch)
         self._state.outbox.refuse(send_epoch, runs, (code, text), (code, text))
 
@@ -443,7 +447,7 @@ class ClientProtocol:
             text = state.leaders.elsewhere(message.partition)
             self._fail(client, message.request, Code.NOT_LEADER, text, message.partition)
         elif state.map is None or message.context not in state.map.contexts:
-            self._fail(client, message.request, *absence(state.map, message.context))
+            self._fail(client, message.request, *missing_context_error(state.map, message.context))
         else:
             state.touch(replica)
             replica.read(client, message)

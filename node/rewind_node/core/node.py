@@ -1,10 +1,14 @@
 """The core of a node: everything between the sockets and the disk, without I/O.
 
-Input arrives as frames, with one reading of the clocks per turn (loop iteration). Output leaves as frames in two parts:
-before and after the disk sync. `rewind_node.loop` or a simulator does the I/O. The order of a turn:
+Input arrives as frames, with one reading of the clocks per turn (loop iteration). Output leaves as frames, some before
+and some after the disk sync. `rewind_node.loop` or a simulator does the I/O. The order of a turn:
 
-    received …, link_up/link_down …, tick → answer (answers) → flush (send) → persist (answers; commit if asked) →
-    committed (send) → end_turn (answers)
+1. `link_up`, `link_down` and the protocols' `received` handle the input, and `tick` fires the timers.
+2. `answer` queues the replies to committed appends.
+3. `flush` queues the Raft messages that need not wait for the disk.
+4. `persist` writes to the store and applies committed entries. The caller then commits the store, if asked to.
+5. `committed` queues the Raft messages that waited for that commit.
+6. `end_turn` does deferred work, which may queue more replies.
 """
 
 from collections.abc import Callable
@@ -34,8 +38,8 @@ from rewind_node.health.status import observe
 from rewind_node.keys.keyring import Keyring
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.range_reader import RangeReader
-from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record, contradiction
-from rewind_node.peers.peer_discovery import dialled_by
+from rewind_node.peers.bootstrap import NO_REPLICAS, Bootstrapper, check_record, option_conflict
+from rewind_node.peers.peer_discovery import addresses_to_dial
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.placement.reconfiguration import end_joint_memberships, follow_placements
@@ -54,7 +58,7 @@ if TYPE_CHECKING:
 
 MAINTENANCE_INTERVAL_US = 100_000
 REPORT_INTERVAL_US = 1_000_000
-SYNC_DELAY_US = 50_000  # index rows wait this long for a commit that has to be synced anyway
+SYNC_DELAY_US = 50_000  # index rows wait this long to share an fsync with other writes
 
 
 class Node:
@@ -108,7 +112,7 @@ class Node:
         self._report_us = now_us
         self._sync_us: int | None = None
         self._map_index = 0
-        self._moving: dict[int, tuple[int, int]] = {}  # see `end_joint_memberships`
+        self._moving: dict[int, tuple[int, int]] = {}  # the partitions whose replicas move; see `end_joint_memberships`
         self._blockers: dict[str, bool] = {}
         self._held_replies: list[Envelope] = []  # to heartbeats, until the stored clock is durable
         self.cuts = Cuts(self.state)
@@ -129,14 +133,14 @@ class Node:
         elif packed is not None:
             self._enter_cluster(check_record(packed))
             self._key_reloader.check_start()
-            if self.state.bootstrap_record is not None and contradiction(plan, self.state.bootstrap_record):
+            if self.state.bootstrap_record is not None and option_conflict(plan, self.state.bootstrap_record):
                 text = "--partitions has no effect: the cluster's number differs and is fixed; leave the option out"
                 log.warning(text, given=plan.partitions, partitions=self.state.bootstrap_record.partitions)
         elif store.partitions() or store.stateless_partitions():
             raise DamagedError("there are replicas but no bootstrap record: it is lost; replace this node")
         if stored_clock.was_corrupt:
             self._replace_stored_clock()
-        self._want_links()
+        self._update_links()
 
     def _replace_stored_clock(self) -> None:
         """Advance the clock as far as a client can have pushed it, because this node may have promised that much."""
@@ -174,10 +178,10 @@ class Node:
         self.replicas.load_all()
         if not state.replicas and not state.repairs:
             state.joining = NO_REPLICAS
-        self._want_links()
+        self._update_links()
 
-    def _want_links(self) -> None:
-        self.state.peers.set_addresses(dialled_by(self.state))
+    def _update_links(self) -> None:
+        self.state.peers.set_addresses(addresses_to_dial(self.state))
 
     # Input.
 
@@ -218,11 +222,11 @@ class Node:
         """Handle a dropped outgoing connection: messages in flight are lost, and the node may be down."""
         node_id = self.state.peers.down(address)
         if node_id is not None:
-            self._lost(node_id, address)
+            self._connection_lost(node_id, address)
         if (link := self.state.peers.links.get(address)) is not None:
             self.peer_protocol.clone_detector.dropped(link)
 
-    def _lost(self, node_id: str, address: str) -> None:
+    def _connection_lost(self, node_id: str, address: str) -> None:
         state = self.state
         state.metrics.peer_disconnects += 1
         rerouted = state.peers.is_up(node_id)
@@ -239,7 +243,7 @@ class Node:
 
     @property
     def deadline_us(self) -> int:
-        """The time of the next turn, even if no message arrives."""
+        """The time at which the next turn must run even if no message arrives."""
         deadline = 0 if self.subscriptions.waiting else self._maintenance_us
         if self._sync_us is not None:
             deadline = min(deadline, self._sync_us)
@@ -303,7 +307,7 @@ class Node:
             state.clocks.check_skew()
             check_timestamps(state)
             self.peer_protocol.clone_detector.maintain()
-            self._want_links()
+            self._update_links()
             self.peer_protocol.repeat_hellos()
             self._reporter.send_periodic()
             observe(state)
@@ -333,7 +337,7 @@ class Node:
             self.accept_bootstrap_record(bootstrap_record.pack())
 
     def answer(self) -> bool:
-        """Queue replies to committed appends; return whether to send them now, as no new appends go first."""
+        """Queue the replies to committed appends; return whether to send them now, because no new appends wait."""
         leads = has_new_appends = False
         for replica in self.state.touched.values():
             if replica.led_term != replica.raft.led_term:
@@ -391,13 +395,13 @@ class Node:
         seen, deadlines = state.leaders.seen, self.replicas.deadlines
         for partition, replica in touched.items():
             if seen.get(partition) != (replica.raft.term, replica.raft.leader):
-                self._watch(replica)
+                self._check_leader_change(replica)
             deadlines[partition] = replica.end_turn(state.now_us)
             if replica.damage is not None:
                 self.replicas.remove_for_repair(replica, replica.damage)
-                self._watch(replica)
+                self._check_leader_change(replica)
 
-    def _watch(self, replica: "Replica") -> None:
+    def _check_leader_change(self, replica: "Replica") -> None:
         """Log a change of a partition's leader, and notify the clients."""
         state = self.state
         change = state.leaders.record(replica, state.node_of)
@@ -415,7 +419,7 @@ class Node:
         if leader or change.leader_before:
             self.client_protocol.broadcast(LeaderIs(partition, term, leader))
 
-    # Views.
+    # Changes of the map.
 
     def _map_changed(self) -> None:
         cluster_map = self.state.map
@@ -427,7 +431,7 @@ class Node:
             self.peer_protocol.forget_removed_node()
         if cluster_map.level >= feature_levels.PLACES:
             self.state.joining = ""  # this node is a member by now, and waits to be assigned replicas
-        self._want_links()
+        self._update_links()
         self.client_protocol.broadcast(self.client_protocol.map_message(0))
 
     # Shutdown.
@@ -441,7 +445,7 @@ class Node:
     def finish(self) -> None:
         """Checkpoint everything applied before the process exits; a corrupt replica blocks no other."""
         for replica in self.state.replicas.values():
-            if replica.damage is None:  # else its checkpoint may have ended half-way
+            if replica.damage is None:  # a corrupt replica's checkpoint may have stopped half-way
                 replica.guard(replica.finish_checkpoint)
         self.state.store.commit()
 

@@ -1,5 +1,8 @@
 """The protocol between nodes: handshakes, bootstrap, Raft batches and reports.
 
+Each node dials every other. An outgoing connection is a *link*, and an incoming one a *route*; see
+`rewind_node.connections.peers`.
+
 A message either takes effect or drops the state of its connection; it never stops the node. The exception is a starting
 node that finds that it does not belong to the cluster: it exits with a clear error before it has done anything.
 """
@@ -45,7 +48,7 @@ from rewind_node.connections.peers import (
 from rewind_node.core.replicas import Replicas
 from rewind_node.exits import RemovedNodeError, UsageError
 from rewind_node.health.reports import receive
-from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, contradiction
+from rewind_node.peers.bootstrap import NO_REPLICAS, check_record, option_conflict
 from rewind_node.peers.clone_detection import CloneDetector
 from rewind_node.peers.joining import REMOVED, Joining, refusal_for
 from rewind_node.peers.other_clusters import OtherClusters
@@ -54,8 +57,8 @@ from rewind_node.peers.prepared_node import PreparedNode, refusal_by_member
 from rewind_node.placement.replica_lifecycle import ReplicaCreation
 from rewind_node.state import State
 
-HEADER_BYTES_MAX = 2 * 1024 * 1024  # a bootstrap record of 1,000 nodes with 2 KB each; others are smaller
-REFUSALS_LOGGED_MAX = 256  # remembered, so that a node that dials each second is logged once
+HEADER_BYTES_MAX = 2 * 1024 * 1024  # the largest header has a bootstrap record of 1,000 nodes, 2 KB each
+REFUSALS_LOGGED_MAX = 256  # logged refusals are remembered, so that a node that dials each second is logged once
 NAME_GRACE_US = 6_000_000  # the time that peers need to detect that the name's former holder has vanished
 
 
@@ -77,9 +80,9 @@ class PeerProtocol:
         self.joining = Joining(state)
         self.prepared = PreparedNode(state)
         self.other_clusters = OtherClusters(state)
-        self._logged: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
-        self._nameless_since_us: int | None = None
-        self._on_route: dict[type[Any], Callable[[bytes, Any, Iterator[bytes]], None]] = {
+        self._logged_refusals: deque[tuple[str, str]] = deque(maxlen=REFUSALS_LOGGED_MAX)
+        self._name_refused_since_us: int | None = None
+        self._route_handlers: dict[type[Any], Callable[[bytes, Any, Iterator[bytes]], None]] = {
             PeerHello: self._hello,
             RaftBatch: self._raft,
             PeerStatus: self._status,
@@ -87,12 +90,12 @@ class PeerProtocol:
             FetchEntries: self._fetch,
             PeerLookup: self._lookup,
         }
-        self._on_link: dict[type[Any], Callable[[Link, Any, Iterator[bytes]], None]] = {
+        self._link_handlers: dict[type[Any], Callable[[Link, Any, Iterator[bytes]], None]] = {
             PeerWelcome: self._welcome,
             PeerRefused: self._refused,
             PeerHelloRequired: self._hello_required,
             EntriesAre: self._entries,
-            PeerFound: self._found,
+            PeerFound: self._lookup_answer,
         }
 
     # Outgoing messages.
@@ -106,7 +109,7 @@ class PeerProtocol:
         """Repeat the hello on links without an answer, because the hello or its answer may have been lost.
 
         A node that is not in the map yet repeats it to all: the answers name the other nodes, and the leader may have
-        changed. Another cluster gets it again only at a member's address, which renews the claim to that member.
+        changed. A node of another cluster gets it again only if it is at a member's address; see `other_clusters`.
         """
         state = self._state
         is_unknown = state.me.id not in state.map.nodes if state.map is not None else not state.peers.own_addresses()
@@ -124,7 +127,7 @@ class PeerProtocol:
                 self.hello(link)
 
     def send(self, envelopes: Iterable[Envelope]) -> None:
-        """Send the Raft messages of a turn: those on the same link, whatever the partition, as one message."""
+        """Send the Raft messages of a turn, in one batch per link for all partitions."""
         state = self._state
         by_link: dict[str, tuple[Link, list[Any], list[bytes]]] = {}
         for envelope in envelopes:
@@ -187,7 +190,7 @@ class PeerProtocol:
             if route not in self._state.peers.routes and not isinstance(message, PeerHello):
                 self._state.peers.reply(route, PeerHelloRequired(self._state.nonce))
                 return
-            handler = self._on_route.get(type(message))
+            handler = self._route_handlers.get(type(message))
             if handler is None:
                 raise ProtocolError(f"{type(message).__name__} is never sent to a peer's address")
             handler(route, message, iter(frames[1:]))
@@ -207,7 +210,7 @@ class PeerProtocol:
             return
         try:
             message = PEER_CODEC.decode(frames[0], HEADER_BYTES_MAX)
-            handler = self._on_link.get(type(message))
+            handler = self._link_handlers.get(type(message))
             if handler is None:
                 raise ProtocolError(f"{type(message).__name__} is never an answer")
             handler(link, message, iter(frames[1:]))
@@ -232,9 +235,9 @@ class PeerProtocol:
             self.other_clusters.dialled_by(peer, message)
         if refusal is None and peer.id == state.me.id:
             refusal = self.clone_detector.met_clone(peer, message)
-        refusal = refusal or refusal_for(state, peer, message, plan) or self._uninvited(message)
+        refusal = refusal or refusal_for(state, peer, message, plan) or self._refuse_uninvited(message)
         if refusal is not None:
-            if self._is_news(peer.id, refusal):
+            if self._should_log(peer.id, refusal):
                 state.log.info("refused a node", name=peer.name, address=peer.peer_address, reason=refusal.text)
             self.refuse(route, refusal)
             return
@@ -243,7 +246,7 @@ class PeerProtocol:
         if message.bootstrap_record is not None:
             self._learn_bootstrap_record(message.bootstrap_record, message.cluster_id)
         self._learn_clocks(peer.id, message)
-        # An empty node may yet choose another cluster. If it joins this one, it says hello again.
+        # An empty node may still choose another cluster. If it joins this one, it sends a new hello.
         if not message.log_report and (message.cluster_id or not state.cluster_id or self._is_in_map(peer.id)):
             state.peers.admit(route, Incarnation(message.nonce, peer, message.member_us, state.now_us))
         state.peers.reply(route, self._introduce(PeerWelcome))
@@ -254,23 +257,25 @@ class PeerProtocol:
             return refusal_by_member(self._state.bootstrap_record, peer, message)
         return self.prepared.refusal(peer, message, _record_in(message))
 
-    def _uninvited(self, message: PeerHello) -> PeerRefused | None:
-        """Refuse a cluster that dials this empty node only as a former seed. Raises `ProtocolError` for its record."""
+    def _refuse_uninvited(self, message: PeerHello) -> PeerRefused | None:
+        """Return the refusal for a cluster that dials this empty node only because it was once a seed, or None.
+
+        Raises `ProtocolError` if the hello's bootstrap record is invalid.
+        """
         if message.bootstrap_record is None:
             return None
-        bootstrap_record = _check_bootstrap_record(
-            message.bootstrap_record, message.cluster_id
-        )  # now, because it cannot be refused later
+        # The record is validated now, because the hello cannot be refused later.
+        bootstrap_record = _check_bootstrap_record(message.bootstrap_record, message.cluster_id)
         if self._state.bootstrap_record is not None or self.joining.is_invited(bootstrap_record, message):
             return None
         return PeerRefused("unrelated", "this node is new, and your cluster has no member at its address", "")
 
-    def _is_news(self, peer: str, refusal: PeerRefused) -> bool:
-        """Return whether a refusal of or by a peer has not been logged recently."""
+    def _should_log(self, peer: str, refusal: PeerRefused) -> bool:
+        """Return whether to log a refusal of or by a peer, which is the case unless it was logged recently."""
         key = peer, refusal.code[:CLUSTER_ID_SHOWN_MAX]
-        if key in self._logged:
+        if key in self._logged_refusals:
             return False
-        self._logged.append(key)
+        self._logged_refusals.append(key)
         return True
 
     def refuse(self, route: bytes, refusal: PeerRefused) -> None:
@@ -299,7 +304,7 @@ class PeerProtocol:
     def _learn_bootstrap_record(self, packed: bytes, cluster_id: str) -> None:
         bootstrap_record = _check_bootstrap_record(packed, cluster_id)
         if self._state.bootstrap_record is None:
-            if text := contradiction(self._state.plan, bootstrap_record):
+            if text := option_conflict(self._state.plan, bootstrap_record):
                 raise UsageError(text)
             self._accept_bootstrap_record(packed)
 
@@ -352,23 +357,23 @@ class PeerProtocol:
             return
         holder = state.map.node_named(state.me.name)
         if holder is not None and holder.id != state.me.id:
-            why = (
+            reason = (
                 f"the cluster knows the name {state.me.name!r} as node {holder.id}, whose data this directory does not "
                 f"hold; {NO_REPLICAS}"
             )
-            if state.joining != why:
-                state.joining = why
-                state.log.warning("joining as new", met=other.name, reason=why)
+            if state.joining != reason:
+                state.joining = reason
+                state.log.warning("joining as new", met=other.name, reason=reason)
 
     def _refused(self, link: Link, message: PeerRefused, _frames: Iterator[bytes]) -> None:
         state = self._state
-        if self._is_news(link.address, message):
+        if self._should_log(link.address, message):
             state.log.info("a node refused this one", address=link.address, reason=message.text)
         if self.prepared.handles_refusal(link.address, message):
             return
         is_choosing = state.bootstrap_record is None and message.cluster_id
         if is_choosing and not self.joining.seed_answered(link.address, message.cluster_id):
-            return  # it may be the refusal of a cluster that this node is not meant for
+            return  # the refusal may come from a cluster that this node is not meant to join
         if message.code == "removed" and message.cluster_id == state.cluster_id:
             raise RemovedNodeError(message.text)
         if message.code == "name" and (state.bootstrap_record is None or state.joining):
@@ -380,17 +385,17 @@ class PeerProtocol:
         if message.code == "copy":
             self.clone_detector.refused(message)
 
-    def _name_refused(self, why: str) -> None:
+    def _name_refused(self, reason: str) -> None:
         """Exit after a grace period, because the name's holder may be this node before it lost its disk."""
         now_us = self._state.now_us
-        if self._nameless_since_us is None:
-            self._nameless_since_us = now_us
-            self._state.log.warning("the name is in use: trying again for a while", reason=why)
-        elif now_us - self._nameless_since_us >= NAME_GRACE_US:
-            raise UsageError(why)
+        if self._name_refused_since_us is None:
+            self._name_refused_since_us = now_us
+            self._state.log.warning("the name is in use: trying again for a while", reason=reason)
+        elif now_us - self._name_refused_since_us >= NAME_GRACE_US:
+            raise UsageError(reason)
 
     def _hello_required(self, link: Link, message: PeerHelloRequired, _frames: Iterator[bytes]) -> None:
-        if message.rival:  # the same hello once more: it has not been welcomed yet, so it is not counted again
+        if message.rival:  # this repeats a hello that has not been welcomed yet, so it is not counted again
             self._state.peers.send(link, self._hello_for(link, message.rival))
         else:
             self.hello(link)
@@ -425,9 +430,9 @@ class PeerProtocol:
             if envelope.sender == envelope.to:
                 continue
             member = replica.raft.memberships.newest.members.get(envelope.sender)
-            if member is None or member.node == sender:  # else it speaks for another node's replica
-                if replica.senders or member is None:
-                    replica.record_sender(envelope.sender, sender)  # else there is nothing to note, nor to forget
+            if member is None or member.node == sender:  # a node must not send as another node's replica
+                if replica.senders or member is None:  # otherwise there is no sender to record or to forget
+                    replica.record_sender(envelope.sender, sender)
                 state.backlogs.get(partition, replica.raft).step(envelope, state.now_us)
                 state.touched[partition] = replica
 
@@ -452,7 +457,7 @@ class PeerProtocol:
         self._check_cluster(message.cluster_id)
         self._state.peers.lookups.append((route, message.lookup))
 
-    def _found(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
+    def _lookup_answer(self, _link: Link, message: PeerFound, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)
         self._state.peers.lookup_answers.append(message.answer)
 

@@ -115,7 +115,7 @@ class SelfCheck:
         keys: tuple[ClusterKey, ...] = ()
         error = ""
         if self._key_file is not None and options.key == self._key_file.path:
-            keys, error = self._key_file.keys, self._key_file.trouble
+            keys, error = self._key_file.keys, self._key_file.error
         elif options.key is not None:
             if self._next_key is None or self._next_key.paths != (options.key,):
                 self._next_key = WatchedFiles([options.key], partial(read_keys, options.key))

@@ -181,14 +181,14 @@ def _replace(path: Path, text: str) -> None:
 
 
 class KeyFile:
-    """The key file of a running node. An unreadable or half-copied file changes nothing; `trouble` says why."""
+    """The key file of a running node. An unreadable or half-copied file changes nothing; `error` says why."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.contents = read_key_file(path)
         self._is_pipe = not path.is_file()  # a pipe can be read only once
         self._watched = WatchedFiles([path], lambda: read_key_file(path))
-        self.trouble = ""
+        self.error = ""
         if is_exposed(path):
             structlog.get_logger().warning("everybody on this machine may read the key: chmod o-r", file=str(path))
 
@@ -201,4 +201,4 @@ class KeyFile:
         """Read the file again if it has changed."""
         if not self._is_pipe:
             self._watched.poll()
-            self.contents, self.trouble = self._watched.value or self.contents, self._watched.error
+            self.contents, self.error = self._watched.value or self.contents, self._watched.error

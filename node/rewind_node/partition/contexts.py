@@ -17,7 +17,7 @@ from rewind_node.partition.group_table import GroupTable
 DELETED = (Code.CONTEXT_NOT_FOUND, "the context was deleted; reconnect once it has been recreated")
 
 
-def deletion(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
+def deletion_changes(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
     """Return the changes that delete a context (none if already deleted), or raise `InvalidArgumentError`."""
     if cluster_map.is_deleted(number):
         return []
@@ -30,7 +30,7 @@ def deletion(cluster_map: ClusterMap, name: str, number: int) -> list[Change]:
     return [ContextDeletion(number)]
 
 
-def absence(cluster_map: ClusterMap | None, context: int) -> tuple[Code, str]:
+def missing_context_error(cluster_map: ClusterMap | None, context: int) -> tuple[Code, str]:
     """Return the refusal of a request about a context that the map lacks."""
     if cluster_map is not None and cluster_map.is_deleted(context):
         return DELETED

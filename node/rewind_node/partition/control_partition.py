@@ -28,7 +28,7 @@ from rewind_node.partition.applying import apply_to_map
 from rewind_node.partition.replica import PendingRead, Replica
 from rewind_node.storage.store import Store
 
-CREATING_MAX = 1000  # contexts asked for and not yet created; each takes a round trip and an fsync
+CREATING_MAX = 1000  # queued context creations; each takes a round trip and an fsync
 CHANGING_MAX = 100  # queued changes of the map, mostly from operators
 
 ChangeValidator = Callable[[], Sequence[Change]]
@@ -54,8 +54,8 @@ class ControlPartition(Replica):
         self._clock = clock
         self._outbox = outbox
         self._creating: list[tuple[Client, CreateContext]] = []
-        self._proposed_name = ""  # of the last proposed context, which may be in the log
-        self._nodes: list[NodeInfo] = []  # to be logged
+        self._proposed_name = ""  # the name of the last proposed context, which may be in the log
+        self._nodes: list[NodeInfo] = []  # node records that wait to be logged
         self._changing: list[tuple[ChangeValidator, Reply]] = []
         self._pending_reply: Reply | None = None  # called when the last proposal is applied
         self._proposed_index = 0
@@ -90,7 +90,7 @@ class ControlPartition(Replica):
             self._creating.append((client, message))
 
     def find(self, client: Client, message: FindContext) -> None:
-        """Answer with a context, or that there is none, after a read-index round."""
+        """Look up a context after a read-index round, and reply with it or with `CONTEXT_NOT_FOUND`."""
 
         def serve() -> None:
             number = self.map.context_numbers.get(message.name)
@@ -121,8 +121,8 @@ class ControlPartition(Replica):
     def _add_read(
         self, client: Client, message: CreateContext | FindContext | ListContexts, serve: Callable[[], None]
     ) -> None:
-        def fail(why: str) -> None:
-            self._outbox.send(client, Failed(message.request, Code.NOT_READY, why, "", 0))
+        def fail(reason: str) -> None:
+            self._outbox.send(client, Failed(message.request, Code.NOT_READY, reason, "", 0))
 
         read = PendingRead(0, message.deadline_us, lambda: True, serve, fail)
         if not self.add_read(read, fresh=True):
@@ -134,30 +134,30 @@ class ControlPartition(Replica):
 
     def learn_nodes(self, nodes: Sequence[NodeInfo]) -> None:
         """Queue the nodes that differ from the map; the leader logs them one at a time."""
-        room = max(0, NODES_MAX - len(self.map.nodes))
-        new = [node for node in nodes if node.id not in self.map.nodes][:room]
+        free_slots = max(0, NODES_MAX - len(self.map.nodes))
+        new = [node for node in nodes if node.id not in self.map.nodes][:free_slots]
         self._nodes = [node for node in nodes if node.id in self.map.nodes] + new
 
     @property
     def idle(self) -> bool:
         """Whether this replica leads with nothing unapplied or queued, so that a change is proposed in this turn."""
-        waits = self._creating or self._nodes or self._changing or self._pending_reply or self.map.unnamed_contexts
-        return self.leading and not self.raft.transferring and not waits and self.applied == self.raft.log.last_index
+        has_work = self._creating or self._nodes or self._changing or self._pending_reply or self.map.unnamed_contexts
+        return self.leading and not self.raft.transferring and not has_work and self.applied == self.raft.log.last_index
 
-    def change(self, judge: ChangeValidator, tell: Reply) -> None:
+    def change(self, validate: ChangeValidator, reply: Reply) -> None:
         """Change the map in one entry, and report the result.
 
-        `judge` is called once all earlier changes are applied. It returns the changes, possibly none, or raises
-        `InvalidArgumentError`. `tell` is called once, possibly before this returns: with `OK` when the changes are
+        `validate` is called once all earlier changes are applied. It returns the changes, possibly none, or raises
+        `InvalidArgumentError`. `reply` is called once, possibly before this returns: with `OK` when the changes are
         committed and applied here, `INVALID` and the reason, `OVERLOADED`, `NOT_LEADER` if nothing was proposed, or
         `OPEN` if the leader has changed since the proposal. In that case the map shows later whether they took effect.
         """
         if not self.leading or self.raft.transferring:
-            tell(Code.NOT_LEADER, "this node does not lead partition 0")
+            reply(Code.NOT_LEADER, "this node does not lead partition 0")
         elif len(self._changing) >= CHANGING_MAX:
-            tell(Code.OVERLOADED, "too many changes of the cluster are waiting; retry later")
+            reply(Code.OVERLOADED, "too many changes of the cluster are waiting; retry later")
         else:
-            self._changing.append((judge, tell))
+            self._changing.append((validate, reply))
 
     # The `Replica` interface.
 
@@ -189,8 +189,8 @@ class ControlPartition(Replica):
             self._outbox.send(client, Failed(message.request, code, "partition 0 changed its leader", "", 0))
         self._reply_to_change(Code.OPEN, "partition 0 changed its leader")
         changing, self._changing = self._changing, []
-        for _, tell in changing:
-            tell(Code.NOT_LEADER, "partition 0 changed its leader")
+        for _, reply in changing:
+            reply(Code.NOT_LEADER, "partition 0 changed its leader")
 
     def close_turn(self, wall_us: int) -> None:
         """Propose one change of the map at a time, so that each is validated after all earlier ones are applied."""
@@ -239,22 +239,22 @@ class ControlPartition(Replica):
             self._propose(node_record(node), wall_us)
 
     def _propose_changes(self, wall_us: int) -> None:
-        judge, tell = self._changing.pop(0)
+        validate, reply = self._changing.pop(0)
         try:
-            changes = judge()
+            changes = validate()
         except InvalidArgumentError as error:
-            tell(Code.INVALID, str(error))
+            reply(Code.INVALID, str(error))
             return
         if changes:
             self._propose(self.map.body(*changes), wall_us)
-            self._pending_reply = tell
+            self._pending_reply = reply
         else:
-            tell(Code.OK, "")
+            reply(Code.OK, "")
 
     def _reply_to_change(self, code: Code, text: str) -> None:
-        tell, self._pending_reply = self._pending_reply, None
-        if tell is not None:
-            tell(code, text)
+        reply, self._pending_reply = self._pending_reply, None
+        if reply is not None:
+            reply(code, text)
 
     def _propose(self, body: bytes, wall_us: int) -> None:
         timestamp = max(self._clock.read(wall_us), self.raft.log.last_timestamp + 1)
@@ -270,6 +270,6 @@ class ControlPartition(Replica):
     @property
     def wants_turn(self) -> bool:
         """Whether a proposal is waiting for the next turn."""
-        waits = bool(self._creating or self._nodes or self._changing or self._pending_reply)
-        waits = waits and self.applied >= self._proposed_index
-        return waits and self.leading and not self.raft.transferring
+        has_work = bool(self._creating or self._nodes or self._changing or self._pending_reply)
+        has_work = has_work and self.applied >= self._proposed_index
+        return has_work and self.leading and not self.raft.transferring

@@ -24,7 +24,7 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_node.storage.store import ReplicaState, Store
 
-SLICE_BYTES = 512 * 1024  # verified in one slice: about 2 ms
+SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
 DROP_ROWS = 2000  # index rows dropped in one slice
 FETCH_ENTRIES = 256
 TAIL_ROWS_MAX = 5000  # more than an isolated leader appends before it steps down; scanned in about 40 ms
@@ -48,13 +48,13 @@ class LogCheck:
         """
         size = 0
         for data in self._store.scan_entries(self._partition, self.next_index, last_index):
-            self.take(Entry.decode(data))
+            self.advance(Entry.decode(data))
             size += len(data)
             if size >= bytes_max:
                 break
         return self.next_index > last_index
 
-    def take(self, entry: Entry) -> None:
+    def advance(self, entry: Entry) -> None:
         """Verify that an entry continues the chain, and advance past it."""
         if entry.index != self.next_index or entry.previous_digest != self.digest or entry.term < self.term:
             raise DamagedError(f"entry {self.next_index} of partition {self._partition} breaks the chain of its log")
@@ -174,7 +174,7 @@ class Repair:
             if self._is_contradicted_by(entries[0]):
                 self._resolve_conflict(min(first, self.wanted - 1), entries)
             elif first == self.wanted:
-                self._take(entries)
+                self._restore_entries(entries)
         except DamagedError as error:
             self.give_up(f"its stored data cannot be repaired: {error}")
 
@@ -206,16 +206,16 @@ class Repair:
         self._store.drop_rows_from(self.partition, index)
         if state.membership_index >= index:
             state = _with_former_membership(state)
-            self._keep(state)
+            self._save_state(state)
         self._end = max(state.applied, state.membership_index)
         self._check = LogCheck(self._store, self.partition)
         self._last_corrupt = 0
         self.wanted = None
 
-    def _take(self, entries: Sequence[Entry]) -> None:
+    def _restore_entries(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             try:
-                self._check.take(entry)
+                self._check.advance(entry)
             except DamagedError as error:
                 self.wanted = self._check.next_index
                 raise ProtocolError(f"what the leader sent does not fit: {error}") from error
@@ -248,12 +248,13 @@ class Repair:
                 state = replace(state, membership=body)
             elif entry.index > state.previous_index:
                 state = replace(state, previous_membership=body, previous_index=entry.index)
-        elif entry.index == state.membership_index:  # it was never committed, and another leader's entry was
+        # That membership was never committed, and another leader's entry has replaced it.
+        elif entry.index == state.membership_index:
             state = _with_former_membership(state)
         if state != self._state:
-            self._keep(state)
+            self._save_state(state)
 
-    def _keep(self, state: ReplicaState) -> None:
+    def _save_state(self, state: ReplicaState) -> None:
         self._state = state
         self._store.put_replica_state(self.partition, state)
 

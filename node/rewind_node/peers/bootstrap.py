@@ -141,7 +141,7 @@ def duplicate_address_message(address: str, names: Sequence[str]) -> str:
     )
 
 
-def contradiction(plan: Plan, bootstrap_record: BootstrapRecord) -> str:
+def option_conflict(plan: Plan, bootstrap_record: BootstrapRecord) -> str:
     """Return why a new node's options contradict a cluster, or "".
 
     Only a number of partitions other than the default counts, because a joining node need not know the cluster's.

@@ -10,7 +10,7 @@ from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.names import CLUSTER_ID_SHOWN_MAX, CONTROL
 from rewind_cluster.peer_messages import PeerHello, PeerRefused
 from rewind_node.config.options import Plan
-from rewind_node.peers.bootstrap import contradiction
+from rewind_node.peers.bootstrap import option_conflict
 from rewind_node.state import State
 
 SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the first are assumed to be down
@@ -107,5 +107,5 @@ def _conflicting_options(state: State, peer: NodeInfo, message: PeerHello, plan:
     known = state.map is not None and peer.id in state.map.nodes
     if state.bootstrap_record is None or message.cluster_id or known:
         return None
-    text = contradiction(plan, state.bootstrap_record)
+    text = option_conflict(plan, state.bootstrap_record)
     return PeerRefused("partitions", text, state.cluster_id) if text else None

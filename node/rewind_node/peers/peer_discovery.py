@@ -20,7 +20,7 @@ from rewind_node.state import State
 ALIVE_US = 2_500_000  # a node counts as alive this long after its last report; it sends one each second
 
 
-def dialled_by(state: State) -> set[str]:
+def addresses_to_dial(state: State) -> set[str]:
     """Return the addresses to dial. Until the node has a cluster, these include its own if that is a seed."""
     if state.map is None:
         # A recovery must not begin while a node of the old cluster runs, even one that is no seed.
@@ -121,7 +121,7 @@ def _may_have_name(state: State, info: NodeInfo) -> bool:
     return (
         state.map.level >= feature_levels.PLACES
         and info.id not in known
-        and state.me.id not in holders  # a node never hears itself, so it would count as unresponsive
+        and state.me.id not in holders  # a node gets no reports from itself, so it would count as unresponsive
         and incarnation is not None
         # The new node must be alive, because it may have lost its disk again and be gone for ever.
         and state.now_us - incarnation.reported_us < ALIVE_US

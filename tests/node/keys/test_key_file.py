@@ -122,12 +122,12 @@ def test_a_half_copied_file_changes_nothing_and_its_secret_is_not_repeated(path)
         path.write_text(text[:length])
         file.refresh()
         assert file.keys == keys
-        assert file.trouble
-        assert keys[0].secret[:8] not in file.trouble
+        assert file.error
+        assert keys[0].secret[:8] not in file.error
     path.write_text(text)
     file.refresh()
 
-    assert (len(file.keys), file.trouble) == (2, "")
+    assert (len(file.keys), file.error) == (2, "")
 
 
 def test_a_pipe_is_read_only_once(path):
@@ -139,7 +139,7 @@ def test_a_pipe_is_read_only_once(path):
 
     file.refresh()
 
-    assert (file.keys, file.trouble) == (read_keys(path), "")
+    assert (file.keys, file.error) == (read_keys(path), "")
 
 
 def test_a_secret_that_is_given_for_its_path_is_not_repeated(path):

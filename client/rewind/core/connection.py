@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rewind.errors import RewindError
 
 HELLO_RETRY_US = 1_000_000  # retry interval of an unanswered or refused `Hello`
-SILENCE_US = 300_000  # a node this late with an answer may be down or partitioned: ask others who leads
+UNRESPONSIVE_US = 300_000  # a node this late with an answer may be down or partitioned: ask others who leads
 PING_INTERVAL_MIN_US = 10_000  # this applies even if a node asks for a shorter interval
 TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the kernel at this interval
 # A connection that receives no byte for this long has missed three heartbeats, even if one had just arrived before.
@@ -73,7 +73,7 @@ class Connection:
         self._clock_offset_us = 0  # the node's monotonic clock minus ours
         self._received_us = 0
         self.waiting_since_us = 0  # when the oldest unanswered message was sent; 0 if there is none
-        self.flowed_us = 0  # when a partial message last made progress while an answer was pending
+        self.progress_us = 0  # when a partial message last made progress while an answer was pending
         self._polled_us = 0  # when the kernel was last asked
         # These are the statistics at the first poll of a wait, or at the last progress since.
         self._baseline = Traffic(0, 0, 0, is_jammed=False)
@@ -190,14 +190,14 @@ class Connection:
             traffic.is_jammed and traffic.delivered >= self._baseline.delivered + PROGRESS_BYTES
         ):
             self._baseline = traffic
-            self.flowed_us = now_us
+            self.progress_us = now_us
             self._pings_unanswered = 0
-        has_progressed = self.flowed_us > self.waiting_since_us
-        return traffic.quiet_us < QUIET_US or (has_progressed and now_us - self.flowed_us < STUCK_US)
+        has_progressed = self.progress_us > self.waiting_since_us
+        return traffic.quiet_us < QUIET_US or (has_progressed and now_us - self.progress_us < STUCK_US)
 
-    def silent_us(self, now_us: int) -> int:
+    def unresponsive_us(self, now_us: int) -> int:
         """Return how long an answer has been pending without any progress."""
-        return now_us - max(self.waiting_since_us or self._received_us, self.flowed_us)
+        return now_us - max(self.waiting_since_us or self._received_us, self.progress_us)
 
     def send_request(self, request: Request, now_us: int, until_us: int) -> None:
         """Send a request, which the node must refuse if it cannot serve it by `until_us`."""

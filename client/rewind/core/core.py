@@ -4,20 +4,24 @@ Its inputs are network events (`connected`, `disconnected`, `received`) and call
 current time. `take` returns its output: sockets to close and open, messages to send, and completed calls. It opens no
 socket, starts no thread and reads no clock, so a simulator can run it unchanged.
 
-The blocking store and the asyncio store are shells around it. Neither decides anything.
+The blocking store and the asyncio store are *shells* around it: they do the I/O and decide nothing. A *call* is an
+`Append` or a `Request`. The *map* is the cluster's metadata: its nodes, partitions, replicas and leaders.
+
+`Core` only dispatches. Appends go to `writers` and `idempotency`, other calls to `request_queue`, subscriptions to
+`subscriptions`, and consumer groups to `groups`. All of them send through the pool in `connections`.
 """
 
 import logging
 from collections.abc import Callable, Sequence
 
 from rewind.core.append import Append
-from rewind.core.connection import SILENCE_US, Connection, Phase, Traffic
+from rewind.core.connection import UNRESPONSIVE_US, Connection, Phase, Traffic
 from rewind.core.connections import Connections, Work
 from rewind.core.groups.member import Groups
 from rewind.core.idempotency import IdempotentAppends
 from rewind.core.keychain import Keychain
 from rewind.core.order.cuts import CutRequest, Cuts
-from rewind.core.request_queue import ELSEWHERE_US, RequestQueue
+from rewind.core.request_queue import FAILOVER_US, RequestQueue
 from rewind.core.requests import Call, Request
 from rewind.core.retrying import Backoff
 from rewind.core.routing import Leader, Routing
@@ -44,8 +48,10 @@ from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
 CHECK_INTERVAL_US = 50_000  # how often a waiting core checks for unresponsive nodes and unknown leaders
-CALM_POLL_US = 200_000  # the same while nothing is stalled or late: at most `TRAFFIC_US`, and below `SILENCE_US`
-DEADLINE_GRAIN_US = 5_000  # minimum interval of deadline checks, because each scans all calls in flight
+# This interval applies instead while nothing is stalled or late. It must not exceed `TRAFFIC_US`, and must be below
+# `UNRESPONSIVE_US`.
+IDLE_CHECK_INTERVAL_US = 200_000
+DEADLINE_INTERVAL_US = 5_000  # the minimum between deadline checks, because each scans all calls in flight
 # Messages that can change more than the request that they answer.
 STATE_CHANGING_MESSAGES = frozenset(
     (ClusterKeysAre, EventsAre, Failed, HelloRequired, LeaderIs, MapIs, Pong, Refused, SubscriptionEnded, Welcome)
@@ -73,11 +79,11 @@ class Core:
         self.keychain = keychain or Keychain()
         self.routing = Routing()
         self.clock = HybridClock()
-        self.wake_us = 0  # when `take` is due though nothing happens
-        self._dirty = True  # dirty flag: something other than plain sends and answers has happened
+        self.wake_us = 0  # when `take` must be called even if there is no input
+        self._dirty = True  # something other than plain sends and answers has happened since the last `take`
         self._work = Work()
         self._connections = Connections(
-            seeds, program, client_id, self.routing, self.clock, random, self._lose, cluster_id, self.keychain
+            seeds, program, client_id, self.routing, self.clock, random, self._requeue_lost, cluster_id, self.keychain
         )
         self._requests = RequestQueue(self._connections, self.routing, random, self._request_done)
         self._cuts = Cuts(self._connections, self.routing, self.clock, random, self.request, self._request_done)
@@ -87,9 +93,9 @@ class Core:
             self._connections, self.routing, self.clock, random, self.request, self._learn_leader, self._want_map
         )
         self._idempotent = IdempotentAppends(self.append, self.request)
-        self._in_flight = 0
-        self._has_new_requests = False  # since requests were last dispatched
-        self._check_us = 0
+        self._in_flight = 0  # calls that were submitted, and that `take` has not returned as completed
+        self._has_new_requests = False
+        self._check_us = 0  # the next check for unresponsive nodes and unknown leaders; 0 if none is scheduled
         self._deadline_us: int | None = None  # no call in flight has an earlier deadline
         self._map_backoff = Backoff(random)
         self._map_due_us = 0
@@ -149,13 +155,16 @@ class Core:
         return 0 < self._in_flight == len(self._work.completed)
 
     def missing(self) -> dict[tuple[int, int], int]:
-        """Return how many more appends make `take` due early, by context and partition; one for those not listed."""
+        """Return how many more appends would fill each lingering batch, by context and partition.
+
+        A shell need not call `take` early for fewer appends. For a partition that is not listed, one is enough.
+        """
         return self._writers.missing()
 
     def abandon(self) -> None:
         """Fail every call now with what is known of its outcome, because the store is closing."""
         self._dirty = True
-        self._end_queued(self._idempotent.abandon())
+        self._complete_queued(self._idempotent.abandon())
         self._writers.abandon(self._work.completed, "the store was closed")
         for request in (*self._cuts.take_all(), *self._requests.take_all()):
             request.abandon()
@@ -210,11 +219,11 @@ class Core:
             if type(message) is AppendsDone:
                 self._writers.answered(message, self._work.completed, now_us)
                 return
-            if connection.ready:  # otherwise it may come from another cluster
+            if connection.ready:  # before the handshake, the message may come from another cluster
                 self.clock.observe(getattr(message, "clock", 0))  # before any write can depend on the message
             if type(message) not in STATE_CHANGING_MESSAGES:
                 self._requests.answered(connection, message, frames[1:], now_us)
-                self._dirty |= bool(self._requests.waiting)  # it may be waiting for a retry
+                self._dirty |= bool(self._requests.waiting)  # the request may have been queued for a retry
                 return
             self._dirty = True
             if isinstance(message, EventsAre | SubscriptionEnded):
@@ -241,7 +250,7 @@ class Core:
             self._dirty |= bool(self._requests.waiting)
         if (self._dirty or writers.has_changes) and (rejection_by_all := self._connections.rejection_by_all()):
             self._fail_all(*rejection_by_all)
-        if idempotent.queues and self._work.completed:  # steps that have failed just now
+        if idempotent.queues and self._work.completed:  # steps may have failed in this call
             self._continue_idempotent(now_us)
         work, self._work = self._work, Work()
         self._in_flight -= len(work.completed)
@@ -256,25 +265,25 @@ class Core:
         self._requests.dispatch(now_us)
 
     def _continue_idempotent(self, now_us: int) -> None:
-        """Replace the steps of idempotent appends that have ended by the appends that end with them."""
+        """Advance idempotent appends. In `completed`, replace their steps by the appends that have finished."""
         completed = self._work.completed
         before = len(completed)
         completed[:] = self._idempotent.advance(completed, now_us)
-        self._in_flight += len(completed) - before  # only their steps were counted
+        self._in_flight += len(completed) - before  # idempotent appends were counted only by their steps
 
     def _process_others(self, work: Work, now_us: int) -> None:
         """Process everything except appends, and compute the next wakeup."""
         self.groups.tick(now_us)
         if self._cuts.resolvers:
             self._map_wanted |= self._cuts.dispatch(now_us)
-        self.subscriptions.dispatch(now_us)  # which may add requests
+        self.subscriptions.dispatch(now_us)  # this may submit requests, so it comes before they are dispatched
         self._dispatch_requests(now_us)
-        unsent, self._work.completed = self._work.completed, []  # which the node was too old for
+        unsent, self._work.completed = self._work.completed, []  # requests that their node is too old for
         self._in_flight -= len(unsent)
         work.completed.extend(unsent)
         self._map_wanted |= self._writers.leaderless or self._requests.leaderless or self.subscriptions.lacks_replica
         if self._map_wanted and now_us >= self._map_due_us:
-            self._ask_for_map(now_us)
+            self._request_map(now_us)
         self.subscriptions.take_work(work)
         self._connections.warn_if_unreachable(now_us, is_waited_for=self._in_flight > 0)
         self.wake_us = self._next_wake_us(now_us)
@@ -319,7 +328,7 @@ class Core:
     def _refused(self, connection: Connection, code: str, text: str, now_us: int) -> None:
         connection.refused(f"refused: {text}", now_us)
         connection.refusal_code = code
-        self._lose(connection)
+        self._requeue_lost(connection)
         if code == "access" and self.keychain.credentials_info:
             self._connections.handshake_failed(connection, HandshakeFailure.UNKNOWN_KEY)
         else:
@@ -329,7 +338,7 @@ class Core:
     def _fail_all(self, error: type[RewindError], reason: str) -> None:
         """Fail every call because no node admits this client. Unanswered writes stay in doubt."""
         self._dirty = True
-        self._end_queued(self._idempotent.deny(error, reason))
+        self._complete_queued(self._idempotent.deny(error, reason))
         for writer in self._writers:
             writer.deny(self._work.completed, error, reason)
         for request in (*self._cuts.take_all(), *self._requests.take_all()):
@@ -338,7 +347,7 @@ class Core:
         for consumers in (self.subscriptions, self.groups):
             consumers.end_all(lambda what: error(f"{what}: {reason}"))
 
-    def _end_queued(self, appends: list[Append]) -> None:
+    def _complete_queued(self, appends: list[Append]) -> None:
         """Complete idempotent appends that have ended before their first step."""
         self._work.completed += appends
         self._in_flight += len(appends)
@@ -376,7 +385,7 @@ class Core:
         else:
             self._work.completed.append(request)
 
-    def _lose(self, connection: Connection) -> None:
+    def _requeue_lost(self, connection: Connection) -> None:
         """Requeue a connection's messages in flight: they may or may not have arrived, and no answer will come."""
         self._dirty = True
         self._requests.lost(connection)
@@ -398,10 +407,10 @@ class Core:
     def _check_unresponsive(self, now_us: int) -> None:
         """Ask other nodes who leads if a node is unresponsive: it may be stopped, or partitioned from them."""
         for connection in self._awaiting_answers():
-            silent_us = connection.silent_us(now_us)
-            if silent_us > SILENCE_US:
+            unresponsive_us = connection.unresponsive_us(now_us)
+            if unresponsive_us > UNRESPONSIVE_US:
                 self._map_wanted = True
-            if silent_us > ELSEWHERE_US:
+            if unresponsive_us > FAILOVER_US:
                 self._requests.requeue_unresponsive(connection, now_us)
 
     def _awaiting_answers(self) -> list[Connection]:
@@ -413,21 +422,22 @@ class Core:
         self._map_wanted = True
         self._map_due_us = min(self._map_due_us, now_us + self._map_backoff.next_us())
 
-    def _ask_for_map(self, now_us: int) -> None:
+    def _request_map(self, now_us: int) -> None:
         self._map_wanted = False
         self._map_due_us = now_us + self._map_backoff.next_us()
-        connection = self._connections.any_ready(overdue_before_us=now_us - SILENCE_US)
+        connection = self._connections.any_ready(overdue_before_us=now_us - UNRESPONSIVE_US)
         if connection is not None:
             connection.send(now_us, CLIENT_CODEC.encode(GetMap(connection.number())))
 
     def _expire(self, now_us: int) -> None:
         reason = self._connections.describe_states()
         deadlines = self._writers.expire(now_us, self._work.completed, reason)
-        self._end_queued(self._idempotent.expire(now_us, reason))
-        deadlines.append(self._cuts.expire(now_us, reason))  # first, because it says more than its steps' errors
+        self._complete_queued(self._idempotent.expire(now_us, reason))
+        # Cuts expire first, because their errors say more than those of their steps.
+        deadlines.append(self._cuts.expire(now_us, reason))
         deadlines += self._requests.expire(now_us, reason), self._idempotent.next_deadline_us()
         left = [deadline_us for deadline_us in deadlines if deadline_us is not None]
-        self._deadline_us = max(min(left), now_us + DEADLINE_GRAIN_US) if left else None
+        self._deadline_us = max(min(left), now_us + DEADLINE_INTERVAL_US) if left else None
 
     def _next_wake_us(self, now_us: int) -> int:
         """Return the time of the next wakeup. Other activity never postpones a timer that is already set."""
@@ -436,13 +446,13 @@ class Core:
         due = [self._check_us or now_us + CHECK_INTERVAL_US * 20]
         due.extend(self._writers.next_ticks_us(now_us))
         times_us = (self._deadline_us, self._connections.next_tick_us())
-        tries_us = (
+        retries_us = (
             self._requests.next_try_us(now_us),
             self.subscriptions.next_try_us(now_us),
             self.groups.next_tick_us(),
             self._cuts.next_try_us(now_us),
         )
-        due.extend(time_us for time_us in (*times_us, *tries_us) if time_us is not None)
+        due.extend(time_us for time_us in (*times_us, *retries_us) if time_us is not None)
         if self._map_wanted:
             due.append(self._map_due_us)
         return min(due)
@@ -457,8 +467,10 @@ class Core:
             return min(soon_us, self._check_us or soon_us)
         if self._check_us:
             return self._check_us
-        asked = [
+        awaited = [
             each for each in self._connections if each.waiting_since_us
-        ]  # a ping counts: the next call may go there
-        silent_us = max((each.silent_us(now_us) for each in (*asked, *self._awaiting_answers())), default=0)
-        return now_us + max(CHECK_INTERVAL_US, min(CALM_POLL_US, SILENCE_US - silent_us))
+        ]  # A pending ping counts too, because the next call may go to that node.
+        unresponsive_us = max(
+            (each.unresponsive_us(now_us) for each in (*awaited, *self._awaiting_answers())), default=0
+        )
+        return now_us + max(CHECK_INTERVAL_US, min(IDLE_CHECK_INTERVAL_US, UNRESPONSIVE_US - unresponsive_us))

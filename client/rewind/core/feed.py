@@ -1,5 +1,8 @@
 """The state of a subscription: its start position, and its feeds, one cursor for each partition.
 
+A subscription is registered with `rewind.core.subscriptions`, which assigns each feed to a replica. The replica pushes
+*ranges*: the events between two positions of the partition. The feed validates each and passes it on as a `Batch`.
+
 A subscription starts at the beginning, at a checkpoint, or now. "Now" is when the partitions' leaders were asked, which
 is before `subscribe` returns, so every later append is delivered. A checkpoint is validated against the leaders'
 positions, because one beyond them would otherwise look like an idle context. A subscription can also start at a time or
@@ -30,10 +33,11 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.ranges import WINDOW_BYTES_MAX, Consumed, EventsAre, Subscribe, Unsubscribe
 from rewind_cluster.wire import Frame
 
-WINDOWS_BYTES = 4 * 1024 * 1024  # of a subscription's feeds together: 40,000 small events, a tenth of a second's work
-WINDOW_BYTES_MIN = 64 * 1024  # of one feed, for subscriptions to very many partitions
-MESSAGE_BYTES = 512  # what a message counts beside its rows, as nodes count it
-STEADY_US = 5_000_000  # a feed served this long is healthy: a failing node does not appear to work for so long
+# A subscription's feeds share this budget. It holds 40,000 small events, a tenth of a second's work.
+WINDOWS_BYTES = 4 * 1024 * 1024
+WINDOW_BYTES_MIN = 64 * 1024  # each feed gets at least this much, however many partitions there are
+MESSAGE_BYTES = 512  # the overhead charged per message; nodes charge the same
+HEALTHY_AFTER_US = 5_000_000  # a failing node does not appear to serve a feed for this long
 
 
 class Producer(Protocol):
@@ -56,15 +60,17 @@ class FeedProgress(Protocol):
 class Batch:
     """A range of events that a feed delivers.
 
+    `through`: the position at which the range ends. `size`: the bytes charged to the feed's window.
     `head`: the context's newest position at the replica if this is the replica's first range, otherwise None.
-    `progress`: until the next batch, the range extends to the position that this publishes.
-    `watermark`: if set, the batch is no range, but the new watermark and the start cut of an ordered subscription.
+    `progress`: the shared feed that it came from, if any. Until the next batch arrives, the range is taken to extend to
+    that feed's `published` position. `watermark`: if set, the batch is no range, but the new watermark and the start
+    cut of an ordered subscription.
     """
 
     feed: Producer
     rows: Rows | EventList
     through: int
-    size: int  # as its window counts it
+    size: int
     head: int | None
     progress: FeedProgress | None = None
     watermark: tuple[int, int | None] | None = None
@@ -108,13 +114,14 @@ class SubscriptionState:
         self.error: RewindError | None = None
         self.consumer: BatchConsumer | None = None
         self.positions = dict(positions)
-        self.ahead: dict[int, int] = {}  # the newest position of partitions that were short of the start position
-        self.newest: dict[int, int] = {}  # the newest position of the partitions that were asked when it began
-        self.may_share = False  # a shared feed may serve it: its consumer is a `ReceiveBuffer`
+        # For each partition that has not reached the start position yet, this is its newest position.
+        self.ahead: dict[int, int] = {}
+        self.newest: dict[int, int] = {}  # each partition's newest position at the start, if it was requested
+        self.may_share = False  # whether shared feeds may serve it, which needs a `ReceiveBuffer` as consumer
         self.ordered = False  # its partitions are merged, see `rewind.core.order`
         self.start_cut: int | None = None  # the timestamp of a cut, if one was taken to find its start
-        self.stream = ""  # the only stream that is wanted, if any …
-        self.version = 0  # … and after which version
+        self.stream = ""  # the stream's name, in a subscription to a single stream
+        self.version = 0  # the version of that stream after which the subscription starts
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // (sharing or len(positions))))
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
@@ -125,36 +132,36 @@ class SubscriptionState:
 
 
 class PartitionFeed:
-    """A subscription's events of one partition."""
+    """A subscription's cursor in one partition, with its flow control and its failover state."""
 
     def __init__(
         self, subscription: SubscriptionState, partition: int, after: int, window: int, random: Callable[[], float]
     ) -> None:
         self.subscription = subscription
         self.partition = partition
-        self.through = after  # everything up to here was delivered
-        self.connection: Connection | None = None  # to the replica that serves it
-        self.number = 0  # of the subscription there
-        self.avoid = ""  # the node that failed it last
-        self.not_before_us = 0
+        self.through = after  # all events up to this position were delivered
+        self.connection: Connection | None = None  # the connection to the serving replica, if there is one
+        self.number = 0  # the feed's subscription number on that connection
+        self.avoid = ""  # the ID of the node that the feed has left last
+        self.not_before_us = 0  # the earliest time to resubscribe
         self.backoff = Backoff(random)
-        self.received_us = 0
-        self.began_us = 0  # when the replica was asked
-        self.moved_us = 0  # when something new came, or the replica was asked
-        self.behind_us = 0  # since when the replica has been known to be behind `through`, if it is
-        self.failing_us = 0  # since when no replica has served it steadily, if so
-        self.failure = ""  # the last one, for people
+        self.received_us = 0  # when the replica last sent a range or a heartbeat
+        self.began_us = 0  # when `Subscribe` was sent
+        self.moved_us = 0  # when `through` last advanced, or `Subscribe` was sent
+        self.behind_us = 0  # since when the replica has been behind `through`; 0 if it is not
+        self.failing_us = 0  # since when the feed has been failing; 0 while it is healthy
+        self.failure = ""  # the last failure, for the log
         self.warn_us = 0  # when to log the next warning
         self.probed_us = 0  # when the leader was last asked for the newest position
         self.probe: Request | None = None  # the request in flight for the partition's newest position
-        self.expected: tuple[int, int] | None = None  # a position that it must reach, and since when that is known
+        self.expected: tuple[int, int] | None = None  # the leader's position from the last probe, and the probe's time
         self.was_served = False
-        self.refused_us: dict[str, int] = {}  # since when nodes have refused it for their limits, by node ID
+        self.refused_us: dict[str, int] = {}  # when each node, by its ID, first refused the feed as overloaded
         self._window = window
-        self._held = 0  # bytes that arrived and were not consumed
-        self._unreported = 0  # bytes consumed and not yet reported to the node
-        self._consumed = after
-        self._first = True  # the replica has said nothing yet
+        self._buffered_bytes = 0
+        self._unreported_bytes = 0  # consumed, but not yet reported to the node
+        self._consumed_through = after
+        self._is_first_range = True  # the current replica has not sent a range yet
 
     @property
     def description(self) -> str:
@@ -171,12 +178,15 @@ class PartitionFeed:
     @property
     def has_room(self) -> bool:
         """Whether a new window may be opened."""
-        return self._held <= self._window // 2
+        return self._buffered_bytes <= self._window // 2
 
     @property
     def is_starved(self) -> bool:
-        """Whether the node must send what it has. With unconsumed bytes here it need not: its window may be smaller."""
-        return self.connection is not None and not self._held
+        """Whether everything received was consumed, so that the replica has credit and must send any new events.
+
+        With unconsumed bytes that is not certain, because the node's window may be smaller than this one.
+        """
+        return self.connection is not None and not self._buffered_bytes
 
     # ── to the replica ──────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -187,8 +197,8 @@ class PartitionFeed:
         self.received_us = self.began_us = self.moved_us = now_us
         self.behind_us = 0
         self.expected = None
-        self._unreported = 0
-        self._first = True
+        self._unreported_bytes = 0
+        self._is_first_range = True
         event_filter = self.subscription.event_filter
         subscribe = Subscribe(
             self.number,
@@ -216,17 +226,17 @@ class PartitionFeed:
 
     def consumed(self, batch: Batch) -> None:
         """Free the window of a consumed range, so that the replica can send more."""
-        self._held -= batch.size
-        self._consumed = batch.through
-        self._unreported += batch.size
-        if self._unreported >= self._window // 2 or not self._held:
+        self._buffered_bytes -= batch.size
+        self._consumed_through = batch.through
+        self._unreported_bytes += batch.size
+        if self._unreported_bytes >= self._window // 2 or not self._buffered_bytes:
             self.report()
 
     def report(self) -> None:
         """Report the consumed position to the replica, if anything was consumed since the last report."""
-        if self._unreported and self.connection is not None:
-            self._unreported = 0
-            self.connection.send_oneway(CLIENT_CODEC.encode(Consumed(self.number, self._consumed)))
+        if self._unreported_bytes and self.connection is not None:
+            self._unreported_bytes = 0
+            self.connection.send_oneway(CLIENT_CODEC.encode(Consumed(self.number, self._consumed_through)))
 
     # ── from the replica ────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -244,13 +254,13 @@ class PartitionFeed:
         self.refused_us.clear()
         if message.through > self.through:
             self.moved_us = now_us
-        elif not self._first:
+        elif not self._is_first_range:
             return None
         size = MESSAGE_BYTES + sum(map(len, frames)) if rows.count else 0
-        head = message.position if self._first else None
+        head = message.position if self._is_first_range else None
         self.through = message.through
-        self._held += size
-        self._first = False
+        self._buffered_bytes += size
+        self._is_first_range = False
         return Batch(self, rows, message.through, size, head)
 
 
@@ -261,11 +271,13 @@ class Now(Enum):
 
 
 NOW: Final = Now.NOW
-"""`after` of a subscription that takes only what is appended from now on."""
+"""The value of `after` for a subscription that gets only the events appended from now on."""
 
 
 class StartPosition:
-    """The start position of a subscription. Pass the results of `requests` to `accept`, then use `subscription`.
+    """The start position of a subscription.
+
+    The shell executes `requests`, passes each result to `accept`, and then calls `subscription`.
 
     `positions`: the position after which to start in each partition, None for now. `seek` finds them instead.
     """
@@ -322,7 +334,7 @@ class StartPosition:
         return subscription
 
     def positions(self) -> dict[int, int]:
-        """Return after which position to begin, by partition."""
+        """Return the position after which to start in each partition."""
         return {partition: position or 0 for partition, position in self._positions.items()}
 
 
@@ -341,8 +353,10 @@ class StreamStartPosition(StartPosition):
         """Return the request for the stream's version, if that is needed."""
         if self._version is not None:
             return []
-        view = ReadConsistency(fresh=True, at_least=0)
-        return [(self._partition, get_version(self._origin, self._partition, self._stream, view, self.timeout_us))]
+        consistency = ReadConsistency(fresh=True, at_least=0)
+        return [
+            (self._partition, get_version(self._origin, self._partition, self._stream, consistency, self.timeout_us))
+        ]
 
     def accept(self, partition: int, newest: int | SeekResult) -> None:
         """Record the stream's version."""

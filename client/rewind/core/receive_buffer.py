@@ -1,5 +1,8 @@
 """The receive buffer of a subscription: the ranges that have arrived, in order, and the consumer's position.
 
+A range, or `Batch`, holds the events between two positions of one partition. A partition's *head* is its newest
+position when the subscription asked it. Events up to the head are *past* events, and later ones are live.
+
 The core puts ranges in on its thread, the consumer pops events on its own, and the shell synchronizes them. A range
 without events only extends the previous one, so the subscription's windows bound the buffer however slow the consumer
 is.
@@ -7,8 +10,8 @@ is.
 A consumer that stops at the first event with `caught_up` true must not wait for an event that may never come. So while
 the subscription catches up, the last buffered event is held back, because it may be the last past event. That is
 decided when another event arrives or when all past ranges have arrived, even if a filter has emptied them. Its range
-counts as consumed meanwhile, because the deciding range may need the window. If the missing partitions make no progress
-for a while, the event is released, so that one failing partition does not block the others.
+counts as consumed meanwhile, because the deciding range may need the window. If the incomplete partitions make no
+progress for a while, the event is released, so that one failing partition does not block the others.
 """
 
 from abc import ABC, abstractmethod
@@ -68,7 +71,7 @@ class BaseBuffer(ABC):
 
     @abstractmethod
     def wait_us(self, now_us: int) -> int | None:
-        """Return how long to wait before the next `pop`, if it has just returned None and nothing arrives; or None."""
+        """Return how long to wait before retrying a `pop` that returned None, or None to wait for the next batch."""
 
     @abstractmethod
     def _discard(self) -> None:
@@ -107,13 +110,14 @@ class ReceiveBuffer(BaseBuffer):
         self._heads: dict[int, int | None] = dict.fromkeys(positions)
         self._queue: deque[Batch] = deque()
         self._current: Batch | None = None
-        self._newest: dict[int, Batch] = {}  # by partition, of those that were not popped to their ends
-        self._progress: dict[int, FeedProgress] = {}  # by partition, where a shared feed serves it
-        self._catching_up = True  # until `caught_up` is true for the first time; after that nothing is held
-        self._missing = set(positions)  # partitions of which not all of the past has arrived, while catching up
-        self._held: Batch | None = None  # the current one, if its last event was held: it is spent already
-        self._held_until_us: int | None = None  # None if that is not known yet
-        self._may_hold = True  # a missing partition has made progress recently, as far as is known
+        self._last_batch: dict[int, Batch] = {}  # each partition's last batch that still has events to pop
+        self._progress: dict[int, FeedProgress] = {}  # the shared feed of each partition that has one
+        self._catching_up = True  # events are held back only until `caught_up` is true for the first time
+        self._incomplete = set(positions)  # partitions whose past events have not all arrived
+        # This is the current batch while its last event is held back. It has already been reported as consumed.
+        self._held: Batch | None = None
+        self._held_until_us: int | None = None  # set by the first `wait_us` after progress
+        self._may_hold = True  # false once the incomplete partitions have made no progress for `HOLD_US`
 
     @property
     def checkpoint(self) -> str:
@@ -133,10 +137,10 @@ class ReceiveBuffer(BaseBuffer):
         return self._held is not None
 
     def _follow_progress(self) -> None:
-        """Move past what shared feeds have left out, in the partitions of which no event waits here."""
+        """Advance past the events that shared feeds have filtered out, in partitions with no buffered event."""
         positions = self._cursor.positions
         for partition, progress in self._progress.items():
-            if partition not in self._newest:
+            if partition not in self._last_batch:
                 positions[partition] = max(positions[partition], progress.published)
 
     def put(self, batch: Batch) -> None:
@@ -152,30 +156,30 @@ class ReceiveBuffer(BaseBuffer):
             self._progress[partition] = batch.progress
         elif self._progress:
             self._progress.pop(partition, None)
-        newest = self._newest.get(partition)
+        last = self._last_batch.get(partition)
         if batch.rows.count:
             self._queue.append(batch)
-            self._newest[partition] = batch
-        elif newest is None:
+            self._last_batch[partition] = batch
+        elif last is None:
             self._cursor.positions[partition] = batch.through
         else:
-            newest.through = batch.through
-            if newest is self._current:
+            last.through = batch.through
+            if last is self._current:
                 self._cursor.extend(batch.through)
 
     def _catch_up(self, batch: Batch) -> None:
-        if self.caught_up:  # which nothing but a range can change, so no such moment is overlooked
+        if self.caught_up:  # only a new range can make this false again, so checking here is enough
             self._catching_up = False
-            self._missing.clear()
+            self._incomplete.clear()
             return
         partition = batch.feed.partition
-        if partition in self._missing:
+        if partition in self._incomplete:
             self._may_hold, self._held_until_us = True, None
         head = self._heads[partition] if batch.head is None else batch.head
         if head is not None and batch.through >= head:
-            self._missing.discard(partition)
+            self._incomplete.discard(partition)
         else:
-            self._missing.add(partition)
+            self._incomplete.add(partition)
 
     def pop(self) -> Event | None:
         """Return the next event, or None if there is none (yet), or it is held back: see `wait_us`."""
@@ -184,7 +188,7 @@ class ReceiveBuffer(BaseBuffer):
                 return None
             self._current = self._queue.popleft()
             self._cursor.enter(self._current.rows, self._current.through)
-        if self._missing and self._may_hold and not self._queue and self._cursor.at_last:
+        if self._incomplete and self._may_hold and not self._queue and self._cursor.at_last:
             self._hold(self._current)
             return None
         event = self._cursor.pop()
@@ -193,7 +197,7 @@ class ReceiveBuffer(BaseBuffer):
         return event
 
     def wait_us(self, now_us: int) -> int | None:
-        """Return how long to wait before the next `pop`, if it has just returned None and nothing arrives; or None."""
+        """Return how long to wait before retrying a `pop` that returned None, or None to wait for the next batch."""
         if self._held is None:
             return None
         if self._held_until_us is None:
@@ -208,8 +212,8 @@ class ReceiveBuffer(BaseBuffer):
 
     def _finish(self, batch: Batch) -> None:
         self._current = None
-        if self._newest[batch.feed.partition] is batch:
-            del self._newest[batch.feed.partition]
+        if self._last_batch[batch.feed.partition] is batch:
+            del self._last_batch[batch.feed.partition]
         if self._held is None:
             self._on_consumed(batch)
         self._held = None
@@ -218,4 +222,4 @@ class ReceiveBuffer(BaseBuffer):
         self._follow_progress()
         self._progress.clear()
         self._queue.clear()
-        self._newest.clear()
+        self._last_batch.clear()

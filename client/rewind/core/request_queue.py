@@ -11,12 +11,13 @@ from rewind.core.routing import Leader, Routing
 from rewind_cluster.client_messages import Code, Failed
 from rewind_cluster.wire import Frame
 
-ELSEWHERE_US = 1_000_000  # a request that other nodes can answer is sent elsewhere when its node is unresponsive this
-# long, or its replica lags this long: that can be permanent, if it is partitioned or was replaced without knowing it
+# A request that other nodes can answer is sent elsewhere after its node has been unresponsive or lagging for this long.
+# Lag can be permanent, if the replica is partitioned from its leader or was replaced without knowing it.
+FAILOVER_US = 1_000_000
 
 
 class RequestQueue:
-    """The requests of a core. `done` is called with each that has ended."""
+    """The requests of a core. `done` is called with each completed request."""
 
     def __init__(
         self,
@@ -29,11 +30,11 @@ class RequestQueue:
         self._routing = routing
         self._random = random
         self._done = done
-        self.waiting: list[Request] = []  # not sent yet, or to be sent again
-        self.leaderless = False  # one of them waits for a leader that is not known or not connected
+        self.waiting: list[Request] = []  # requests that wait for their first attempt or a retry
+        self.leaderless = False  # a request waits for a leader that is not known or not connected
 
     def dispatch(self, now_us: int) -> None:
-        """Send what can be sent."""
+        """Send each waiting request that is due and has a suitable connection."""
         self.leaderless = False
         if not self.waiting:
             return
@@ -52,7 +53,7 @@ class RequestQueue:
                 request.refused(Failed(0, Code.INVALID, text, "", 0))
                 self._done(request)
             else:
-                until_us = now_us + ELSEWHERE_US if request.target is RequestTarget.REPLICA else request.deadline_us
+                until_us = now_us + FAILOVER_US if request.target is RequestTarget.REPLICA else request.deadline_us
                 connection.send_request(request, now_us, min(until_us, request.deadline_us))
 
     def _choose(self, request: Request) -> Connection | None:
@@ -95,10 +96,10 @@ class RequestQueue:
         changed = failed.term > 0 and self._routing.learn_leader(
             request.partition, Leader(failed.term, failed.node_id), reported_by=connection.node_id
         )
-        better = self._routing.leader(request.partition)
+        current = self._routing.leader(request.partition)
         if request.refused(failed):
             self._done(request)
-        elif failed.code == Code.NOT_LEADER and better.node_id and better.term > known.term:
+        elif failed.code == Code.NOT_LEADER and current.node_id and current.term > known.term:
             request.not_before_us = 0
             self.waiting.append(request)
         else:
@@ -115,7 +116,7 @@ class RequestQueue:
 
     def lost(self, connection: Connection) -> None:
         """Requeue the requests of a lost connection."""
-        self._take_back(connection, list(connection.requests))
+        self._requeue(connection, list(connection.requests))
 
     def leader_changed(self, partition: int) -> None:
         """Redirect a partition's requests to its new leader, both the queued ones and those at a former leader."""
@@ -125,7 +126,7 @@ class RequestQueue:
                 request.not_before_us = 0
         for connection in self._connections:
             if connection.requests and connection.node_id != leader:
-                self._take_back(
+                self._requeue(
                     connection,
                     [
                         number
@@ -136,16 +137,16 @@ class RequestQueue:
 
     def requeue_unresponsive(self, connection: Connection, now_us: int) -> None:
         """Requeue an unresponsive node's requests that another node can answer."""
-        self._take_back(
+        self._requeue(
             connection,
             [
                 number
                 for number, request in connection.requests.items()
-                if request.target is not RequestTarget.LEADER and now_us - request.sent_us >= ELSEWHERE_US
+                if request.target is not RequestTarget.LEADER and now_us - request.sent_us >= FAILOVER_US
             ],
         )
 
-    def _take_back(self, connection: Connection, numbers: list[int]) -> None:
+    def _requeue(self, connection: Connection, numbers: list[int]) -> None:
         for number in numbers:
             request = connection.requests.pop(number)
             request.not_before_us = 0
@@ -153,16 +154,16 @@ class RequestQueue:
 
     def expire(self, now_us: int, reason: str) -> int | None:
         """End the requests whose deadline has passed and return the earliest deadline left."""
-        past = [request for request in self.waiting if request.deadline_us <= now_us]
+        expired = [request for request in self.waiting if request.deadline_us <= now_us]
         self.waiting = [request for request in self.waiting if request.deadline_us > now_us]
         deadlines = [request.deadline_us for request in self.waiting]
         for connection in self._connections:
             for number, request in list(connection.requests.items()):
                 if request.deadline_us <= now_us:
-                    past.append(connection.requests.pop(number))
+                    expired.append(connection.requests.pop(number))
                 else:
                     deadlines.append(request.deadline_us)
-        for request in past:
+        for request in expired:
             if self._connections.starting and not request.unanswered:
                 request.expire_unserved(reason)
             else:

@@ -1,5 +1,8 @@
 """The client's routing table: the partition of each stream, the partitions' leaders, and the nodes' addresses.
 
+A stream's name hashes to a *slot*, and each partition owns ranges of slots. Nodes send all of this as the cluster
+*map*.
+
 Information from nodes can be stale. For nodes and slots, the map with the highest index wins. For leaders, the one with
 the highest term wins, whichever node reported it, because a majority has voted in that term and persisted it. A term
 without a leader proves nothing: the reporting node may be alone in it, partitioned from a working leader of a lower
@@ -44,7 +47,7 @@ class Routing:
         self.level = feature_levels.FIRST  # the cluster's feature level
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
-        self.addresses: dict[str, str] = {}  # by node ID
+        self.addresses: dict[str, str] = {}  # this and `names` are keyed by node ID
         self.names: dict[str, str] = {}
         self.replicas: dict[int, tuple[str, ...]] = {}
         self._leaders: dict[int, Leader] = {}
@@ -69,7 +72,8 @@ class Routing:
             if known.node_id and leader.term == known.term:
                 return False
         elif known.node_id and reported_by == known.node_id:
-            leader = Leader(min(leader.term, known.term + 1), "")  # it never leads again in a term that it has left
+            # The leader itself has stepped down, and it never leads again in a term that it has left.
+            leader = Leader(min(leader.term, known.term + 1), "")
         else:
             return False
         self._leaders[partition] = leader

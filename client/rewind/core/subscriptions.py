@@ -1,10 +1,11 @@
-"""The feeds of a core: choosing a replica for each, and failover.
+"""The subscriptions of a client: choosing a replica for each of their feeds, and failover.
 
-A feed uses a random connected replica of its partition, so that reads scale with replicas. A feed that prefers the
-leader uses another replica only until the leader is available. A feed resubscribes after its last delivered position,
-at another replica if possible, when the connection drops, the node ends the feed or becomes unresponsive, or a range is
-not contiguous. It retries and logs warnings for as long as the subscription lives. A subscription fails only on an
-error that every node would return, or if all replicas are at their limit of feeds.
+A feed is a subscription's cursor in one partition, see `rewind.core.feed`. It uses a random connected replica of its
+partition, so that reads scale with replicas. A feed that prefers the leader uses another replica only until the leader
+is available. A feed resubscribes after its last delivered position, at another replica if possible, when the connection
+drops, the node ends the feed or becomes unresponsive, or a range is not contiguous. It retries and logs warnings for as
+long as the subscription lives. A subscription fails only on an error that every node would return, or if all replicas
+are at their limit of feeds.
 
 The first subscriptions of a store have dedicated feeds, which the nodes filter. Further ones share a feed for each
 partition, see `rewind.core.fanout`.
@@ -17,10 +18,10 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from rewind.core.connection import SILENCE_US, Connection
+from rewind.core.connection import UNRESPONSIVE_US, Connection
 from rewind.core.connections import Connections, Work
 from rewind.core.fanout import Fanout, SharedFeed
-from rewind.core.feed import STEADY_US, Batch, PartitionFeed, SubscriptionState
+from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, SubscriptionState
 from rewind.core.order.cuts import Cuts
 from rewind.core.order.watermark import Watermark
 from rewind.core.request_types import ReadConsistency, get_position
@@ -34,22 +35,22 @@ from rewind_cluster.ranges import EventsAre, SubscriptionEnded
 from rewind_cluster.wire import Frame
 
 CHECK_INTERVAL_US = 500_000  # how often all feeds are checked
-SILENT_US = 3_000_000  # three missed heartbeats
-BEHIND_US = 1_000_000  # a replica can briefly lag behind what another has delivered
+HEARTBEAT_TIMEOUT_US = 3_000_000  # a feed leaves its replica after three missed heartbeats
+LAG_TIMEOUT_US = 1_000_000  # a replica can briefly lag behind what another has delivered
 IDLE_CHECK_US = 10_000_000  # a feed that is idle this long checks the leader's position
 PROBE_TIMEOUT_US = 5_000_000
-ARRIVAL_US = 2_000_000  # the leader's position must be reached within this time
-DEDICATED_FEEDS_MAX = (
-    128  # half of what a node of 0.2.0 serves on a connection: the rest is for shared feeds and groups
-)
-PARTITIONS_MAX = 65_536  # of a store's subscriptions together: 4,096 with 16 partitions, some 70 MB while idle
-REFUSED_US = 1_000_000  # a new feed that nodes refuse for their limits waits so long for other replicas to connect
+CATCH_UP_TIMEOUT_US = 2_000_000  # a feed must reach the leader's probed position within this time
+# A node of 0.2.0 serves twice as many feeds on one connection. The other half is left for shared feeds and groups.
+DEDICATED_FEEDS_MAX = 128
+# This limits the sum over a store's subscriptions. It allows 4,096 of 16 partitions, which take some 70 MB while idle.
+PARTITIONS_MAX = 65_536
+REFUSED_US = 1_000_000  # A new feed that nodes refuse as overloaded waits this long for other replicas to connect.
 
 logger = logging.getLogger("rewind.client")
 
 
 class Subscriptions:
-    """The feeds of a core. `submit` begins a request."""
+    """The subscriptions of a core, and their feeds. `submit` sends a request through the core."""
 
     def __init__(
         self,
@@ -59,31 +60,32 @@ class Subscriptions:
         submit: Callable[[Request, int], None],
         cuts: Cuts,
     ) -> None:
-        self.lacks_replica = False  # one of them waits for a replica that is not known or not connected
+        self.lacks_replica = False  # a feed waits for a replica that is not known or not connected
         self._connections = connections
         self._routing = routing
         self._random = random
         self._submit = submit
         self._cuts = cuts
-        self._watermarks: dict[SubscriptionState, Watermark] = {}  # of the ordered subscriptions
-        self.active: dict[SubscriptionState, list[PartitionFeed]] = {}
-        self._idle: list[PartitionFeed] = []  # those that no replica serves
-        self._served: dict[tuple[str, int], PartitionFeed] = {}  # by address and number
+        self._watermarks: dict[SubscriptionState, Watermark] = {}  # only ordered subscriptions have one
+        self.active: dict[SubscriptionState, list[PartitionFeed]] = {}  # no feeds are listed if shared ones serve it
+        self._unassigned: list[PartitionFeed] = []  # feeds that wait for a replica
+        self._assigned: dict[tuple[str, int], PartitionFeed] = {}  # keyed by address and subscription number
         self._probes: dict[Request, PartitionFeed] = {}
         self._check_us = 0
         self._batches: list[Batch] = []
         self._ended: list[SubscriptionState] = []
         self.dedicated_max = DEDICATED_FEEDS_MAX
         self._fanout = Fanout(self, submit)
-        self._dedicated = 0  # feeds that are not shared
-        self._partitions = 0  # of all subscriptions together
-        self._count_by_context: Counter[int] = Counter()  # by context
-        self._quiet_until_us: dict[str, int] = {}  # by kind of log line: many feeds fail together, and one line will do
+        self._dedicated_count = 0
+        self._partition_count = 0  # the sum over all subscriptions, limited by `PARTITIONS_MAX`
+        self._count_by_context: Counter[int] = Counter()
+        # Each kind of log line is rate-limited, because many feeds fail together.
+        self._quiet_until_us: dict[str, int] = {}
 
     # ── calls ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     def may_exceed_limit(self, subscriptions: int) -> bool:
-        """Return whether so many subscriptions could cover more partitions than `add` allows. Any thread may ask."""
+        """Return whether so many subscriptions could cover more partitions than `add` allows. Thread-safe."""
         return subscriptions * len(self._routing.partitions) > PARTITIONS_MAX
 
     def add(self, subscription: SubscriptionState, now_us: int) -> None:
@@ -92,17 +94,16 @@ class Subscriptions:
             self._add_feeds(subscription, now_us)
             return
         count = len(subscription.positions)
-        if self._partitions + count > PARTITIONS_MAX:
+        if self._partition_count + count > PARTITIONS_MAX:
             text = (
                 f"a store's subscriptions may cover {PARTITIONS_MAX} partitions together; close some, or connect again"
             )
             self.fail(subscription, Overloaded(f"too many subscriptions: {text}"))
             return
-        has_room = self._dedicated + len(self._fanout.shared_feeds) + count <= self.dedicated_max
-        is_dedicated = (
-            has_room or not self._count_by_context[subscription.origin.context]
-        )  # the only one of a context saves nothing
-        self._partitions += count
+        has_room = self._dedicated_count + len(self._fanout.shared_feeds) + count <= self.dedicated_max
+        # Sharing saves nothing for the only subscription of a context.
+        is_dedicated = has_room or not self._count_by_context[subscription.origin.context]
+        self._partition_count += count
         self._count_by_context[subscription.origin.context] += 1
         if is_dedicated and not subscription.stream:
             self._add_feeds(subscription, now_us)
@@ -113,31 +114,31 @@ class Subscriptions:
     def _add_feeds(self, subscription: SubscriptionState, now_us: int) -> None:
         feeds = self.active[subscription] = subscription.make_feeds(self._random)
         if not isinstance(subscription.consumer, SharedFeed):
-            self._dedicated += len(feeds)
+            self._dedicated_count += len(feeds)
         for feed in feeds:
             self._record_failure(feed, "no replica of the partition is connected", now_us)
-        self._idle.extend(feeds)
+        self._unassigned.extend(feeds)
         if subscription.ordered:
             self._watermarks[subscription] = Watermark(subscription, feeds, self._cuts, self)
 
     def remove(self, subscription: SubscriptionState, _: int) -> None:
-        """End a subscription; its consumer wants no more."""
+        """Remove a subscription and stop its feeds, without notifying its consumer."""
         feeds = self.active.pop(subscription, None)
         if feeds is None:
             return
         if subscription.may_share:
-            self._partitions -= len(subscription.positions)
+            self._partition_count -= len(subscription.positions)
             self._count_by_context[subscription.origin.context] -= 1
             if not self._count_by_context[subscription.origin.context]:
                 del self._count_by_context[subscription.origin.context]
         if not isinstance(subscription.consumer, SharedFeed):
-            self._dedicated -= len(feeds)
+            self._dedicated_count -= len(feeds)
         if subscription.ordered:
             self._watermarks.pop(subscription).close()
         self._fanout.remove(subscription)
         for feed in feeds:
             self._leave(feed)
-        self._idle = [feed for feed in self._idle if feed.subscription is not subscription]
+        self._unassigned = [feed for feed in self._unassigned if feed.subscription is not subscription]
 
     def consumed(self, batch: Batch, now_us: int) -> None:
         """Free the window of a consumed range."""
@@ -152,7 +153,7 @@ class Subscriptions:
                 self.fail(subscription, error("subscription"))
 
     def fail(self, subscription: SubscriptionState, error: RewindError) -> None:
-        """End a subscription with an error, or all that a shared feed serves."""
+        """End a subscription with an error. For a shared feed's own subscription, end all that it serves."""
         if isinstance(subscription.consumer, SharedFeed):
             for follower in list(subscription.consumer.followers):
                 self.fail(follower.subscription, type(error)(str(error)))
@@ -178,24 +179,24 @@ class Subscriptions:
         self.lacks_replica = False
         if self._fanout.due:
             self._fanout.dispatch(now_us)
-        if not self._idle:
+        if not self._unassigned:
             return
-        waiting, self._idle = self._idle, []
+        waiting, self._unassigned = self._unassigned, []
         too_large: dict[SubscriptionState, str] = {}
         for feed in waiting:
             if feed.not_before_us > now_us or not feed.has_room:
-                self._idle.append(feed)
+                self._unassigned.append(feed)
                 continue
             connection = self._choose(feed, now_us)
             if connection is None:
                 self.lacks_replica = True
-                self._idle.append(feed)
+                self._unassigned.append(feed)
             elif connection.level < feed.subscription.event_filter.level:
-                self._idle.append(feed)
+                self._unassigned.append(feed)
                 too_large[feed.subscription] = connection.name
             else:
                 feed.begin(connection, now_us)
-                self._served[connection.address, feed.number] = feed
+                self._assigned[connection.address, feed.number] = feed
         for subscription, name in too_large.items():
             text = (
                 f"node {name} runs a release that takes no filter over 64 KiB: upgrade all nodes, or give fewer types"
@@ -206,17 +207,17 @@ class Subscriptions:
         replicas = self._routing.replicas.get(feed.partition, ())
         if feed.refused_us and (untried := self._untried(feed)):
             return untried
-        return self._wanted_leader(feed) or self._connections.any_ready(
-            replicas, avoid=feed.avoid, overdue_before_us=now_us - SILENCE_US
+        return self._preferred_leader(feed) or self._connections.any_ready(
+            replicas, avoid=feed.avoid, overdue_before_us=now_us - UNRESPONSIVE_US
         )
 
     def _untried(self, feed: PartitionFeed) -> Connection | None:
-        """Return a connection to a replica that has not refused a feed for its limits."""
+        """Return a connection to a replica that has not refused the feed as overloaded."""
         replicas = self._routing.replicas.get(feed.partition, ())
         return self._connections.any_ready([node_id for node_id in replicas if node_id not in feed.refused_us])
 
-    def _wanted_leader(self, feed: PartitionFeed) -> Connection | None:
-        """Return the leader's connection if it is to serve a feed, and was not the one that failed it."""
+    def _preferred_leader(self, feed: PartitionFeed) -> Connection | None:
+        """Return the leader's connection if the feed prefers the leader and has not just left it after a failure."""
         if not feed.subscription.from_leaders:
             return None
         leader = self._connections.to_node(self._routing.leader(feed.partition).node_id)
@@ -224,18 +225,18 @@ class Subscriptions:
 
     def next_try_us(self, now_us: int) -> int | None:
         """Return when the next delayed retry of a feed is due."""
-        return min((feed.not_before_us for feed in self._idle if feed.not_before_us > now_us), default=None)
+        return min((feed.not_before_us for feed in self._unassigned if feed.not_before_us > now_us), default=None)
 
     def lost(self, connection: Connection) -> None:
         """Requeue the feeds of a lost connection."""
-        for feed in [feed for feed in self._served.values() if feed.connection is connection]:
+        for feed in [feed for feed in self._assigned.values() if feed.connection is connection]:
             self._record_failure(feed, f"lost the connection to node {connection.name}", feed.received_us)
             self._leave(feed)
-            self._idle.append(feed)
+            self._unassigned.append(feed)
 
     def _leave(self, feed: PartitionFeed) -> None:
         if feed.connection is not None:
-            del self._served[feed.connection.address, feed.number]
+            del self._assigned[feed.connection.address, feed.number]
             feed.leave()
 
     def _resubscribe(self, feed: PartitionFeed, reason: str, now_us: int, level: int = logging.INFO) -> None:
@@ -249,7 +250,7 @@ class Subscriptions:
         self._record_failure(feed, failure, now_us)
         self._leave(feed)
         feed.not_before_us = now_us + feed.backoff.next_us()
-        self._idle.append(feed)
+        self._unassigned.append(feed)
 
     def _may_log(self, kind: str, now_us: int, interval_us: int) -> bool:
         if now_us < self._quiet_until_us.get(kind, 0):
@@ -275,7 +276,7 @@ class Subscriptions:
         self, connection: Connection, message: EventsAre | SubscriptionEnded, frames: Sequence[Frame], now_us: int
     ) -> None:
         """Handle a message for a feed. One for a feed that has left the node is ignored."""
-        feed = self._served.get((connection.address, message.subscription))
+        feed = self._assigned.get((connection.address, message.subscription))
         if feed is None or feed.connection is not connection:
             return
         if isinstance(message, EventsAre):
@@ -295,7 +296,7 @@ class Subscriptions:
             self._resubscribe(feed, reason, now_us)
 
     def _is_refused_by_all(self, feed: PartitionFeed, connection: Connection, now_us: int) -> bool:
-        """Record a refusal for a node's limits, and return whether to give up.
+        """Record that a node has refused a feed as overloaded, and return whether to give up.
 
         A feed that was served before waits longer: a failed node may come back, or forget this store's old connection.
         """
@@ -319,7 +320,7 @@ class Subscriptions:
             feed.behind_us = 0
         elif not feed.behind_us:
             feed.behind_us = now_us
-        elif now_us - feed.behind_us >= BEHIND_US:
+        elif now_us - feed.behind_us >= LAG_TIMEOUT_US:
             self._resubscribe(feed, f"it is at position {message.position} and behind", now_us)
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -329,9 +330,9 @@ class Subscriptions:
         if now_us < self._check_us:
             return
         self._check_us = now_us + CHECK_INTERVAL_US
-        for feed in list(self._served.values()):
+        for feed in list(self._assigned.values()):
             self._check_feed(feed, now_us)
-        self._log_failures([feed for feed in (*self._served.values(), *self._idle) if feed.failing_us], now_us)
+        self._log_failures([feed for feed in (*self._assigned.values(), *self._unassigned) if feed.failing_us], now_us)
         self._fanout.tick(now_us)
         for watermark in self._watermarks.values():
             watermark.warn_if_stalled(now_us)
@@ -339,26 +340,30 @@ class Subscriptions:
     def _check_feed(self, feed: PartitionFeed, now_us: int) -> None:
         feed.report()
         assert feed.connection is not None
-        flowed_us = feed.connection.flowed_us  # a large range may have been on its way then
-        if now_us - max(feed.received_us, flowed_us) >= SILENT_US:
+        progress_us = feed.connection.progress_us  # a large range in transit delays the heartbeats
+        if now_us - max(feed.received_us, progress_us) >= HEARTBEAT_TIMEOUT_US:
             self._resubscribe(feed, f"it said nothing for {(now_us - feed.received_us) / 1e6:.1f} s", now_us)
         elif feed.expected is not None and feed.through >= feed.expected[0]:
             feed.expected = None
-        elif feed.expected is not None and now_us - max(feed.expected[1], flowed_us) >= ARRIVAL_US and feed.is_starved:
+        elif (
+            feed.expected is not None
+            and now_us - max(feed.expected[1], progress_us) >= CATCH_UP_TIMEOUT_US
+            and feed.is_starved
+        ):
             reason = f"position {feed.expected[0]} is known to the leader and does not come"
             self._resubscribe(feed, reason, now_us, logging.WARNING)
         elif now_us - max(feed.moved_us, feed.probed_us) >= IDLE_CHECK_US and feed.is_starved and feed.probe is None:
             self._probe(feed, now_us)
-        elif feed.has_room and self._wanted_leader(feed) not in (None, feed.connection):
+        elif feed.has_room and self._preferred_leader(feed) not in (None, feed.connection):
             self._leave(feed)
-            self._idle.append(feed)
+            self._unassigned.append(feed)
 
     def _log_failures(self, failing: list[PartitionFeed], now_us: int) -> None:
         """Log one line for all feeds that have failed for too long, and one when they are served again."""
         overdue = []
         for feed in failing:
-            if feed.connection is not None and now_us - feed.began_us >= STEADY_US:
-                if now_us - feed.failing_us >= WARN_AFTER_US and self._may_log("served", now_us, STEADY_US):
+            if feed.connection is not None and now_us - feed.began_us >= HEALTHY_AFTER_US:
+                if now_us - feed.failing_us >= WARN_AFTER_US and self._may_log("served", now_us, HEALTHY_AFTER_US):
                     logger.info("%s: node %s serves it again", feed.description, feed.connection.name)
                 feed.failing_us = 0
                 feed.backoff.reset()

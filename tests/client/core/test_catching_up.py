@@ -191,7 +191,7 @@ def test_an_event_that_is_held_takes_no_room_from_what_is_waited_for(one: Any, m
 
     assert early == []
     assert pops(watcher) == [(1, True)]
-    assert feed._held == 0  # each range was counted once
+    assert feed._buffered_bytes == 0  # each range was counted once
 
 
 def test_nothing_is_held_any_more_once_it_has_caught_up(lab: Any) -> None:

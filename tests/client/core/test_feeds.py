@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rewind.core.feed import NOW
 from rewind.core.retrying import WARN_AFTER_US
-from rewind.core.subscriptions import IDLE_CHECK_US, SILENT_US
+from rewind.core.subscriptions import HEARTBEAT_TIMEOUT_US, IDLE_CHECK_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
 from rewind.events import ANY, Context, NewEvent
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, Refused
@@ -283,7 +283,7 @@ def test_a_node_that_forgot_the_connection_gets_a_new_subscribe(one: Any) -> Non
     node.clients.clear()  # as after the process was stopped for long
     node.feeds.served.clear()
     add(one, 3)
-    one.advance(SILENT_US + SECOND_US)
+    one.advance(HEARTBEAT_TIMEOUT_US + SECOND_US)
 
     assert positions(watcher) == [1, 2, 3]
 
@@ -298,7 +298,7 @@ def test_a_process_that_slept_for_long_goes_on(lab: Any) -> None:
         node.feeds.served.clear()
     for number in range(20):
         add(lab, stream=f"s{number}")
-    lab.advance(SILENT_US + SECOND_US)
+    lab.advance(HEARTBEAT_TIMEOUT_US + SECOND_US)
 
     assert len({(event.partition, event.position) for event in watcher.events}) == len(watcher.events) == 23
 
@@ -310,7 +310,7 @@ def test_a_silent_replica_is_left_for_another(one: Any) -> None:
 
     node.feeds.mute = True
     add(one, 3)
-    one.advance(SILENT_US + SECOND_US)
+    one.advance(HEARTBEAT_TIMEOUT_US + SECOND_US)
 
     assert positions(watcher) == [1, 2, 3]
     assert any(isinstance(message, Unsubscribe) for message in node.hears)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from rewind.core.connection import PROGRESS_BYTES, QUIET_US, STUCK_US
-from rewind.core.subscriptions import ARRIVAL_US, IDLE_CHECK_US
+from rewind.core.subscriptions import CATCH_UP_TIMEOUT_US, IDLE_CHECK_US
 from rewind_cluster.client_messages import AppendBatch, GetVersion, ReadStream
 
 SLOW_BYTES_PER_S = 125_000  # 1 Mbit/s
@@ -71,7 +71,7 @@ def test_a_subscription_waits_for_a_range_that_takes_long_though_the_leader_know
 
     took_us = lasts_us(slow, lambda: not watcher.events)
 
-    assert took_us > IDLE_CHECK_US + ARRIVAL_US
+    assert took_us > IDLE_CHECK_US + CATCH_UP_TIMEOUT_US
     assert feed.connection is connection
     assert slow.sockets == before
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from rewind.core.connection import SILENCE_US
-from rewind.core.core import CALM_POLL_US, CHECK_INTERVAL_US
+from rewind.core.connection import UNRESPONSIVE_US
+from rewind.core.core import CHECK_INTERVAL_US, IDLE_CHECK_INTERVAL_US
 from rewind_cluster.client_messages import CLIENT_CODEC, GetMap, ReadStream, StreamIs, pack_chunk
 
 
@@ -17,11 +17,11 @@ def begin_read(lab: Any, stream: str = "s") -> Any:
 
 @pytest.fixture
 def calm(lab: Any) -> Any:
-    """Return a lab whose next look is `CALM_POLL_US` away, with no call in flight."""
+    """Return a lab whose next look is `IDLE_CHECK_INTERVAL_US` away, with no call in flight."""
     lab.run(lab.append("s"))
-    lab.advance(CALM_POLL_US)
+    lab.advance(IDLE_CHECK_INTERVAL_US)
     lab.run(begin_read(lab))
-    assert lab.core.wake_us == lab.now_us + CALM_POLL_US
+    assert lab.core.wake_us == lab.now_us + IDLE_CHECK_INTERVAL_US
     return lab
 
 
@@ -36,7 +36,7 @@ def test_calls_that_are_answered_move_no_timer(calm: Any) -> None:
     assert calm.core.wake_us == wake_us
 
 
-@pytest.mark.parametrize("later_us", [0, CALM_POLL_US // 2 + 1, CALM_POLL_US - 1])
+@pytest.mark.parametrize("later_us", [0, IDLE_CHECK_INTERVAL_US // 2 + 1, IDLE_CHECK_INTERVAL_US - 1])
 @pytest.mark.parametrize("begin", [begin_read, lambda lab: lab.append("s")], ids=["read", "append"])
 def test_a_silent_leader_is_noticed_in_time_whenever_the_call_began(calm: Any, begin: Any, later_us: int) -> None:
     calm.advance(later_us)
@@ -46,7 +46,7 @@ def test_a_silent_leader_is_noticed_in_time_whenever_the_call_began(calm: Any, b
         node.answer = lambda message, _: asked.append(type(message))
 
     begin(calm)
-    calm.advance(SILENCE_US + CHECK_INTERVAL_US)
+    calm.advance(UNRESPONSIVE_US + CHECK_INTERVAL_US)
 
     assert GetMap in asked
 
@@ -54,7 +54,7 @@ def test_a_silent_leader_is_noticed_in_time_whenever_the_call_began(calm: Any, b
 @pytest.mark.parametrize("begin", [begin_read, lambda lab: lab.append("s")], ids=["read", "append"])
 def test_a_call_that_cannot_be_sent_brings_the_next_check_closer(calm: Any, begin: Any) -> None:
     calm.crash(calm.leading())
-    calm.core._map_due_us = calm.now_us + CALM_POLL_US  # which would wake it as well
+    calm.core._map_due_us = calm.now_us + IDLE_CHECK_INTERVAL_US  # which would wake it as well
     calm.settle()
 
     begin(calm)

@@ -54,7 +54,7 @@ PLANTS = (
                 PartitionFeed.begin,
                 """
                   self.connection = connection
-                + self.through = self._consumed
+                + self.through = self._consumed_through
                 """,
             ),
         ),
@@ -110,8 +110,8 @@ PLANTS = (
             Change(
                 ReceiveBuffer.put,
                 """
-                - elif newest is None:
-                + elif newest is not self._current or newest is None:
+                - elif last is None:
+                + elif last is not self._current or last is None:
                 """,
             ),
         ),

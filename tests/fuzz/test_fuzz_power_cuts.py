@@ -202,7 +202,7 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
         begin(journal)
 
     monkeypatch.setattr(Journal, "begin", check_and_begin)
-    monkeypatch.setattr("rewind_node.storage.journal.MARKED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
+    monkeypatch.setattr("rewind_node.storage.journal.TAGGED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
     machine = Machine(tmp_path, seed, disk)
 
     for number in range(COMMITS):

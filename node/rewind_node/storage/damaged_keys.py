@@ -1,10 +1,11 @@
-"""Rows that a corrupt key has put out of order, in tables whose values can verify their keys.
+"""Detection and removal of rows whose corrupt key has put them out of order.
 
-A search relies on key order, so one such row can hide the rows on its other side. It is always next to the position
-where that search ends. Code that deletes a partition's rows therefore checks that position when it finds no more. Of
-rows that contradict each other, the corrupt ones are those whose value does not match the key (by checksum, in most
-tables). They are deleted by position, because no search finds them by key, and the search is repeated. Readers check
-there too, if nothing else would reveal a missing row.
+LMDB has no checksums, and its binary search relies on key order. So one corrupt key can hide the valid rows beyond it.
+The corrupt row is always next to the position where the misdirected search ends. Code that deletes a partition's rows
+therefore checks that position when it finds no more rows, and so do readers if nothing else would reveal a missing row.
+
+Where neighbouring rows are out of order, the corrupt ones are those whose value does not match the key (by checksum, in
+most tables). No search finds them by key, so they are deleted by cursor position, and the search is repeated.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -14,17 +15,18 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.layout import U16, has_valid_checksum, partition_range
 from rewind_node.storage.tables import Pair, Tables
 
-Proof = Callable[[bytes, bytes], bool]  # whether a value belongs to a key
-REACH = 16  # rows on each side: more than are ever corrupt next to each other, unless a whole page is lost
+KeyCheck = Callable[[bytes, bytes], bool]  # Returns whether a value belongs to a key.
+# Rows checked on each side: more than are ever corrupt next to each other, unless a whole page is lost.
+NEIGHBOURS = 16
 
 
-def delete_out_of_order(engine: Tables, table: str, key: bytes, proof: Proof = has_valid_checksum) -> int:
+def delete_out_of_order(engine: Tables, table: str, key: bytes, is_valid: KeyCheck = has_valid_checksum) -> int:
     """Delete the out-of-order rows around the position where a search for `key` ends; return how many."""
-    rows = engine.around(table, key, REACH)
+    rows = engine.around(table, key, NEIGHBOURS)
     deleted = 0
-    for place in reversed(_out_of_order(rows, proof)):
-        before = rows[place - 1][0] if place else b""
-        if engine.run(table, before, 1) == [rows[place]]:  # else it is beyond reach
+    for offset in reversed(_out_of_order(rows, is_valid)):
+        before = rows[offset - 1][0] if offset else b""
+        if engine.run(table, before, 1) == [rows[offset]]:  # Otherwise no cursor can reach the row.
             deleted += engine.delete_run(table, before, 1)
     return deleted
 
@@ -32,7 +34,7 @@ def delete_out_of_order(engine: Tables, table: str, key: bytes, proof: Proof = h
 def delete_misfiled(engine: Tables, table: str, key: bytes) -> int:
     """Delete rows near `key` that belong to its partition but whose corrupt key names another; return how many."""
     count = engine.count(table)
-    if keys := [row[0] for row in engine.around(table, key, REACH) if _is_misfiled(row, key)]:
+    if keys := [row[0] for row in engine.around(table, key, NEIGHBOURS) if _is_misfiled(row, key)]:
         engine.delete(table, keys)
     return count - engine.count(table)
 
@@ -52,7 +54,7 @@ def check_adjacent_rows(engine: Tables, table: str, key: bytes) -> None:
     for row in engine.around(table, key, 1):
         if has_valid_checksum(*row):
             continue
-        rows = engine.around(table, key, REACH)
+        rows = engine.around(table, key, NEIGHBOURS)
         is_own = row[0][: U16.size] == key[: U16.size] or _is_misfiled(row, key)
         if is_own or rows.index(row) in _out_of_order(rows, has_valid_checksum):
             raise DamagedError(f"the row {row[0].hex()} of table {table} fails its checksum, and may hide others")
@@ -63,16 +65,18 @@ def _is_misfiled(row: Pair, key: bytes) -> bool:
     return not has_valid_checksum(*row) and has_valid_checksum(key[: U16.size] + row[0][U16.size :], row[1])
 
 
-def _out_of_order(rows: Sequence[Pair], proof: Proof) -> list[int]:
+def _out_of_order(rows: Sequence[Pair], is_valid: KeyCheck) -> list[int]:
     """Return the indexes of corrupt rows whose keys are not between those of their valid neighbours."""
     if all(one < other for (one, _), (other, _) in pairwise(rows)):
         return []
-    sound = [place for place, (key, value) in enumerate(rows) if proof(key, value)]
-    return [place for place in range(len(rows)) if place not in sound and not _fits(rows, sound, place)]
+    valid = [offset for offset, (key, value) in enumerate(rows) if is_valid(key, value)]
+    return [
+        offset for offset in range(len(rows)) if offset not in valid and not _is_between_valid_rows(rows, valid, offset)
+    ]
 
 
-def _fits(rows: Sequence[Pair], sound: Sequence[int], place: int) -> bool:
-    key = rows[place][0]
-    before = max((other for other in sound if other < place), default=None)
-    behind = min((other for other in sound if other > place), default=None)
-    return (before is None or rows[before][0] < key) and (behind is None or key < rows[behind][0])
+def _is_between_valid_rows(rows: Sequence[Pair], valid: Sequence[int], offset: int) -> bool:
+    key = rows[offset][0]
+    before = max((other for other in valid if other < offset), default=None)
+    after = min((other for other in valid if other > offset), default=None)
+    return (before is None or rows[before][0] < key) and (after is None or key < rows[after][0])

@@ -9,7 +9,7 @@ is never treated as new, because the node would forget its votes.
 
 The row `format` of table `node` names the layout of everything else. That row and its table are the same in every
 version, so that an older program detects newer data before it reads anything else. New data has the oldest supported
-format until `Store.begin_pieces`, so that a rollback to the previous version is possible.
+format until `Store.begin_pieces` raises it, so that a rollback to the previous version is possible.
 """
 
 import fcntl
@@ -31,15 +31,15 @@ from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.store import Store
 from rewind_node.storage.tables import Tables, TablesReader
 
-FORMAT_VERSION = LEVEL_5_RECORDS  # the newest that this program reads
-DIRECTORY_MODE = 0o700  # only the owner may read events
+FORMAT_VERSION = LEVEL_5_RECORDS  # The newest format that this program reads.
+DIRECTORY_MODE = 0o700  # Only the owner may read events.
 SHARD = "shard-0"
 DRAFT = "shard-0.new"
 DISCARDED = "shard-0.discarded"
 LOCK = "lock"
 PID_BYTES_MAX = 32
 
-MOUNTS = Path("/proc/self/mountinfo")  # proc_pid_mountinfo(5)
+MOUNTS = Path("/proc/self/mountinfo")  # See proc_pid_mountinfo(5).
 REMOTE = frozenset({"9p", "afs", "beegfs", "ceph", "cifs", "coda", "glusterfs", "lustre", "ncpfs", "nfs", "nfs4",
                     "orangefs", "pvfs2", "smb3", "smbfs", "virtiofs"})  # fmt: skip
 REMOTE_FUSE = frozenset({"blobfuse", "blobfuse2", "ceph", "ceph-fuse", "curlftpfs", "davfs", "gcsfuse", "glusterfs",
@@ -57,13 +57,13 @@ class DataDirectoryLock:
             self._descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT if create else os.O_RDONLY, 0o600)
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except FileNotFoundError:
-            return  # no node ever ran here, or the data was copied without the lock: nobody holds it
+            return  # Nobody can hold the lock: no node ever ran here, or the data was copied without the lock file.
         except BlockingIOError:
             raise self._in_use(path) from None
         except OSError as error:
             raise StorageFailedError(f"the data directory {path} cannot be locked: {error.strerror}") from error
         if create:
-            with suppress(OSError):  # on a full disk the node can start all the same
+            with suppress(OSError):  # The node must start even if the disk is too full for the PID.
                 os.ftruncate(self._descriptor, 0)
                 os.pwrite(self._descriptor, str(os.getpid()).encode(), 0)
 
@@ -115,7 +115,8 @@ class DataDirectory:
             check_database(path / SHARD)
             engine = LmdbEngine.open(path / SHARD)
             init_or_check_format(engine)
-            engine.keep_journal()  # only now, because an older program must find the newer format in LMDB itself
+            # Only after the format is written, because an older program must find the format in LMDB itself.
+            engine.keep_journal()
             directory = cls(path, lock, engine)
             directory.store.commit()
         except BaseException as error:
@@ -129,7 +130,7 @@ class DataDirectory:
         return directory
 
     def store_bytes(self) -> int:
-        """Return the size of the database file and of its journal, 0 if they are no longer in their place."""
+        """Return the size of the database file and of its journal, or 0 if they have been moved or deleted."""
         with suppress(OSError):
             return sum((self.path / SHARD / name).stat().st_size for name in (DATA_FILE, JOURNAL_FILE))
         return 0
@@ -148,7 +149,7 @@ class DataDirectory:
 
 
 def init_or_check_format(engine: Tables, version: int = WHOLE_ENTRIES) -> None:
-    """Write the format into empty data, and refuse data in one that this program does not know."""
+    """Write the format into an empty database, or refuse an existing one whose format this program does not know."""
     if engine.tables():
         check_format(read_format(engine))
         return
@@ -185,7 +186,7 @@ def check_database(shard: Path) -> None:
     reader = LmdbReader.open(shard)
     try:
         if not reader.tables():
-            return  # the first start was interrupted before it wrote anything
+            return  # The first start was interrupted before it wrote anything.
         check_format(read_format(reader))
         if reader.journal_state() is None:
             raise StorageFailedError(f"{shard / DATA_FILE} does not tell which journal goes on from it; {RESTORE}")
@@ -194,7 +195,7 @@ def check_database(shard: Path) -> None:
 
 
 def _create_directory(path: Path) -> None:
-    """Create the data directory, with its name durable, or raise `StorageFailedError`."""
+    """Create the data directory and sync its parent, or raise `StorageFailedError`."""
     with _creating(path):
         for directory in reversed((path, *path.absolute().parents)):
             if not directory.is_dir():
@@ -241,7 +242,7 @@ def remote_type(directory: Path, mounts: Path | None = None) -> str:
     because a node must start without `/proc` and on unknown file systems.
     """
     try:
-        device = directory.stat().st_dev  # that of the file system, also behind a bind mount
+        device = directory.stat().st_dev  # This identifies the file system, even behind a bind mount.
         lines = (mounts or MOUNTS).read_text(errors="replace").splitlines()
     except OSError:
         return ""

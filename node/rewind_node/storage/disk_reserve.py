@@ -1,7 +1,7 @@
 """The disk reserve: free space that appends may not use.
 
-Below it a node refuses appends before replicating them, so that the writes it must still make fit: terms, votes, the
-indexes of committed entries, and log entries in flight.
+When free space falls below the reserve, a node refuses appends before replicating them. That leaves room for the writes
+that it must still make: terms, votes, the indexes of committed entries, and log entries in flight.
 
 The database file never shrinks, but LMDB reuses the pages that deletions have freed. They count as free space, so a
 node accepts appends again after replicas have been moved off it.
@@ -12,9 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-DISK_RESERVE_SHARE = 20  # a twentieth of the file system: about what an operator can free in an emergency
-DISK_RESERVE_BYTES_MIN = 8 << 20  # the largest append, or thousands of turns of votes and index rows
-DISK_RESERVE_BYTES_MAX = 256 << 20  # seconds of a busy node's writes; more would only waste space on a large disk
+DISK_RESERVE_SHARE = 20  # The reserve is 1/20 of the file system: about what an operator can free in an emergency.
+DISK_RESERVE_BYTES_MIN = 8 << 20  # Enough for the largest append, or for thousands of commits of votes and index rows.
+# Several seconds of a busy node's writes. More would only waste space on a large disk.
+DISK_RESERVE_BYTES_MAX = 256 << 20
 # Free pages do not count on a file system with less than an eighth of the reserve left, because LMDB may have to extend
 # its file a little even so: pages that the last commit has freed are not reusable yet.
 GROWTH_SHARE = 8
@@ -48,10 +49,10 @@ class DiskSpace:
 
 
 class DiskReserve:
-    """Free space of the file system that holds a directory, and inside its database file, against the reserve."""
+    """The reserve and the free space of a directory's file system, including free pages in the database file."""
 
     def __init__(self, path: Path | int, reusable_bytes: Callable[[], int] = lambda: 0) -> None:
-        self._path = path  # or the descriptor of a file there
+        self._path = path  # A path in the file system, or the descriptor of a file in it.
         self._reusable_bytes = reusable_bytes
 
     def free_bytes(self) -> int:

@@ -1,9 +1,9 @@
 """Replica deletion, in slices, so that the node keeps serving its other partitions.
 
-The first slice deletes the replica's state and writes a tombstone (a *mark*) to table `node`. From then on the replica
-does not exist, whatever rows remain: neither a restart nor a corrupt row brings it back, and after a restart the
-tombstone makes the deletion resume. The tombstone also records completion, so that the log's empty table, which
-remains, is not mistaken for that of a replica whose state was lost.
+The first slice deletes the replica's state and writes a tombstone to table `node`. From then on the replica does not
+exist, whatever rows remain: neither a restart nor a corrupt row brings it back, and after a restart the tombstone makes
+the deletion resume. The tombstone also records completion, so that the log's empty table, which remains, is not
+mistaken for that of a replica whose state was lost.
 """
 
 from rewind_node.storage import layout
@@ -11,23 +11,23 @@ from rewind_node.storage.damaged_keys import delete_out_of_order
 from rewind_node.storage.log_pieces import is_piece
 from rewind_node.storage.tables import KEY_BYTES_MAX, Tables, TablesReader
 
-DELETING, DELETED = b"\x00", b"\x01"  # the values of a tombstone
-ROW_BYTES_MIN = 256  # the minimum that a row counts for, because deleting even a small one takes time
-_TOMBSTONE_PREFIX = b"dropped:"  # followed by the partition: the key of a tombstone
-_TABLE_END = b"\xff" * KEY_BYTES_MAX  # sorts after every key, even a corrupt one
+DELETING, DELETED = b"\x00", b"\x01"  # The values of a tombstone.
+ROW_BYTES_MIN = 256  # Each row counts as at least this size, because deleting even a small one takes time.
+_TOMBSTONE_PREFIX = b"dropped:"  # A tombstone's key is this, followed by the partition.
+_TABLE_END = b"\xff" * KEY_BYTES_MAX  # This sorts after every key, even a corrupt one.
 
 
 def tombstones(reader: TablesReader) -> dict[int, bytes]:
     """Return the tombstone of each partition that had a replica here. Corrupt tombstones are ignored."""
     rows = reader.scan(layout.NODE, _TOMBSTONE_PREFIX, layout.prefix_end(_TOMBSTONE_PREFIX))
-    sound = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
-    return {int(key.removeprefix(_TOMBSTONE_PREFIX)): layout.unseal(layout.NODE, key, value) for key, value in sound}
+    valid = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
+    return {int(key.removeprefix(_TOMBSTONE_PREFIX)): layout.unseal(layout.NODE, key, value) for key, value in valid}
 
 
-def put_tombstone(engine: Tables, partition: int, word: bytes) -> None:
+def put_tombstone(engine: Tables, partition: int, state: bytes) -> None:
     """Record that a partition's replica is being deleted, or has been."""
     key = _key(partition)
-    engine.put(layout.NODE, [(key, layout.seal(key, word))])
+    engine.put(layout.NODE, [(key, layout.seal(key, state))])
 
 
 def delete_tombstone(engine: Tables, partition: int) -> None:
@@ -36,26 +36,26 @@ def delete_tombstone(engine: Tables, partition: int) -> None:
 
 
 def delete_slice(engine: Tables, partition: int, bytes_max: int) -> bool:
-    """Delete up to `bytes_max` bytes of what a partition has stored, one row at least; return whether all is gone."""
-    rows_of_it = layout.partition_range(partition)
+    """Delete up to `bytes_max` bytes of a partition's rows, and at least one row. Return whether all are gone."""
+    key_range = layout.partition_range(partition)
     ranges = [(layout.log_table(partition), b"", _TABLE_END)]
-    ranges += [(table, *rows_of_it) for table in (layout.PIECES, *layout.INDEX_TABLES) if table in engine.tables()]
-    left = bytes_max
+    ranges += [(table, *key_range) for table in (layout.PIECES, *layout.INDEX_TABLES) if table in engine.tables()]
+    bytes_left = bytes_max
     for table, start, stop in ranges:
-        proof = is_piece if table == layout.PIECES else layout.has_valid_checksum
-        strays = 1
-        while strays:  # out-of-order rows may have hidden others
-            size = _delete_up_to(engine, table, start, stop, left, rows_min=int(left == bytes_max))
+        is_valid = is_piece if table == layout.PIECES else layout.has_valid_checksum
+        out_of_order = 1
+        while out_of_order:  # Rows that were out of order may have hidden others.
+            size = _delete_up_to(engine, table, start, stop, bytes_left, rows_min=int(bytes_left == bytes_max))
             if size is None:
                 return False
-            left -= size
-            strays = delete_out_of_order(engine, table, start, proof)
+            bytes_left -= size
+            out_of_order = delete_out_of_order(engine, table, start, is_valid)
     return True
 
 
 def _delete_up_to(engine: Tables, table: str, start: bytes, stop: bytes, bytes_max: int, rows_min: int) -> int | None:
     """Delete the rows of a range and return their size, or None if `bytes_max` allowed only the first ones."""
-    rows = None  # all of them
+    rows = None  # None deletes the whole range.
     size = 0
     for count, (key, value) in enumerate(engine.scan(table, start, stop)):
         size += max(ROW_BYTES_MIN, len(key) + len(value))

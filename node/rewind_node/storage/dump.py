@@ -39,7 +39,7 @@ from rewind_node.storage.subprocess_isolation import run_isolated
 
 Line = dict[str, Any]
 
-UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # how the rows of each index are read, and so verified
+UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index row also verifies it.
     layout.STREAMS: Block,
     layout.FILTERS: partial(layout.unseal, layout.FILTERS),
     layout.SEGMENTS: partial(layout.unseal, layout.SEGMENTS),
@@ -59,7 +59,7 @@ def dump(path: Path, write: Callable[[str], object]) -> None:
     try:
         run_isolated(partial(_dump, path), write)
     except DamagedError as error:
-        write(_written(_damage(None, None, None, error)))
+        write(_json_line(_damage(None, None, None, error)))
         raise StorageFailedError(f"{path} cannot be read to its end, as the last line shows: {error}") from error
 
 
@@ -68,19 +68,19 @@ def _dump(path: Path, write: Callable[[str], object]) -> None:
         raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
     lock = DataDirectoryLock(path, create=False)
     try:
-        with suppress(DamagedError):  # a damage line will report it
+        with suppress(DamagedError):  # A `damage` line will report the corruption.
             check_database(path / SHARD)
         reader = open_offline(path / SHARD)
         try:
             for line in _lines(reader):
-                write(_written(line))
+                write(_json_line(line))
         finally:
             reader.close()
     finally:
         lock.release()
 
 
-def _written(line: Line) -> str:
+def _json_line(line: Line) -> str:
     return json.dumps(line, ensure_ascii=False) + "\n"
 
 
@@ -101,14 +101,14 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
     except DamagedError as error:
         yield _damage(None, layout.NODE, None, error)
     for partition in sorted(partitions):
-        yield from _Replica(reader, partition).lines()
+        yield from _ReplicaDump(reader, partition).lines()
         for table in layout.INDEX_TABLES:
-            if table != layout.MARKS or table in reader.tables():  # the first release has none
+            if table != layout.MARKS or table in reader.tables():  # Data of the first release has no table of marks.
                 yield from _index_damage(reader, partition, table)
 
 
-class _Replica:
-    """One replica's state and log; `_term` and `_digest` are the last entry's; `_digest` is None after corruption."""
+class _ReplicaDump:
+    """The dump of one replica. `_term` and `_digest` are the previous entry's; the digest is None after corruption."""
 
     def __init__(self, reader: LmdbReader, partition: int) -> None:
         self._reader = reader
@@ -118,7 +118,7 @@ class _Replica:
         self._digest: bytes | None = NO_DIGEST
 
     def lines(self) -> Iterator[Line]:
-        last = 1  # if the last index is unreadable, read from the start up to the corruption
+        last = 1  # If the last index is unreadable, read from the start up to the corruption.
         try:
             last = self._last_index()
             log_end(self._reader, self._partition)
@@ -166,7 +166,7 @@ class _Replica:
                     index = found + 1
                 if index <= last:
                     raise DamagedError(f"entries {index} to {last} cannot be reached")
-            except DamagedError as error:  # a page of the file: what other pages hold can still be read
+            except DamagedError as error:  # A page is corrupt, but later entries on other pages may still be readable.
                 yield self._damage(index, error)
                 index += 1
 
@@ -210,8 +210,8 @@ def _appends(entry: Entry) -> Iterator[Line]:
             continue
         run = unpack_run(record.payload)
         ids = unpack_events(record.events).ids
-        pieces = starts(run.counts, len(run.streams))
-        for stream, version, (start, stop) in zip(run.streams, run.first_versions, pieces, strict=True):
+        event_ranges = starts(run.counts, len(run.streams))
+        for stream, version, (start, stop) in zip(run.streams, run.first_versions, event_ranges, strict=True):
             yield {
                 "stream": stream,
                 "version": version,

@@ -13,7 +13,7 @@ Corrupt data raises `rewind_cluster.errors.DamagedError` instead: that replica i
 import errno
 from typing import ClassVar
 
-FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # the errors that mean a full disk
+FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error numbers that mean a full disk.
 RESTORE = (
     "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
 )
@@ -34,7 +34,7 @@ class StorageFailedError(StorageError):
 
 
 class StorageFullError(StorageFailedError):
-    """The disk is full. It is *not* the full memory map, which grows by itself."""
+    """The disk is full. It is *not* about LMDB's memory map, which the engine enlarges when needed."""
 
 
 class DataDirectoryInUseError(StorageError):
@@ -44,6 +44,6 @@ class DataDirectoryInUseError(StorageError):
 
 
 class UnknownFormatError(StorageError):
-    """The data was written in a format this program does not know. It is *not* damage: nothing was touched."""
+    """The data has a format that this program does not know. It is *not* corruption, and nothing was changed."""
 
     exit_code = 6

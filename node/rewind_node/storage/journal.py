@@ -1,19 +1,24 @@
 """The journal: a write-ahead log next to LMDB's file, so that LMDB itself has to commit only occasionally.
 
-Each commit appends one record and syncs it. LMDB stores the *generation* of the journal that continues its data. When
-the journal is full, LMDB commits with the next generation, and writing restarts at the beginning of the file. Leftovers
-of older generations are ignored. The file is preallocated and fully written, so that a commit never needs space and its
-sync writes no metadata. Each process rewrites it, at a time when LMDB has all data and names no generation. The first
-generation is random, so that no client can craft an event that looks like a record, and so that the journal of another
-database is detected.
+Each commit appends one record and syncs it. When the journal is full, LMDB commits, and writing restarts at the
+beginning of the file. Each pass over the file is a *generation*. LMDB stores the number of the generation that
+continues its data, so leftovers of older ones are ignored.
 
-    head     mark 1, generation 8, number 4, length of the payload 4, its CRC-32 4, the CRC-32 of these (mark as 0) 4
-    then     for each sector of the record the byte whose place its mark has taken; the payload; zeros
+The file is preallocated and fully written, so that a commit never needs space and its sync writes no metadata. Each
+process rewrites it once, at a time when LMDB has all data and refers to no generation. The first generation is random,
+so that no client can craft an event that looks like a record, and so that the journal of another database is detected.
 
-A record starts at a sector boundary, and each of its sectors starts with a tag (*mark*) unique to its generation. The
-tags show why a record fails its checksum. A power cut leaves unwritten sectors with older tags: that commit was never
-acknowledged, and the record is dropped. If every sector was written, the disk has corrupted the record, and the journal
-is refused. It is also refused if a later record follows a missing one.
+A record starts at a sector boundary, and the first byte of each of its sectors is replaced by a *tag* unique to its
+generation. The tags show why a record fails its checksum. A power cut leaves unwritten sectors with older tags: that
+commit was never acknowledged, and the record is dropped. If every sector was written, the disk has corrupted the
+record, and the journal is refused. It is also refused if a later record follows a missing one.
+
+A record consists of these parts, with sizes in bytes:
+
+- the head: tag 1, generation 8, record number 4, payload length 4, payload CRC-32 4, and the CRC-32 of these fields
+  with the tag as 0, 4;
+- for each sector of the record, the byte that its tag has replaced;
+- the payload, padded with zeros to a whole sector.
 """
 
 import errno
@@ -27,21 +32,23 @@ from rewind_node.storage.errors import FULL_CODES, RESTORE, StorageFailedError, 
 
 JOURNAL_FILE = "journal"
 # A full journal forces an LMDB commit, which stalls the node for milliseconds; a larger one would stall it noticeably.
-# Also, the disk reserve does not see the space that LMDB is yet to take; this is an eighth of the smallest reserve.
+# Also, the disk reserve cannot see the space that LMDB will need for the journal's changes, so the journal is only an
+# eighth of the smallest reserve.
 JOURNAL_BYTES = 1 << 20
-FILE_MODE = 0o600  # events are nobody else's to read
+FILE_MODE = 0o600  # Only the owner may read events.
 
 PAGE_BYTES = 4096
-SECTOR_BYTES = 512  # what any disk writes whole or not at all
+SECTOR_BYTES = 512  # Every disk writes this many bytes atomically.
 HEAD = Struct(">xQIII")
 CHECKSUM = Struct(">I")
 HEAD_BYTES = HEAD.size + CHECKSUM.size
-RECORD_SECTORS_MAX = SECTOR_BYTES - HEAD_BYTES  # the bytes that marks replace must stand before the second mark
-PAYLOAD_BYTES_MAX = RECORD_SECTORS_MAX * (SECTOR_BYTES - 1) - HEAD_BYTES  # LMDB commits what is larger
-MARKED_GENERATIONS = 127  # with two marks each; 0 is a sector that was never written. Then the file is cleared
-# By generation, cyclically: the sector tags of a record's first sector and of its other sectors.
-MARKS = tuple((1 + 2 * number, 2 + 2 * number) for number in range(MARKED_GENERATIONS))
-RANDOM_BYTES = 7  # random bytes of a generation's 8, so that incrementing it never overflows
+RECORD_SECTORS_MAX = SECTOR_BYTES - HEAD_BYTES  # The bytes that tags have replaced must all fit into the first sector.
+PAYLOAD_BYTES_MAX = RECORD_SECTORS_MAX * (SECTOR_BYTES - 1) - HEAD_BYTES  # Larger commits bypass the journal.
+# Each needs two tag values, and 0 means an unwritten sector. After so many, the file is cleared.
+TAGGED_GENERATIONS = 127
+# The tags of a record's first sector and of its other sectors, by generation modulo `TAGGED_GENERATIONS`.
+TAGS = tuple((1 + 2 * number, 2 + 2 * number) for number in range(TAGGED_GENERATIONS))
+RANDOM_BYTES = 7  # Only 7 of a generation's 8 bytes are random, so that incrementing it never overflows.
 
 
 class JournalState(NamedTuple):
@@ -66,17 +73,17 @@ class Journal:
         self._set_state(state)
         self._descriptor = -1
         self._size_bytes = 0
-        self._generation = 0  # the last that was begun
-        self._generations_left = 0  # until the file must be cleared
-        self._end = 0
+        self._generation = 0  # The generation that was begun last.
+        self._generations_left = 0  # The file must be cleared when this reaches 0.
+        self._end = 0  # The offset of the next record.
         self.records = len(read_journal(directory, state))
 
     def _set_state(self, state: JournalState) -> None:
-        self._state = state  # as LMDB has it
-        self.in_use = state.size_bytes > 0  # LMDB names a generation that goes on from its data
+        self._state = state  # The state as stored in LMDB.
+        self.in_use = state.size_bytes > 0  # LMDB refers to a generation that continues its data.
 
     def create(self, size_bytes: int) -> None:
-        """Open the file for writing, now that LMDB has all that was in it."""
+        """Open the file for writing and clear it. LMDB must have all its records by now."""
         assert not self.in_use
         self._size_bytes = size_bytes
         try:
@@ -95,7 +102,7 @@ class Journal:
         return JournalState(self._generation + 1, self._size_bytes)
 
     def begin(self) -> None:
-        """Start over, after LMDB has committed `next_state`."""
+        """Begin the next generation, after LMDB has committed `next_state`."""
         self._set_state(self.next_state)
         self.records = self._end = 0
         if self.in_use:
@@ -138,16 +145,17 @@ class Journal:
     def _clear(self) -> None:
         """Zero the file, which LMDB does not refer to at this point, and pick a random starting generation."""
         try:
-            for place in range(0, self._size_bytes, PAGE_BYTES):  # written as one, it is synced as one: slowly
-                self._write_at(place, bytes(min(PAGE_BYTES, self._size_bytes - place)))
+            # Write page by page, because the kernel syncs a large write as one unit, which is slow.
+            for offset in range(0, self._size_bytes, PAGE_BYTES):
+                self._write_at(offset, bytes(min(PAGE_BYTES, self._size_bytes - offset)))
             os.fsync(self._descriptor)
         except OSError as error:
             raise self._failure(error) from error
         self._generation = int.from_bytes(os.urandom(RANDOM_BYTES))
-        self._generations_left = MARKED_GENERATIONS
+        self._generations_left = TAGGED_GENERATIONS
 
-    def _write_at(self, place: int, data: bytes | bytearray) -> None:
-        if os.pwrite(self._descriptor, data, place) != len(data):
+    def _write_at(self, offset: int, data: bytes | bytearray) -> None:
+        if os.pwrite(self._descriptor, data, offset) != len(data):
             raise OSError(errno.ENOSPC, "a write was cut short")
 
     def _failure(self, error: OSError) -> StorageFailedError:
@@ -161,7 +169,7 @@ class Journal:
 
 
 def read_journal(directory: Path, state: JournalState) -> list[bytes]:
-    """Return the payloads of all records of the generation that LMDB names, or raise `StorageFailedError` on damage."""
+    """Return the payloads of the generation that LMDB refers to, or raise `StorageFailedError` on corruption."""
     path = directory / JOURNAL_FILE
     if not state.size_bytes and not path.exists():
         return []
@@ -180,11 +188,11 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
     if found_bytes != state.size_bytes:
         raise StorageFailedError(f"{path} has {found_bytes} bytes and not {state.size_bytes}; {RESTORE}")
     payloads: list[bytes] = []
-    place = 0
-    while (payload := _payload_at(data, place, state.generation, len(payloads))) is not None:
+    offset = 0
+    while (payload := _payload_at(data, offset, state.generation, len(payloads))) is not None:
         payloads.append(payload)
-        place += _sectors_of(len(payload)) * SECTOR_BYTES
-    if _is_damaged(data, place, state.generation, len(payloads)):
+        offset += _sectors_of(len(payload)) * SECTOR_BYTES
+    if _is_damaged(data, offset, state.generation, len(payloads)):
         raise StorageFailedError(f"{path} is damaged: commit {len(payloads) + 1} in it is lost; {RESTORE}")
     return payloads
 
@@ -192,14 +200,14 @@ def read_journal(directory: Path, state: JournalState) -> list[bytes]:
 def pack_record(generation: int, number: int, payload: bytes) -> bytearray:
     """Return a record as it is written."""
     sectors = _sectors_of(len(payload))
-    first_mark, mark = MARKS[generation % MARKED_GENERATIONS]
+    first_tag, tag = TAGS[generation % TAGGED_GENERATIONS]
     head = HEAD.pack(generation, number, len(payload), crc32(payload))
     start = HEAD_BYTES + sectors
     padding = bytes(sectors * SECTOR_BYTES - start - len(payload))
     record = bytearray().join((head, CHECKSUM.pack(crc32(head)), bytes(sectors), payload, padding))
     record[HEAD_BYTES:start] = record[::SECTOR_BYTES]
-    record[::SECTOR_BYTES] = bytes((mark,)) * sectors
-    record[0] = first_mark
+    record[::SECTOR_BYTES] = bytes((tag,)) * sectors
+    record[0] = first_tag
     return record
 
 
@@ -207,53 +215,53 @@ def _sectors_of(payload_bytes: int) -> int:
     return -(-(HEAD_BYTES + payload_bytes) // (SECTOR_BYTES - 1))
 
 
-def _head_at(data: bytes, place: int) -> tuple[int, int, int, int] | None:
-    """Return generation, number, length and checksum as a sound head has them."""
-    head = b"\x00" + data[place + 1 : place + HEAD.size]
-    if data[place + HEAD.size : place + HEAD_BYTES] != CHECKSUM.pack(crc32(head)):
+def _head_at(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
+    """Return a head's generation, number, length and payload checksum, or None if the head fails its checksum."""
+    head = b"\x00" + data[offset + 1 : offset + HEAD.size]
+    if data[offset + HEAD.size : offset + HEAD_BYTES] != CHECKSUM.pack(crc32(head)):
         return None
     return HEAD.unpack(head)
 
 
-def _payload_at(data: bytes, place: int, generation: int, number: int) -> bytes | None:
+def _payload_at(data: bytes, offset: int, generation: int, number: int) -> bytes | None:
     """Return the payload of the expected record if its checksums are valid, regardless of its sector tags."""
-    head = _head_at(data, place)
+    head = _head_at(data, offset)
     if head is None or head[:2] != (generation, number):
         return None
     length, checksum = head[2:]
     sectors = _sectors_of(length)
-    record = bytearray(data[place : place + sectors * SECTOR_BYTES])
+    record = bytearray(data[offset : offset + sectors * SECTOR_BYTES])
     record[::SECTOR_BYTES] = record[HEAD_BYTES : HEAD_BYTES + sectors]
     payload = bytes(record[HEAD_BYTES + sectors :][:length])
     return payload if crc32(payload) == checksum else None
 
 
-def _is_damaged(data: bytes, place: int, generation: int, number: int) -> bool:
-    """Return whether a record that cannot be read was once written whole: all its sectors were, or later ones are."""
-    if place >= len(data):
+def _is_damaged(data: bytes, offset: int, generation: int, number: int) -> bool:
+    """Return whether an unreadable record is corrupt, not torn: all its sectors were written, or a later record was."""
+    if offset >= len(data):
         return False
-    first_mark, mark = MARKS[generation % MARKED_GENERATIONS]
-    head = _head_at(data, place)
+    first_tag, tag = TAGS[generation % TAGGED_GENERATIONS]
+    head = _head_at(data, offset)
     if head is not None and head[:2] == (generation, number):
-        others = data[place : place + _sectors_of(head[2]) * SECTOR_BYTES : SECTOR_BYTES][1:]
-        if others == bytes((mark,)) * len(others):
+        other_tags = data[offset : offset + _sectors_of(head[2]) * SECTOR_BYTES : SECTOR_BYTES][1:]
+        if other_tags == bytes((tag,)) * len(other_tags):
             return True
-        place += SECTOR_BYTES
-    elif data[place] == first_mark:
+        offset += SECTOR_BYTES
+    elif data[offset] == first_tag:
         return True
-    return _has_unapplied_record(data, place, generation)
+    return _has_unapplied_record(data, offset, generation)
 
 
-def _has_unapplied_record(data: bytes, place: int, generation: int) -> bool:
-    """Return whether a record at or after `place` is of any generation but those just before this one.
+def _has_unapplied_record(data: bytes, offset: int, generation: int) -> bool:
+    """Return whether a record at or after `offset` belongs to a generation that LMDB has not applied.
 
-    LMDB has applied those since the file was cleared.
+    LMDB has applied the generations just before `generation`, back to when the file was cleared.
     """
-    for begin in range(place, len(data), SECTOR_BYTES):
+    for begin in range(offset, len(data), SECTOR_BYTES):
         head = _head_at(data, begin)
-        if head is None or data[begin] != MARKS[head[0] % MARKED_GENERATIONS][0]:
+        if head is None or data[begin] != TAGS[head[0] % TAGGED_GENERATIONS][0]:
             continue
-        if not generation - MARKED_GENERATIONS <= head[0] < generation:
+        if not generation - TAGGED_GENERATIONS <= head[0] < generation:
             return True
     return False
 

@@ -1,7 +1,7 @@
 """The storage format: the keys and values of a node's tables.
 
     table      key                                       value
-    node       name, UTF-8                               as its owner packs it
+    node       name, UTF-8                               defined by the code that uses the name
     raft       partition 2                               replica 8, term 8, vote 8, applied 8, membership index 8,
                                                          previous membership's index 8, length of the membership 4,
                                                          membership, previous membership
@@ -11,16 +11,16 @@
                stream in UTF-8, 0x00, first version 8
     filters    partition 2, context 4, segment 4,        a piece of the segment's filter
                piece 4
-    segments   partition 2, context 4, segment 4         rows 8, index of the last entry they are of 8
+    segments   partition 2, context 4, segment 4         row count 8, index of the last entry covered 8
     positions  partition 2, context 4, first position 8  index 8, count 4
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
     groups     partition 2, context 4, group in ASCII    the group's state, see `rewind_node.partition.group_state`
     marks      partition 2, context 4, mark in UTF-8     value 8
 
 Numbers are sizes in bytes; integers are big-endian, so that keys sort as numbers do. The 0x00 cannot occur in a
-stream's name, so a segment's streams sort bytewise and no stream's rows lie between another's. An entry has a checksum
-of its own; every other value ends with the CRC-32 of its key and itself, 4 bytes: LMDB has none, and a row under a
-wrong key is as wrong as a wrong row.
+stream's name, so a segment's streams sort bytewise and no stream's rows lie between another's. An entry has its own
+checksums. Every other value is *sealed*: it ends with a CRC-32 of its key and payload, because LMDB has no checksums,
+and a value under a corrupt key is as wrong as a corrupt value.
 
 The row `format` of table `node` determines which of these can occur: `WHOLE_ENTRIES` has no pieces.
 """
@@ -49,21 +49,21 @@ MARKS = "marks"
 INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS)
 SHARED_TABLES = (NODE, RAFT, *INDEX_TABLES)
 LOG_PREFIX = "log:"
-PIECES = "pieces"  # there only where entries may be stored in pieces
+PIECES = "pieces"  # This table exists from format `ENTRIES_IN_PIECES` on.
 
 FORMAT_KEY = b"format"
 FORMAT_BYTES = 4
-WHOLE_ENTRIES = 3  # the format of the first release; builds before it are not followed
+WHOLE_ENTRIES = 3  # The format of the first release. Formats of earlier builds are not supported.
 ENTRIES_IN_PIECES = 4
-LEVEL_5_RECORDS = 5  # the same layout, with records that 0.2.0 would stop at or apply differently
+LEVEL_5_RECORDS = 5  # The same layout, but with records that 0.2.0 would stop at or apply differently.
 
-STATES_MAX = 1 << 16  # rows of table `raft`, whose keys are 16-bit numbers
+STATES_MAX = 1 << 16  # The most rows that table `raft` can have, because its keys are 16-bit numbers.
 
 U16 = Struct(">H")
 U64 = Struct(">Q")
 U64_MAX = (1 << 64) - 1
-NUMBERS_END = b"\xff" * 8 + b"\x00"  # beyond every key that is, or ends with, a 64-bit integer
-CONTEXT_KEY = Struct(">HI")  # partition, context
+NUMBERS_END = b"\xff" * 8 + b"\x00"  # This sorts after every key that is, or ends with, a 64-bit integer.
+CONTEXT_KEY = Struct(">HI")  # The key prefix of a context's rows: partition, context.
 CONTEXT_KEYS_END = b"\xff" * 6
 SEGMENT_KEY = Struct(">HII")  # partition, context, segment
 SESSION_KEY = Struct(">HQQ")
@@ -74,7 +74,7 @@ RUN_HEAD = Struct(">IQIQ")
 
 
 class ReplicaState(msgspec.Struct, frozen=True):
-    """A replica's persistent Raft state. `vote` is a replica, 0 for none; a membership is the bytes of its record."""
+    """A replica's persistent Raft state. `vote` is a replica ID, 0 for none. Memberships are packed."""
 
     replica: int
     term: int
@@ -119,10 +119,11 @@ class PositionRow(msgspec.Struct, frozen=True):
 
 
 class SessionRun(msgspec.Struct, frozen=True):
-    """The results of `count` appends of a session, from `first_sequence` on. A count of 0 records its opening.
+    """The results of `count` appends of a session, from `first_sequence` on, kept to deduplicate retries.
 
-    `index` and `offset` locate its record in the log, and determine the least recently used session. `answer` is the
-    part of `AppendsDone` after the first number.
+    A count of 0 records the session's opening. `index` and `offset` locate the record in the log, and determine the
+    least recently used session. `low` is as in `RecordBatch`. `answer` is the part of `AppendsDone` after the first
+    number.
     """
 
     session: int
@@ -155,7 +156,7 @@ class MarkRow(NamedTuple):
     value: int
 
 
-@cache  # asked with each write to a log; there are no more partitions than 16 bits can name
+@cache  # This is called for each log write. The cache is bounded, because partition numbers have 16 bits.
 def log_table(partition: int) -> str:
     """Return the name of the table that holds a partition's log."""
     return f"{LOG_PREFIX}{partition}"
@@ -173,7 +174,7 @@ def format_row(version: int) -> tuple[bytes, bytes]:
 
 
 def seal(key: bytes, payload: bytes) -> bytes:
-    """Return a value: the payload and the checksum of both."""
+    """Return the value to store: the payload, followed by a checksum of key and payload."""
     return payload + CHECKSUM.pack(crc32(payload, crc32(key)))
 
 
@@ -185,7 +186,7 @@ def unseal(table: str, key: bytes, value: bytes) -> bytes:
 
 
 def has_valid_checksum(key: bytes, value: bytes) -> bool:
-    """Return whether a value's checksum is that of its key and itself."""
+    """Return whether a sealed value's checksum matches its key and payload."""
     payload = value[: -CHECKSUM.size]
     return value[-CHECKSUM.size :] == CHECKSUM.pack(crc32(payload, crc32(key)))
 
@@ -196,12 +197,12 @@ def partition_range(partition: int) -> tuple[bytes, bytes]:
 
 
 def context_end(partition: int, context: int) -> bytes:
-    """Return where the rows of a context in a partition stop."""
+    """Return the exclusive upper bound of the keys of a context in a partition."""
     return prefix_end(CONTEXT_KEY.pack(partition, context))
 
 
 def prefix_end(key: bytes) -> bytes:
-    """Return the least byte string beyond all that start with `key`, which ends with a number."""
+    """Return the smallest byte string above all that start with `key`. The key must end with a number."""
     return (int.from_bytes(key) + 1).to_bytes(len(key))
 
 
@@ -281,7 +282,7 @@ def unpack_session_run(key: bytes, value: bytes) -> SessionRun:
         _, session, first_sequence = SESSION_KEY.unpack(key)
         count, index, offset, low = RUN_HEAD.unpack_from(payload)
         answer = msgpack.unpackb(memoryview(payload)[RUN_HEAD.size :])
-    except Exception as error:  # msgpack raises many exception types on invalid input
+    except Exception as error:  # msgpack raises many exception types on invalid input.
         raise DamagedError(f"the row {key.hex()} of table {SESSIONS} cannot be read: {error}") from error
     return SessionRun(session, first_sequence, count, index, offset, low, answer)
 
@@ -322,7 +323,7 @@ def unpack_mark(key: bytes, value: bytes) -> MarkRow:
 
 
 def _unpack(shape: Struct, table: str, key: bytes, payload: bytes) -> tuple[Any, ...]:
-    """Return the numbers of an index row, the last of them a count."""
+    """Return the numbers of an index row. The last of them is a count, and must not be 0."""
     if len(payload) != shape.size:
         raise DamagedError(f"the row {key.hex()} of table {table} has {len(payload)} bytes, not {shape.size}")
     numbers = shape.unpack(payload)

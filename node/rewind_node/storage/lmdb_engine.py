@@ -9,14 +9,14 @@ Rules, each with what it prevents (node/STORAGE.md, "Rules for LMDB"):
 * `sync` and `metasync` on, `writemap` off: anything else loses commits in a power cut, or turns a full disk into
   SIGBUS.
 * LMDB reports an out-of-order append by a count, not by an exception, so the engine checks the count.
-* A full memory map kills the transaction and nothing of it is kept. So the changes since the last commit are remembered
-  (by reference, the batches are not copied), the map is doubled, and the same transaction is repeated. The map is also
-  doubled when LMDB's commit leaves it more than half full, so that this is rare.
+* A full memory map aborts the whole transaction. So the changes since the last commit are remembered (by reference, the
+  batches are not copied), the map is doubled, and the transaction is replayed. The map is also doubled when LMDB's
+  commit leaves it more than half full, so that this is rare.
 * LMDB stores a transaction's freed pages as one list. If that list needs several pages, LMDB searches for contiguous
   free ones, which can take a second after a large deletion. So the engine commits before the list outgrows one page.
 * After a failed commit the next one may succeed although data is gone. So a failed engine stays failed.
 
-Everything happens on one thread and there are no long readers: one held open would keep every page from being reused.
+Everything happens on one thread. There are no long read transactions, because one would prevent the reuse of pages.
 """
 
 import contextlib
@@ -41,34 +41,35 @@ from rewind_node.storage.lmdb_reader import (
 from rewind_node.storage.lmdb_writer import Change, LmdbWriter, pack_changes
 from rewind_node.storage.tables import Pair
 
-MAP_BYTES = 1 << 30  # costs address space only; a node with less data than half of it never remaps
-FREED_PAGES_MAX = 256  # by deletions, before LMDB commits: a page lists 509, and other changes free some as well
+MAP_BYTES = 1 << 30  # This costs only address space. A node with less data than half of it never remaps.
+FREED_PAGES_MAX = 256  # LMDB commits when deletions have freed more. A page lists 509, and other changes free some too.
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
-VALUES_WRITTEN = ("append_again", "put")  # the kinds of change that can hold many or large values
-OWN_PAGES = 3  # in no table of the store: LMDB's two meta pages, and the page of the journal's table
-FILE_MODE = 0o600  # only the owner may read events
+VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
+OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.
+FILE_MODE = 0o600  # Only the owner may read events.
 
 
 class LmdbEngine(LmdbWriter):
     """`Tables` on the LMDB environment in one directory, with a journal once `keep_journal` has been called."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
-        self._changes: list[Change] = []  # since the last commit: for the journal, and to repeat should the map be full
+        # The changes since the last commit, for the journal and for a replay if the map is full.
+        self._changes: list[Change] = []
         self._map_bytes = environment.info()["map_size"]
         self._page_bytes = environment.stat()["psize"]
         self.page_value_bytes: int = self._page_bytes - PAGE_HEADER_BYTES
-        self._reusable_bytes: int | None = None  # as of LMDB's last commit; None until somebody asks
+        self._reusable_bytes: int | None = None  # As of LMDB's last commit, and computed on demand.
         self._failed = False
-        self._freed_pages = 0  # since LMDB has committed
+        self._freed_pages = 0  # Pages freed since LMDB's last commit.
         super().__init__(environment)
         self._journal = Journal(self._path, self.journal_state() or NO_JOURNAL)
-        if self._journal.in_use:  # the last process did not shut down cleanly
-            self._settle()
+        if self._journal.in_use:  # The last process did not shut down cleanly.
+            self._flush_journal()
             self._begin_with_room()
 
     @classmethod
     def open(cls, path: Path, map_bytes: int = MAP_BYTES) -> "LmdbEngine":
-        """Open or create the environment in directory `path`. The caller keeps other processes away."""
+        """Open or create the environment in directory `path`. The caller must hold the directory's lock."""
         environment = open_environment(
             path, map_size=map_bytes, mode=FILE_MODE, sync=True, metasync=True, writemap=False
         )
@@ -94,21 +95,21 @@ class LmdbEngine(LmdbWriter):
             try:
                 used_bytes = self._committed_pages() * self._page_bytes
                 self._reusable_bytes = max(0, (self._path / DATA_FILE).stat().st_size - used_bytes)
-            except (lmdb.Error, OSError):  # the file may have been moved while in use
+            except (lmdb.Error, OSError):  # The file may have been moved while in use.
                 self._reusable_bytes = 0
         return self._reusable_bytes
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs, replacing those whose keys are there already."""
+        """Write pairs, replacing existing values."""
         self._write("put", table, items)
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs beyond the table's last, ascending; otherwise raise `AppendOrderError` and write none."""
+        """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
         if self._attempt(LmdbEngine._append, table, items):
             self._changes.append(("append_again", table, items))
 
     def delete(self, table: str, keys: Iterable[bytes]) -> None:
-        """Delete the keys that are there."""
+        """Delete keys, ignoring missing ones."""
         self._write("delete", table, tuple(keys))
 
     def delete_range(self, table: str, start: bytes, stop: bytes, count_max: int | None = None) -> int:
@@ -124,12 +125,12 @@ class LmdbEngine(LmdbWriter):
         self._write("replace_run", table, after, count, items)
 
     def create_table(self, name: str) -> None:
-        """Create a table unless it is there."""
+        """Create a table unless it exists."""
         if name not in self._tables:
             self._write("create", name)
 
     def commit(self) -> None:
-        """Make everything since the last commit durable, all or nothing. Costs nothing where nothing was written."""
+        """Atomically make all writes since the last commit durable. It costs nothing if there were none."""
         if not self._changes:
             return
         if self._failed:
@@ -152,8 +153,8 @@ class LmdbEngine(LmdbWriter):
         """Close the files. Committed changes are moved into LMDB if the disk allows; uncommitted ones are lost."""
         self._journal.close()
         if self._journal.in_use:
-            with contextlib.suppress(StorageError, DamagedError):  # the next open then replays the journal
-                self._settle()
+            with contextlib.suppress(StorageError, DamagedError):  # On failure, the next open replays the journal.
+                self._flush_journal()
         super().close()
 
     def _write(self, name: str, *arguments: Any) -> int:
@@ -168,7 +169,7 @@ class LmdbEngine(LmdbWriter):
         return count
 
     def _count_freed(self, deletion: Callable[..., int], table: str, *arguments: Any) -> int:
-        """Delete something, and count the pages that its table has lost."""
+        """Run a deletion, and count the pages that it frees."""
         pages = self._page_count(table)
         count = deletion(self, table, *arguments)
         self._freed_pages += max(0, pages - self._page_count(table))
@@ -189,7 +190,7 @@ class LmdbEngine(LmdbWriter):
         )
 
     def _write_journal(self) -> bool:
-        """Make the changes durable in the journal, or return False where LMDB is to commit them."""
+        """Make the changes durable in the journal, or return False if LMDB must commit them itself."""
         if not self._journal.in_use or self._freed_pages > FREED_PAGES_MAX or self._written_bytes() > PAYLOAD_BYTES_MAX:
             return False
         try:
@@ -200,7 +201,7 @@ class LmdbEngine(LmdbWriter):
             raise
 
     def _written_bytes(self) -> int:
-        """Return the size of the values that were written: most of what a large commit holds."""
+        """Return the size of the values that were written, which is most of a large commit."""
         size = 0
         for change in self._changes:
             if change[0] in VALUES_WRITTEN:
@@ -213,12 +214,12 @@ class LmdbEngine(LmdbWriter):
         try:
             return operation(self, *arguments)
         except lmdb.MapFullError:
-            return self._repeat_in_larger_map(operation, *arguments)
+            return self._replay_in_larger_map(operation, *arguments)
         except lmdb.Error as error:
             raise self._failure(error) from error
 
-    def _repeat_in_larger_map(self, operation: Callable[..., int], *arguments: Any) -> int:
-        """Do the whole transaction again, with `operation` as its last, in a map that is large enough."""
+    def _replay_in_larger_map(self, operation: Callable[..., int], *arguments: Any) -> int:
+        """Enlarge the map and replay the transaction, then run `operation`. Repeat until the map is large enough."""
         while True:
             try:
                 self._abort()
@@ -239,10 +240,10 @@ class LmdbEngine(LmdbWriter):
         """Replace a failed transaction with a new one, and replay all changes that LMDB does not have yet."""
         if self._failed:
             raise self._failed_before()
-        self._failed = True  # unless all of it can be repeated
+        self._failed = True  # This is reset below if the replay succeeds.
         self._abort()
         try:
-            while not self._repeat_all():
+            while not self._replay_all():
                 self._abort()
                 self._set_map_bytes(2 * self._map_bytes)
         except (lmdb.Error, DamagedError) as error:
@@ -252,15 +253,15 @@ class LmdbEngine(LmdbWriter):
             raise StorageFailedError(f"a damaged page in {self._path} cannot be passed: {error}") from error
         self._failed = False
 
-    def _repeat_all(self) -> bool:
+    def _replay_all(self) -> bool:
         """Commit the journal's changes to LMDB, then replay uncommitted ones; return whether the map had room."""
         try:
             self._begin()
             if self._journal.records:
-                self._repeat_journal(self._journal.read())
+                self._replay_journal(self._journal.read())
                 self._commit()
                 self._begin()
-            self._repeat(self._changes)
+            self._replay(self._changes)
         except lmdb.MapFullError:
             return False
         return True
@@ -268,11 +269,11 @@ class LmdbEngine(LmdbWriter):
     def _failed_before(self) -> StorageFailedError:
         return StorageFailedError(f"storage in {self._path} has failed before; check the disk, then start again")
 
-    def _settle(self) -> None:
+    def _flush_journal(self) -> None:
         """Move all committed changes from the closed journal into LMDB, and end the transaction."""
         self._changes.clear()
         self._restart()
-        if self._journal.in_use:  # and holds nothing
+        if self._journal.in_use:  # The journal had no records, so LMDB has not committed yet.
             self._attempt(LmdbEngine._commit)
         self._abort()
 
@@ -292,7 +293,7 @@ class LmdbEngine(LmdbWriter):
 
     def _abort(self) -> None:
         self._cursors.clear()
-        with contextlib.suppress(lmdb.Error):  # a commit that failed has ended the transaction itself
+        with contextlib.suppress(lmdb.Error):  # A failed commit has already ended the transaction.
             self._transaction.abort()
 
     def _commit(self) -> int:

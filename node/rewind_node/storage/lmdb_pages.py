@@ -3,7 +3,7 @@
 LMDB memory-maps its file, so reading a missing page kills the process with SIGBUS. A short file is not necessarily
 corrupt: trailing pages that a transaction allocated and freed were never written. So this module reads the file and
 walks the page tree from both roots, the free list's and the tables'. LMDB's `mdb.c` documents the page format under
-"Page structure"; these are the fields needed to follow references:
+"Page structure". These are the fields needed to follow references, each as offset, name and size:
 
     page   0 number 8, 10 flags 2, 12 end of the offsets 2, 16 offsets of the nodes, 2 each
     node   0 low 2, 2 high 2, 4 flags 2, 6 length of the key 2, 8 key, data
@@ -24,10 +24,10 @@ META_ROOTS = (40 + 40, 88 + 40)
 META_TRANSACTION = 144
 TABLE_ROOT = 40
 NO_PAGE = (1 << 64) - 1
-BRANCH = 0x01  # a page's flag: its nodes name pages
-LEAF = 0x02  # its nodes hold data
-OVERFLOW = 0x01  # a node's flag: its data is on pages of its own
-TABLE = 0x02  # its data is a table
+BRANCH = 0x01  # Page flag: the page's nodes point to other pages.
+LEAF = 0x02  # Page flag: the page's nodes hold data.
+OVERFLOW = 0x01  # Node flag: the node's data is on separate pages.
+TABLE = 0x02  # Node flag: the node's data describes a table.
 
 
 def holds_all_pages(file: Path, page_bytes: int) -> bool:
@@ -35,7 +35,7 @@ def holds_all_pages(file: Path, page_bytes: int) -> bool:
     descriptor = os.open(file, os.O_RDONLY)
     try:
         return _Walk(descriptor, page_bytes).stays_in_file()
-    except (error, IndexError):  # a page that is none of LMDB's
+    except (error, IndexError):  # A page is malformed.
         return False
     finally:
         os.close(descriptor)
@@ -52,26 +52,27 @@ class _Walk:
     def stays_in_file(self) -> bool:
         metas = (self._page(0), self._page(1))
         newest = max(metas, key=lambda meta: NUMBER.unpack_from(meta, META_TRANSACTION))
-        waiting = [NUMBER.unpack_from(newest, place)[0] for place in META_ROOTS]
-        for _ in range(self._page_count + len(META_ROOTS)):  # more would mean a cycle
-            if not waiting:
+        to_visit = [NUMBER.unpack_from(newest, offset)[0] for offset in META_ROOTS]
+        for _ in range(self._page_count + len(META_ROOTS)):  # More steps would mean a cycle.
+            if not to_visit:
                 return True
-            number = waiting.pop()
+            number = to_visit.pop()
             if number == NO_PAGE:
                 continue
             if number >= self._page_count:
                 return False
-            waiting.extend(self._named(self._page(number)))
-        return not waiting
+            to_visit.extend(self._referenced_pages(self._page(number)))
+        return not to_visit
 
     def _page(self, number: int) -> bytes:
         return os.pread(self._descriptor, self._page_bytes, number * self._page_bytes)
 
-    def _named(self, page: bytes) -> Iterator[int]:
-        """Yield the pages to which a page leads."""
+    def _referenced_pages(self, page: bytes) -> Iterator[int]:
+        """Yield the numbers of the pages that a page refers to."""
         flags, end = PAGE_HEAD.unpack_from(page)
         if not flags & (BRANCH | LEAF):
-            yield self._page_count  # nothing leads to such a page
+            # The page is of an unexpected kind, so fail the check with a number beyond the file.
+            yield self._page_count
             return
         for offset in unpack_from(f"<{(end - PAGE_HEADER_BYTES) // 2}H", page, PAGE_HEADER_BYTES):
             low, high, node_flags, key_bytes = NODE.unpack_from(page, offset)

@@ -1,7 +1,7 @@
-"""Reading LMDB: one transaction, a cached cursor per table, and LMDB's errors turned into ours.
+"""Reading LMDB: one transaction, a cached cursor per table, and the translation of LMDB's errors into ours.
 
-`LmdbEngine` builds on it. By itself it opens a data file without changing a byte or taking a lock, and sees what LMDB
-has: commits that are in the journal alone are for `offline_reader` to add.
+`LmdbEngine` builds on this class. Used alone, it opens a data file without changing it or taking a lock. It then does
+not see the commits that only the journal has; `offline_reader` adds those.
 """
 
 import errno
@@ -22,23 +22,28 @@ from rewind_node.storage.layout import seal, unseal
 from rewind_node.storage.lmdb_pages import holds_all_pages
 from rewind_node.storage.tables import Pair
 
-TABLES_MAX = PARTITIONS_MAX + 17  # a log for each partition and for partition 0; room for 16 tables shared by all
+TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
 # The errors that mean corruption. BadTxn: opening a cursor on a corrupt root page invalidates the transaction, which
 # the next call reports. CursorFull: a page points back to an ancestor, because no tree is that deep. Invalid, once the
 # file is open: a table's record is corrupt.
-DAMAGE = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.CursorFullError, lmdb.InvalidError)
+CORRUPTION_ERRORS = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.BadTxnError,
+    lmdb.CursorFullError,
+    lmdb.InvalidError,
+)
 DATA_FILE = "data.mdb"
-LMDB_MAJOR = 0  # the binding also carries LMDB 1.0, whose larger page header would make each piece take two pages
-JOURNAL_TABLE = "journal"  # the engine's own, with one row: which journal goes on from this data
+LMDB_MAJOR = 0  # The binding also includes LMDB 1.0, whose larger page header would make each piece take two pages.
+JOURNAL_TABLE = "journal"  # The engine's own table. Its one row says which journal generation continues this data.
 JOURNAL_KEY = b"state"
 JOURNAL_STATE = Struct(">QI")
-FULL_BYTES = (
-    1 << 20
-)  # LMDB reports a write cut short by a full disk as EIO; with less than this free, that is what it was
+# LMDB reports a write that a full disk cut short as EIO. With less free space than this, EIO means a full disk.
+FULL_BYTES = 1 << 20
 
 
-class Tables(dict[str, Any]):
-    """LMDB's handles of tables, by name. One that is missing is damage."""
+class TableHandles(dict[str, Any]):
+    """LMDB's table handles, by name. A missing table raises `DamagedError`."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -54,9 +59,10 @@ class LmdbReader:
     def __init__(self, environment: lmdb.Environment) -> None:
         self._environment = environment
         self._path = Path(environment.path())
-        self._tables = Tables(self._path)
-        self._cursors: dict[str, lmdb.Cursor[bytes]] = {}  # of the present transaction; a seek with one is 0.2 µs less
-        self._writes = 0  # lets a scan detect a write during its iteration
+        self._tables = TableHandles(self._path)
+        # Cursors of the current transaction. Reusing one saves 0.2 µs a seek.
+        self._cursors: dict[str, lmdb.Cursor[bytes]] = {}
+        self._writes = 0  # This lets a scan detect a write during its iteration.
         try:
             self._open_tables()
             self._begin()
@@ -76,7 +82,7 @@ class LmdbReader:
             raise self._failure(error) from error
 
     def floor(self, table: str, key: bytes) -> Pair | None:
-        """Return the last pair whose key is not beyond `key`, or None."""
+        """Return the pair with the greatest key at or below `key`, or None."""
         try:
             cursor = self._cursor(table)
             if cursor.set_range(key):
@@ -88,7 +94,7 @@ class LmdbReader:
             raise self._failure(error) from error
 
     def last(self, table: str) -> Pair | None:
-        """Return the table's last pair, or None where it is empty."""
+        """Return the table's last pair, or None if it is empty."""
         try:
             cursor = self._cursor(table)
             return cursor.item() if cursor.last() else None
@@ -188,7 +194,7 @@ class LmdbReader:
         self._transaction.abort()
 
     def _open_tables(self) -> None:
-        """Open each table before the first transaction: a handle opened within one ends with it if it is aborted."""
+        """Open all tables before the first transaction, because aborting a transaction closes handles opened in it."""
         with self._environment.begin() as transaction, transaction.cursor() as cursor:
             names = list(cursor.iternext(keys=True, values=False))
         for name in names:
@@ -202,10 +208,10 @@ class LmdbReader:
         return cursor
 
     def _failure(self, error: lmdb.Error) -> DamagedError | StorageFailedError:
-        """Return our error for LMDB's, with a usable transaction if only a page was damaged."""
+        """Translate an LMDB error into ours. If only a page is corrupt, also start a new transaction."""
         failure = as_storage_error(error, self._path)
         if isinstance(failure, DamagedError):
-            self._restart()  # LMDB refuses to go on with a transaction that met a damaged page
+            self._restart()  # LMDB refuses to continue a transaction that has met a corrupt page.
         return failure
 
     def _restart(self) -> None:
@@ -214,7 +220,7 @@ class LmdbReader:
 
 
 def pack_journal_state(state: JournalState) -> bytes:
-    """Return what LMDB keeps of the journal under `JOURNAL_KEY`."""
+    """Return the value to store under `JOURNAL_KEY`."""
     return seal(JOURNAL_KEY, JOURNAL_STATE.pack(*state))
 
 
@@ -224,7 +230,7 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
     if file.exists() and not file.stat().st_size:
         raise StorageFailedError(f"{file} is empty; {RESTORE}")
     if not file.exists():
-        options["lib_version"] = LMDB_MAJOR  # an existing file names its own
+        options["lib_version"] = LMDB_MAJOR  # An existing file records its own version.
     try:
         environment = lmdb.open(str(path), max_dbs=TABLES_MAX, **options)  # type: ignore[arg-type] # each caller's are literal
     except lmdb.InvalidError as error:
@@ -237,7 +243,7 @@ def open_environment(path: Path, **options: object) -> lmdb.Environment:
 
 
 def _check_length(environment: lmdb.Environment, path: Path) -> None:
-    """Refuse a file that ends before a page in use: reading that page would end the process (SIGBUS)."""
+    """Refuse a file that ends before a page in use, because reading that page would kill the process (SIGBUS)."""
     file = path / DATA_FILE
     page_bytes = environment.stat()["psize"]
     needed_bytes = (environment.info()["last_pgno"] + 1) * page_bytes
@@ -250,10 +256,10 @@ def _check_length(environment: lmdb.Environment, path: Path) -> None:
 
 
 def as_storage_error(error: lmdb.Error, path: Path) -> DamagedError | StorageFailedError:
-    """Return our error for LMDB's: damage, a full disk, or another failure after which nothing may be trusted."""
-    if isinstance(error, DAMAGE):
+    """Translate an LMDB error: corruption, a full disk, or another failure after which nothing may be trusted."""
+    if isinstance(error, CORRUPTION_ERRORS):
         return DamagedError(f"a page in {path} is damaged: {error}")
-    code = getattr(error, "code", 0)  # set only on errors that come from LMDB itself
+    code = getattr(error, "code", 0)  # Only errors from LMDB itself have a code.
     if code in FULL_CODES or (code == errno.EIO and DiskReserve(path).free_bytes() < FULL_BYTES):
         return StorageFullError(f"the disk of {path} is full: {error}; free some space and start again")
     return StorageFailedError(
@@ -277,7 +283,7 @@ def seek_after(cursor: "lmdb.Cursor[bytes]", key: bytes) -> bool:
 
 
 def _step_back(cursor: "lmdb.Cursor[bytes]", key: bytes) -> bool:
-    """Move from a key to the first of its equals and return whether it was reached; only damage makes two equal."""
+    """Move to the first of several equal keys, which only corruption can cause. Return whether that succeeded."""
     while cursor.prev():
         if cursor.key() < key:
             return cursor.next() and cursor.key() == key

@@ -16,25 +16,25 @@ from rewind_node.storage.errors import StorageFailedError, UnknownFormatError
 from rewind_node.storage.lmdb_reader import LmdbReader, seek_after
 from rewind_node.storage.tables import Pair, check_append
 
-Change = tuple[Any, ...]  # one of `CHANGES` and its arguments
+Change = tuple[Any, ...]  # A name from `CHANGES`, followed by its arguments.
 CHANGES = frozenset({"put", "append_again", "delete", "delete_range", "delete_run", "replace_run", "create"})
 
 
 class LmdbWriter(LmdbReader):
-    """Tables in an LMDB environment that one transaction changes. Each change returns how much it changed."""
+    """Writes to LMDB's tables in one transaction. Each write method returns the number of items that it changed."""
 
     def _begin(self) -> None:
         self._transaction = self._environment.begin(write=True)
 
-    def _repeat(self, changes: Iterable[Change]) -> None:
+    def _replay(self, changes: Iterable[Change]) -> None:
         for name, *arguments in changes:
             if name not in CHANGES:
                 raise UnknownFormatError(f"the journal in {self._path} has a change '{name}', unknown here; upgrade")
             getattr(self, f"_{name}")(*arguments)
 
-    def _repeat_journal(self, payloads: Iterable[bytes]) -> None:
+    def _replay_journal(self, payloads: Iterable[bytes]) -> None:
         for payload in payloads:
-            self._repeat(unpack_changes(payload))
+            self._replay(unpack_changes(payload))
 
     def _put(self, table: str, items: Sequence[Pair]) -> int:
         if not items:
@@ -66,7 +66,8 @@ class LmdbWriter(LmdbReader):
         cursor = self._transaction.cursor(self._tables[table])
         count = 0
         found = cursor.set_range(start)
-        while found and count != count_max and start <= cursor.key() < stop:  # what a damaged key hides may be below
+        # Rows that a corrupt key has hidden may be below `start`.
+        while found and count != count_max and start <= cursor.key() < stop:
             found = _delete_at(cursor)
             count += 1
         return count
@@ -84,23 +85,23 @@ class LmdbWriter(LmdbReader):
         return self._delete_run(table, after, count) + self._put(table, items)
 
     def _create(self, name: str) -> int:
-        # The handle ends with this transaction if it is aborted; repeating the transaction then puts a new one here.
+        # Aborting this transaction closes the handle. The replay then stores a new one here.
         self._tables[name] = self._environment.open_db(name.encode(), txn=self._transaction)
         return 1
 
 
 def _delete_at(cursor: "lmdb.Cursor[bytes]") -> bool:
-    """Delete the pair a cursor is at, which moves it on to the next, and return whether there is one."""
+    """Delete the pair at a cursor, which moves it to the next pair, and return whether there is one."""
     try:
         cursor.delete()
-    except SystemError as error:  # the binding raises this when only the next pair is unreadable
+    except SystemError as error:  # The binding raises this when only the next pair is unreadable.
         if isinstance(error.__cause__, lmdb.Error):
             raise error.__cause__ from None
         raise
     return bool(cursor.key())
 
 
-pack_changes = msgspec.msgpack.Encoder().encode  # as the journal keeps them
+pack_changes = msgspec.msgpack.Encoder().encode  # This encodes the payload of a journal record.
 
 
 def unpack_changes(payload: bytes) -> tuple[Change, ...]:

@@ -3,10 +3,10 @@
 A replica that believes its log shorter than it was has forgotten entries that it acknowledged, and can vote for a
 leader that lacks them. So no single source is trusted:
 
-* the key of its last row, which no checksum covers;
-* the entry in that row, whose header has a checksum that covers the index it tells;
-* the number of its rows, since a log starts at 1 and has no holes. The engine keeps it apart from the rows: a page that
-  lost its last rows, or was lost itself, leaves another sound row at the end, and another number than was counted.
+* the key of the last row, which no checksum covers;
+* the index in that row's entry, which the entry's header checksum covers;
+* the number of rows, since a log starts at 1 and has no gaps. LMDB stores the count apart from the rows, so it reveals
+  a lost page or lost rows at the end, even though the remaining last row is valid.
 
 The log is intact only if they agree. Repair uses the highest of them.
 """
@@ -16,18 +16,18 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage import layout
 from rewind_node.storage.tables import TablesReader
 
-_INDEX_FIELD = 5  # of an entry's header
+_INDEX_FIELD = 5  # The position of the index among the fields of an entry's header.
 
 
 def log_ends(reader: TablesReader, partition: int) -> set[int]:
-    """Return the indexes that a log may end at: one if it is sound, 0 for an empty log."""
+    """Return the indexes at which a log may end: exactly one if it is intact, and 0 for an empty log."""
     table = layout.log_table(partition)
     ends = {reader.count(table)}
     pair = reader.last(table)
     if pair is not None:
         key, data = pair
-        said = index_of(data)
-        ends |= {layout.index_of_key(key)} if said is None else {layout.index_of_key(key), said}
+        header_index = index_of(data)
+        ends |= {layout.index_of_key(key)} if header_index is None else {layout.index_of_key(key), header_index}
     return ends
 
 
@@ -40,7 +40,7 @@ def log_end(reader: TablesReader, partition: int) -> int:
 
 
 def index_of(data: bytes) -> int | None:
-    """Return which entry these bytes are, or begin, or None if its header is damaged."""
+    """Return the index in an entry's header, or None if the header is corrupt. `data` may be just the first piece."""
     try:
         read_position_and_timestamp(data)
     except DamagedError:

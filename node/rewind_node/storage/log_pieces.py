@@ -8,8 +8,8 @@ small enough to stay whole.
 The number of pieces depends only on the entry's size. With pages larger than 4 KiB, as on some Arm kernels, the first
 pieces fill a page each and the last ones are empty, because 4 KiB values would leave half of such a page unused.
 
-The entry's digest proves that its pieces are complete, its own, and in order. Each piece still ends with its key, so
-that a corrupt key can be distinguished from the valid ones that it hides.
+The entry's digest proves that its pieces are complete, belong to it, and are in order. Each piece's value also ends
+with its key, so that a corrupt key can be distinguished from the valid ones that it hides.
 """
 
 from collections.abc import Iterator
@@ -21,10 +21,10 @@ from rewind_node.storage.layout import PIECES, partition_range
 from rewind_node.storage.log_end import index_of
 from rewind_node.storage.tables import Pair, Tables, TablesReader
 
-PIECE_BYTES = 4080  # the largest value in one LMDB overflow page: 4,096 bytes minus a 16-byte header
-KEY = Struct(">HQH")  # partition, index, piece number; piece 0 follows the part in the log's table
-REST_BYTES = PIECE_BYTES - KEY.size  # entry bytes in each further piece
-_BODY_BYTES_FIELD = 8  # of an entry's header
+PIECE_BYTES = 4080  # The largest value in one LMDB overflow page: 4,096 bytes minus a 16-byte header.
+KEY = Struct(">HQH")  # Partition, index, piece number. Piece 0 follows the part in the log's table.
+REST_BYTES = PIECE_BYTES - KEY.size  # The bytes of the entry in each further piece.
+_BODY_BYTES_FIELD = 8  # The position of the body length among the fields of an entry's header.
 
 
 def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Iterator[Pair]:

@@ -1,7 +1,7 @@
 """The rows of a partition's tracking marks, and their count in table `node`.
 
-A damaged key hides rows from a scan. Versions and positions show that by a hole, but a hidden mark looks like one that
-was never set, and its work would be done twice. So marks are counted, in another table.
+A corrupt key hides rows from a scan. For versions and positions that leaves a visible gap. But a hidden mark looks like
+one that was never set, so its consumer would process events twice. Marks are therefore counted, in another table.
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ from rewind_node.storage.tables import Tables
 
 
 def put(engine: Tables, partition: int, rows: Iterable[MarkRow]) -> None:
-    """Keep rows, and count those that are new."""
+    """Store rows, and add the new ones to the partition's count."""
     count, before = _count(engine, partition), engine.count(layout.MARKS)
     engine.put(layout.MARKS, [layout.pack_mark(partition, row) for row in rows])
     if added := engine.count(layout.MARKS) - before:
@@ -30,7 +30,7 @@ def read(engine: Tables, partition: int) -> list[MarkRow]:
 
 
 def forget_count(engine: Tables, partition: int) -> None:
-    """Expect no more rows of a partition whose indexes are being deleted."""
+    """Delete the count of a partition whose indexes are being deleted."""
     if engine.get(layout.NODE, _key(partition)) is not None:
         engine.delete(layout.NODE, [_key(partition)])
 

@@ -1,8 +1,7 @@
-"""An engine in memory, for the simulator: the same contract as LMDB's, and a crash on demand.
+"""An in-memory storage engine for the simulator, with the same contract as LMDB's and a crash on demand.
 
-A table is a dictionary beside the sorted list of its keys. Every write records how to undo it, so that a commit only
-forgets the record and a crash replays it backwards: both cost what was written since the last commit, not what is
-stored.
+A table is a dictionary and a sorted list of its keys. Every write goes into an undo log, so that a commit only clears
+that log and a crash replays it backwards. Both take time for the writes since the last commit, not for all data.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -41,8 +40,9 @@ class MemoryEngine:
 
     def __init__(self) -> None:
         self._tables: dict[str, _Table] = {}
-        self._undo: list[tuple[str, bytes, bytes | None]] = []  # table, key, the value before; b"" for the table itself
-        self._writes = 0  # lets a scan detect a write during its iteration
+        # (table, key, previous value). An empty key means that the table was created.
+        self._undo: list[tuple[str, bytes, bytes | None]] = []
+        self._writes = 0  # This lets a scan detect a write during its iteration.
 
     @property
     def dirty(self) -> bool:
@@ -54,13 +54,13 @@ class MemoryEngine:
         return self._table(table).values.get(key)
 
     def floor(self, table: str, key: bytes) -> Pair | None:
-        """Return the last pair whose key is not beyond `key`, or None."""
+        """Return the pair with the greatest key at or below `key`, or None."""
         found = self._table(table)
-        place = bisect_right(found.keys, key)
-        return self._pair(found, place - 1) if place else None
+        offset = bisect_right(found.keys, key)
+        return self._pair(found, offset - 1) if offset else None
 
     def last(self, table: str) -> Pair | None:
-        """Return the table's last pair, or None where it is empty."""
+        """Return the table's last pair, or None if it is empty."""
         found = self._table(table)
         return self._pair(found, -1) if found.keys else None
 
@@ -71,10 +71,10 @@ class MemoryEngine:
     def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order."""
         found = self._table(table)
-        places = range(bisect_left(found.keys, start), bisect_left(found.keys, stop))
+        offsets = range(bisect_left(found.keys, start), bisect_left(found.keys, stop))
         writes = self._writes
-        for place in reversed(places) if reverse else places:
-            yield self._pair(found, place)
+        for offset in reversed(offsets) if reverse else offsets:
+            yield self._pair(found, offset)
             assert writes == self._writes, "a scan goes on after a write"
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
@@ -84,7 +84,7 @@ class MemoryEngine:
         return [found.values[key] for key in found.keys[first : first + count]]
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
-        """Return the pairs next after one that is there, at most `count`; `after` is empty for the first."""
+        """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start."""
         found = self._table(table)
         if after and after not in found.values:
             return []
@@ -94,15 +94,15 @@ class MemoryEngine:
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs on each side of the position of `key`."""
         found = self._table(table)
-        place = bisect_left(found.keys, key)
-        return [(each, found.values[each]) for each in found.keys[max(0, place - count) : place + count]]
+        offset = bisect_left(found.keys, key)
+        return [(each, found.values[each]) for each in found.keys[max(0, offset - count) : offset + count]]
 
     def tables(self) -> list[str]:
         """Return the tables' names, sorted."""
         return sorted(self._tables)
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs, replacing those whose keys are there already."""
+        """Write pairs, replacing existing values."""
         found = self._table(table)
         self._writes += 1
         for key, value in items:
@@ -111,13 +111,13 @@ class MemoryEngine:
             found.set(key, value)
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs beyond the table's last, ascending; otherwise raise `AppendOrderError` and write none."""
+        """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
         last = self.last(table)
         check_append(table, last[0] if last else b"", items)
         self.put(table, items)
 
     def delete(self, table: str, keys: Iterable[bytes]) -> None:
-        """Delete the keys that are there."""
+        """Delete keys, ignoring missing ones."""
         found = self._table(table)
         self._writes += 1
         for key in keys:
@@ -129,27 +129,27 @@ class MemoryEngine:
         """Delete the pairs with `start <= key < stop`, the first `count_max` of them, and return how many."""
         found = self._table(table)
         self._writes += 1
-        first, beyond = bisect_left(found.keys, start), bisect_left(found.keys, stop)
+        first, end = bisect_left(found.keys, start), bisect_left(found.keys, stop)
         if count_max is not None:
-            beyond = min(beyond, first + count_max)
-        doomed = found.keys[first:beyond]
-        self._undo += [(table, key, found.values.pop(key)) for key in doomed]
-        del found.keys[first:beyond]
-        return len(doomed)
+            end = min(end, first + count_max)
+        keys = found.keys[first:end]
+        self._undo += [(table, key, found.values.pop(key)) for key in keys]
+        del found.keys[first:end]
+        return len(keys)
 
     def delete_run(self, table: str, after: bytes, count: int) -> int:
-        """Delete what `run` returns, and return how many pairs that were."""
-        doomed = [key for key, _ in self.run(table, after, count)]
-        self.delete(table, doomed)
-        return len(doomed)
+        """Delete the pairs that `run` returns, and return how many."""
+        keys = [key for key, _ in self.run(table, after, count)]
+        self.delete(table, keys)
+        return len(keys)
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
-        """Delete what `run` returns and write pairs."""
+        """Replace the pairs that `run` returns with `items`."""
         self.delete_run(table, after, count)
         self.put(table, items)
 
     def create_table(self, name: str) -> None:
-        """Create a table unless it is there."""
+        """Create a table unless it exists."""
         if name not in self._tables:
             self._tables[name] = _Table()
             self._undo.append((name, b"", None))
@@ -176,7 +176,7 @@ class MemoryEngine:
         self._undo.clear()
 
     def close(self) -> None:
-        """Lose what was not committed; the committed rest can be used again, like files reopened."""
+        """Drop uncommitted writes. The engine can be used again, like files that are reopened."""
         self.crash()
 
     def _table(self, name: str) -> _Table:
@@ -186,6 +186,6 @@ class MemoryEngine:
             raise DamagedError(f"table {name} is missing") from None
 
     @staticmethod
-    def _pair(table: _Table, place: int) -> Pair:
-        key = table.keys[place]
+    def _pair(table: _Table, offset: int) -> Pair:
+        key = table.keys[offset]
         return key, table.values[key]

@@ -16,7 +16,7 @@ from rewind_node.storage.journal import NO_JOURNAL, read_journal
 from rewind_node.storage.lmdb_reader import DATA_FILE, LmdbReader, open_environment
 from rewind_node.storage.lmdb_writer import LmdbWriter
 
-MAP_BYTES = 1 << 30  # beyond the file: address space, in which a journal's changes always have room
+MAP_BYTES = 1 << 30  # Address space beyond the file's size, so that the journal's changes always fit.
 
 
 def open_offline(path: Path) -> LmdbReader:
@@ -47,18 +47,18 @@ def open_offline(path: Path) -> LmdbReader:
 
 
 class _JournalReader(LmdbWriter):
-    """Tables with what the journal adds to them."""
+    """A view of the tables with the journal's changes applied."""
 
     def __init__(self, environment: lmdb.Environment, payloads: Sequence[bytes]) -> None:
         self._payloads = payloads
-        self._repeated: lmdb.Transaction | None = None
+        self._replay_transaction: lmdb.Transaction | None = None
         super().__init__(environment)
 
     def _begin(self) -> None:
         """Read in a transaction nested in the replay's, so that a corrupt page invalidates only the inner one."""
-        if self._repeated is None:
+        if self._replay_transaction is None:
             super()._begin()
-            self._repeat_journal(self._payloads)
+            self._replay_journal(self._payloads)
             self._cursors.clear()
-            self._repeated = self._transaction
-        self._transaction = self._environment.begin(write=True, parent=self._repeated)
+            self._replay_transaction = self._transaction
+        self._transaction = self._environment.begin(write=True, parent=self._replay_transaction)

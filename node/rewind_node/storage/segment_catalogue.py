@@ -1,9 +1,9 @@
 """The catalogue (manifest) of a partition's live segments, with a check that none is missing.
 
-A segment is live once its row in table `segments` is committed. One more row, keyed by the partition alone, holds the
-number of segments, their combined checksums, and the applied index that they cover. It changes in the same commits, and
-its index equals the replica's. So loading the partition detects a row hidden by a corrupt page, and a segment that the
-applied index does not cover. Otherwise streams would appear missing or too short.
+A segment is live once its row in table `segments` is committed. A *summary* row, keyed by the partition alone, holds
+the number of segments, their combined checksums, and the applied index that they cover. It changes in the same commits,
+and its index equals the replica's. So loading the partition detects a row hidden by a corrupt page, and a segment that
+the applied index does not cover. Otherwise streams would appear missing or too short.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +15,7 @@ from rewind_node.storage import layout
 from rewind_node.storage.segments import Segment
 from rewind_node.storage.tables import Pair, Tables
 
-_PROOF = Struct(">QII")  # applied index, segment count, and the XOR of their rows' checksums
+_SUMMARY = Struct(">QII")  # The applied index, the segment count, and the XOR of their rows' checksums.
 
 
 class Catalogue:
@@ -32,36 +32,36 @@ class Catalogue:
         self._key = layout.U16.pack(partition)
         self._applied = applied
         self._count = 0
-        self._sum = 0
+        self._checksum = 0
         self._load()
 
     def _load(self) -> None:
-        proof = (0, 0, 0)
+        summary = (0, 0, 0)
         for key, value in self._engine.scan(layout.SEGMENTS, *layout.partition_range(self._partition)):
             if key == self._key:
-                proof = self._unpack_proof(value)
+                summary = self._unpack_summary(value)
                 continue
             _, context, number = layout.segment_of_key(layout.SEGMENTS, key)
             self.segments.setdefault(context, []).append(Segment.load(self._engine, key, value))
             self.last_number = max(self.last_number, number)
-            self._count_in(key, value)
-        if proof != (self._applied, self._count, self._sum):
+            self._add_to_summary(key, value)
+        if summary != (self._applied, self._count, self._checksum):
             raise DamagedError(
                 f"partition {self._partition} has {self._count} segments that lead to {self._applied}, but they should "
-                f"be {proof[1]} and lead to {proof[0]}, or are not the same"
+                f"be {summary[1]} and lead to {summary[0]}, or are not the same"
             )
         for segments in self.segments.values():
             segments.sort(key=lambda segment: segment.through)
 
-    def _unpack_proof(self, value: bytes) -> tuple[int, int, int]:
+    def _unpack_summary(self, value: bytes) -> tuple[int, int, int]:
         payload = layout.unseal(layout.SEGMENTS, self._key, value)
-        if len(payload) != _PROOF.size:
+        if len(payload) != _SUMMARY.size:
             raise DamagedError(f"the row {self._key.hex()} of table {layout.SEGMENTS} proves nothing")
-        return _PROOF.unpack(payload)
+        return _SUMMARY.unpack(payload)
 
-    def _count_in(self, key: bytes, value: bytes) -> None:
+    def _add_to_summary(self, key: bytes, value: bytes) -> None:
         self._count += 1
-        self._sum ^= crc32(value, crc32(key))
+        self._checksum ^= crc32(value, crc32(key))
 
     def new_key(self, context: int) -> bytes:
         """Return the key of a segment to be written."""
@@ -74,9 +74,9 @@ class Catalogue:
         for context, segment in segments:
             self.segments.setdefault(context, []).append(segment)
             pairs.append((segment.key, segment.value))
-            self._count_in(*pairs[-1])
+            self._add_to_summary(*pairs[-1])
         self._applied = applied
-        self._engine.put(layout.SEGMENTS, [*pairs, self._proof()])
+        self._engine.put(layout.SEGMENTS, [*pairs, self._summary_row()])
 
     def replace(self, context: int, inputs: Sequence[Segment], merged: Segment) -> None:
         """Replace consecutive segments with the result of their merge."""
@@ -86,23 +86,23 @@ class Catalogue:
         segments[first : first + len(inputs)] = [merged]
         for segment in inputs:
             self._count -= 1
-            self._sum ^= crc32(segment.value, crc32(segment.key))
-        self._count_in(merged.key, merged.value)
+            self._checksum ^= crc32(segment.value, crc32(segment.key))
+        self._add_to_summary(merged.key, merged.value)
         self._engine.delete(layout.SEGMENTS, [segment.key for segment in inputs])
-        self._engine.put(layout.SEGMENTS, [(merged.key, merged.value), self._proof()])
+        self._engine.put(layout.SEGMENTS, [(merged.key, merged.value), self._summary_row()])
 
-    def _proof(self) -> Pair:
-        return self._key, layout.seal(self._key, _PROOF.pack(self._applied, self._count, self._sum))
+    def _summary_row(self) -> Pair:
+        return self._key, layout.seal(self._key, _SUMMARY.pack(self._applied, self._count, self._checksum))
 
     def orphans(self) -> Iterator[bytes]:
         """Yield the keys of segments that have stored data but are not live. Costs one seek per segment."""
-        counting = {segment.key for segments in self.segments.values() for segment in segments}
+        live = {segment.key for segments in self.segments.values() for segment in segments}
         for table in (layout.STREAMS, layout.FILTERS):
             start, stop = layout.partition_range(self._partition)
             while (pair := next(self._engine.scan(table, start, stop), None)) is not None:
                 number = layout.segment_of_key(table, pair[0])[2]
                 key = pair[0][: layout.SEGMENT_KEY.size]
-                if key not in counting:
+                if key not in live:
                     self.last_number = max(self.last_number, number)
                     yield key
                 start = layout.prefix_end(key)

@@ -1,13 +1,13 @@
 """The stream index, which locates a partition's streams in its log: an LSM tree of immutable, sorted segments.
 
-An index checkpoint writes one segment per context, sorted by stream, and segments are merged when there are many of one
-size (tiered compaction; "The Log-Structured Merge-Tree", O'Neil and others, 1996). With one key per row, almost every
-row would dirty a page of its own, more so as the database grows. Here a row is written a few times, but always together
-with its neighbours.
+A row locates one append to a stream (`StreamRow`). New rows are kept in memory until an index checkpoint writes them as
+one segment per context, sorted by stream. Segments are merged when there are many of one size (tiered compaction; "The
+Log-Structured Merge-Tree", O'Neil and others, 1996). With one LMDB key per row, almost every row would dirty a page of
+its own, more so as the database grows. Here a row is written a few times, but always together with its neighbours.
 
 `rewind_node.storage.segment_catalogue` lists the live segments. An unfinished segment left by a crash is found when the
 partition is loaded, and deleted in slices, like the inputs of a merge. Later segments hold later versions of a stream,
-so the newest segment that contains a stream has its head.
+so the newest segment that contains a stream has its latest version.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,15 +24,16 @@ from rewind_node.storage.segments import Blocks, Merge, Segment, SegmentWriter
 from rewind_node.storage.stream_blocks import Block, row_key, suspects
 from rewind_node.storage.tables import Tables
 
-MERGED_AT_ONCE = 8  # segments of a level: a row is merged once for each power of eight, and a stream that nobody knows
-# is looked for in the filters of some four segments a level
-STEP_COST = 8  # the minimum cost of a compaction step, in rows, because it writes a page or two
-DELETED_AT_ONCE = 64  # blocks, or pieces of a filter
+# So many segments of one level are merged. A row is then rewritten once for each power of eight, and looking up a new
+# stream checks the filters of about four segments per level.
+MERGED_AT_ONCE = 8
+STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
+DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 _FILTER = attrgetter("filter")
 
 
 class StreamSegments:
-    """The stored rows of one partition's streams. Raises `DamagedError` where they are not what was written.
+    """The stored rows of one partition's streams. Methods raise `DamagedError` on corruption.
 
     `applied` is the replica's applied index, which the rows cover.
     """
@@ -40,14 +41,15 @@ class StreamSegments:
     def __init__(self, partition: int, engine: Tables, applied: int) -> None:
         self._engine = engine
         self._catalogue = Catalogue(partition, engine, applied)
-        self._merging: tuple[int, Merge] | None = None  # context
-        self._garbage = dict.fromkeys(self._catalogue.orphans())  # keys of segments that are not live
-        self._unchecked = set(self._catalogue.segments)  # contexts not yet checked for segments to merge
+        self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
+        # The keys of segments to be deleted, as an ordered set.
+        self._garbage = dict.fromkeys(self._catalogue.orphans())
+        self._unchecked = set(self._catalogue.segments)  # The contexts that may have segments to merge.
 
     # Looking up.
 
     def row_at(self, context: int, stream: str, version: int) -> StreamRow | None:
-        """Return the last row of a stream whose first version is not beyond `version`, or None."""
+        """Return a stream's last row whose first version is at most `version`, or None."""
         name = stream.encode()
         for segment in reversed(self._candidates(context, name)):
             row = self._row_in(segment, name, version)
@@ -70,59 +72,60 @@ class StreamSegments:
         return [segments[number] for number, _ in suspects(map(_FILTER, segments), (crc32(name),))]
 
     def contains_none_of(self, context: int, streams: Sequence[str], checksums: Sequence[int]) -> bool:
-        """Return whether there is no row of any of these streams. `checksums`: of their names."""
+        """Return whether none of these streams has a row. `checksums` are the CRC-32s of their names."""
         segments = self._catalogue.segments.get(context)
         if not segments:
             return True
-        for number, place in suspects(map(_FILTER, segments), checksums):
-            if self._row_in(segments[number], streams[place].encode(), layout.U64_MAX) is not None:
+        for number, offset in suspects(map(_FILTER, segments), checksums):
+            if self._row_in(segments[number], streams[offset].encode(), layout.U64_MAX) is not None:
                 return False
         return True
 
     def rows(self, context: int, stream: str, after: int, *, reverse: bool) -> Iterator[StreamRow]:
-        """Yield a stream's rows.
+        """Yield a stream's rows. The caller must finish or drop the iterator before the next write.
 
-        Forward those that hold a version beyond `after`; in reverse from the one that holds version `after` down.
-        Finish or drop it before the next write.
+        Forward, they are the rows with a version above `after`. In reverse, they start at the row that holds version
+        `after`.
         """
         name = stream.encode()
         segments = self._candidates(context, name)
         if reverse:
             for segment in reversed(segments):
-                yield from self._rows_down(segment, name, after)
+                yield from self._rows_reversed(segment, name, after)
         else:
             for segment in segments:
-                yield from self._rows_up(segment, name, after)
+                yield from self._rows_forward(segment, name, after)
 
-    def _rows_up(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
+    def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             _, block = found
-            for row in block.rows(*block.places(name)):
-                if row.first_version > after or row.last_version > after:  # the first test spares most rows a call
+            for row in block.rows(*block.row_range(name)):
+                # The first test saves most rows a property call.
+                if row.first_version > after or row.last_version > after:
                     yield row
             found = blocks.after(block) if block.names[-1] <= name else None
 
-    def _rows_down(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
+    def _rows_reversed(self, segment: Segment, name: bytes, after: int) -> Iterator[StreamRow]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             key, block = found
-            for row in reversed(block.rows(*block.places(name))):
+            for row in reversed(block.rows(*block.row_range(name))):
                 if row.first_version <= after:
                     yield row
             found = blocks.before(key) if block.names[0] >= name else None
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
-        """Return up to `count_max` streams that start with `prefix`, in bytewise order from beyond `after` on."""
+        """Return up to `count_max` streams that start with `prefix` and sort after `after`, in bytewise order."""
         start = prefix.encode()
         if after is not None:
-            start = max(start, after.encode() + b"\x00")  # the least that is beyond it
-        of_segments = [
+            start = max(start, after.encode() + b"\x00")  # The smallest name above `after`.
+        names_by_segment = [
             self._names(segment, start, prefix.encode()) for segment in self._catalogue.segments.get(context, ())
         ]
-        names = (name for name, _ in groupby(in_order(*of_segments)))
+        names = (name for name, _ in groupby(in_order(*names_by_segment)))
         return [_text(name) for name in islice(names, count_max)]
 
     def _names(self, segment: Segment, start: bytes, prefix: bytes) -> Iterator[bytes]:
@@ -137,7 +140,7 @@ class StreamSegments:
                         return
                     yield name
             last = block.names[-1]
-            if block.names[0] == last:  # perhaps of a stream with very many rows: on to the block that holds its last
+            if block.names[0] == last:  # The stream may fill many blocks, so skip to the one with its last row.
                 further = blocks.holding(row_key(last, layout.U64_MAX))
                 found = further if further[0] > key else blocks.after(block)
             else:
@@ -146,7 +149,7 @@ class StreamSegments:
     # Writing.
 
     def writer(self, context: int, rows: int) -> SegmentWriter:
-        """Begin a segment of so many rows."""
+        """Begin a segment that will have `rows` rows."""
         return SegmentWriter(self._engine, self._catalogue.new_key(context), rows)
 
     def publish(self, writers: Sequence[tuple[int, SegmentWriter]], applied: int) -> None:
@@ -205,11 +208,11 @@ def _first_to_merge(segments: Sequence[Segment]) -> int | None:
     """Return the index from which the newest segments, those of one level and below, should be merged, or None."""
     first = len(segments)
     for level in sorted({segment.level for segment in segments}):
-        of_level = 0
+        count_at_level = 0
         while first and segments[first - 1].level <= level:
             first -= 1
-            of_level += segments[first].level == level
-        if of_level >= MERGED_AT_ONCE:
+            count_at_level += segments[first].level == level
+        if count_at_level >= MERGED_AT_ONCE:
             return first
     return None
 

@@ -25,14 +25,14 @@ from rewind_node.storage.stream_blocks import (
 )
 from rewind_node.storage.tables import Pair, Tables
 
-MERGE_BUFFER_ROWS = 128  # buffered per merge input, so that each step takes many rows at once
-FILTER_PIECES_MAX = 256  # put into the store in one slice: 1 MiB
-_SEGMENT = Struct(">QQ")  # rows, and the index of the last entry that they are of
+MERGE_BUFFER_ROWS = 128  # Rows buffered per merge input, so that each step processes many at once.
+FILTER_PIECES_MAX = 256  # Filter pieces written in one slice: 1 MiB.
+_SEGMENT = Struct(">QQ")  # The row count, and the index of the last entry covered.
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment: `row_count` rows of the entries up to `through`, since the segment before."""
+    """A segment: the `row_count` rows of the entries after the previous segment's, up to index `through`."""
 
     key: bytes
     row_count: int
@@ -41,7 +41,7 @@ class Segment:
 
     @property
     def level(self) -> int:
-        """Its size as a power of eight."""
+        """The compaction level: the row count as a power of eight."""
         return self.row_count.bit_length() // 3
 
     @property
@@ -71,13 +71,13 @@ class Blocks:
         """Return the first block and its key."""
         return self._get(self._segment)
 
-    def holding(self, ending: bytes) -> tuple[bytes, Block]:
-        """Return the block that holds the row whose key would end with this, if any does, and its key."""
-        pair = self._engine.floor(layout.STREAMS, self._segment + ending)
+    def holding(self, suffix: bytes) -> tuple[bytes, Block]:
+        """Return the key and the block in which the row with key suffix `suffix` would be."""
+        pair = self._engine.floor(layout.STREAMS, self._segment + suffix)
         if pair is None or not pair[0].startswith(self._segment):
             raise self._missing(self._segment)
         block = Block(*pair)
-        if block.following and block.following <= ending:
+        if block.following and block.following <= suffix:
             raise self._missing(self._segment + block.following)
         return pair[0], block
 
@@ -86,7 +86,7 @@ class Blocks:
         return self._get(self._segment + block.following) if block.following else None
 
     def before(self, key: bytes) -> tuple[bytes, Block] | None:
-        """Return the block before that with this key, and its key, or None."""
+        """Return the key and the block that precede the block with this key, or None."""
         if key == self._segment:
             return None
         pair = next(self._engine.scan(layout.STREAMS, self._segment, key, reverse=True), None)
@@ -117,24 +117,24 @@ class SegmentWriter:
         self._row_count = 0
         self._names: list[bytes] = []
         self._rows: list[bytes] = []
-        self._block_key = key  # of the next block
+        self._block_key = key  # The key of the next block.
         self._pieces: Iterator[Pair] | None = None
 
     def add(self, names: Sequence[bytes], rows: Sequence[bytes]) -> None:
-        """Add packed rows, each with its stream, beyond all others."""
+        """Add packed rows and their stream names. They must sort after all rows added before."""
         self._filter.add(names)
         self._row_count += len(rows)
         self._names += names
         self._rows += rows
-        self._put_blocks(whole=True)
+        self._put_blocks(only_full=True)
 
-    def _put_blocks(self, *, whole: bool) -> None:
-        """Store the buffered rows; with `whole`, only full blocks that are known to have a successor."""
+    def _put_blocks(self, *, only_full: bool) -> None:
+        """Store the buffered rows; with `only_full`, only full blocks that are known to have a successor."""
         names, rows = self._names, self._rows
         blocks: list[Pair] = []
         start = 0
         for stop in block_ends(names):
-            if stop == len(names) and whole:
+            if stop == len(names) and only_full:
                 break
             following = key_of(names[stop], rows[stop]) if stop < len(names) else b""
             blocks.append(pack_block(self._block_key, names[start:stop], rows[start:stop], following))
@@ -144,9 +144,9 @@ class SegmentWriter:
         del names[:start], rows[:start]
 
     def finish(self) -> bool:
-        """Put a slice of what is left into the store; return whether that was all."""
+        """Write one slice of the remaining blocks and filter pieces, and return whether the segment is complete."""
         if self._names:
-            self._put_blocks(whole=False)
+            self._put_blocks(only_full=False)
         if self._pieces is None:
             self._pieces = self._filter.pack(self.key)
         pieces = list(islice(self._pieces, FILTER_PIECES_MAX))
@@ -154,7 +154,7 @@ class SegmentWriter:
         return len(pieces) < FILTER_PIECES_MAX
 
     def segment(self, through: int) -> Segment:
-        """Return the segment, now that all of it is in the store. `through`: the last entry that its rows are of."""
+        """Return the finished segment. `through` is the index of the last entry that it covers."""
         assert self._row_count == self._rows_expected, "a filter is as large as its segment's rows ask for"
         return Segment(self.key, self._row_count, through, self._filter)
 
@@ -162,45 +162,46 @@ class SegmentWriter:
 class Merge:
     """An incremental merge of consecutive segments into one.
 
-    Raises `DamagedError` where a stream's rows do not continue each other.
+    Raises `DamagedError` if a stream's versions have a gap or an overlap.
     """
 
     def __init__(self, engine: Tables, inputs: Sequence[Segment], key: bytes) -> None:
         self.inputs = inputs
-        self.row_count = 0  # written so far
+        self.row_count = 0  # Rows written so far.
         self._sources = [_Source(engine, segment.key) for segment in inputs]
-        self._written: list[Item] = []  # the last one, if any
+        self._last_written: list[Item] = []  # The last item written, if any.
         self._writer = SegmentWriter(engine, key, sum(segment.row_count for segment in inputs))
 
     def work(self, rows_max: int) -> bool:
-        """Write about so many rows; return whether all is written."""
+        """Write about `rows_max` rows, and return whether the merge is complete."""
         end = self.row_count + rows_max
         while self.row_count < end:
             self._sources = [source for source in self._sources if source.fill()]
             if not self._sources:
                 return self._writer.finish()
-            # Every row up to the least of the sources' last ones is at hand. They are some sorted runs after each
-            # other, which is what Python's sort is best at.
+            # All rows up to the smallest of the sources' last buffered rows are in memory. Concatenated, they are a few
+            # sorted runs, which Python's sort merges quickly.
             bound = min(source.items[-1] for source in self._sources)
             items = sorted(chain.from_iterable([source.take(bound) for source in self._sources]))
             names, rows = split_items(items)
-            _check_continued(*split_items([*self._written, items[0]]))
-            _check_continued(names, rows)
-            self._written = items[-1:]
+            _check_contiguous(*split_items([*self._last_written, items[0]]))
+            _check_contiguous(names, rows)
+            self._last_written = items[-1:]
             self._writer.add(names, rows)
             self.row_count += len(items)
         return False
 
     @property
     def segment(self) -> Segment:
-        """The segment that takes the place of the inputs, when all of it is written."""
+        """The segment that replaces the inputs, once the merge is complete."""
         return self._writer.segment(self.inputs[-1].through)
 
 
-def _check_continued(names: Sequence[bytes], rows: Sequence[bytes]) -> None:
-    of_one_stream = map(eq, names, names[1:])
-    for place in compress(range(len(names)), of_one_stream):
-        name, row, next_row = names[place], rows[place], rows[place + 1]
+def _check_contiguous(names: Sequence[bytes], rows: Sequence[bytes]) -> None:
+    """Raise `DamagedError` unless each row of a stream begins at the version after the previous row's last."""
+    is_same_stream = map(eq, names, names[1:])
+    for offset in compress(range(len(names)), is_same_stream):
+        name, row, next_row = names[offset], rows[offset], rows[offset + 1]
         (version, count, *_), (next_version, *_) = ROW.unpack(row), ROW.unpack(next_row)
         if version + count != next_version:
             raise DamagedError(
@@ -210,15 +211,15 @@ def _check_continued(names: Sequence[bytes], rows: Sequence[bytes]) -> None:
 
 
 class _Source:
-    """A segment that is read in order, a block at a time."""
+    """One input of a merge: a segment that is read in order, a block at a time."""
 
     def __init__(self, engine: Tables, key: bytes) -> None:
         self.items: list[Item] = []
         self._blocks = Blocks(engine, key)
-        self._block: Block | None = None  # the last that was read
+        self._block: Block | None = None  # The block that was read last.
 
     def fill(self) -> bool:
-        """Make sure of `MERGE_BUFFER_ROWS` items, or of all that are left; return whether there are any."""
+        """Buffer `MERGE_BUFFER_ROWS` items, or all that are left, and return whether there are any."""
         while len(self.items) < MERGE_BUFFER_ROWS:
             found = self._blocks.first() if self._block is None else self._blocks.after(self._block)
             if found is None:
@@ -229,7 +230,7 @@ class _Source:
 
     def take(self, bound: Item) -> list[Item]:
         """Remove and return the items up to `bound`."""
-        place = bisect_right(self.items, bound)
-        taken = self.items[:place]
-        del self.items[:place]
+        offset = bisect_right(self.items, bound)
+        taken = self.items[:offset]
+        del self.items[:offset]
         return taken

@@ -1,13 +1,13 @@
-"""The store: logs, replicas' state and indexes of a node's partitions, on any engine.
+"""The store: the logs, replica states and indexes of a node's partitions, on top of a storage engine.
 
-Rules it keeps:
+Its rules:
 
-* An entry's bytes are stored once, in the log; the indexes only say where to look.
-* Index rows and the `applied` mark that covers them belong to the same commit. Nothing here commits by itself.
-* Where streams are is for `rewind_node.storage.segment_tree` to know; here is what deletes that as well.
-* What is read is verified: every value but an entry by its checksum here, an entry by `Entry.decode` where it is used.
-* Large entries are stored in pieces once `begin_pieces` was called, see `rewind_node.storage.log_pieces`.
-* No reader outlives a turn: finish or drop an iterator before the next write.
+* An entry's bytes are stored once, in the log. The indexes only point into the log.
+* Index rows and the applied index that covers them belong to the same commit. The caller decides when to commit.
+* The stream index is read and written by `segment_tree`. This module only deletes it, with the other indexes.
+* Everything that is read is verified: an entry by `Entry.decode` where it is used, any other value here.
+* Large entries are stored in pieces once `begin_pieces` was called; see `log_pieces`.
+* An iterator must be finished or dropped before the next write.
 """
 
 from collections import Counter
@@ -35,22 +35,22 @@ from rewind_node.storage.tables import Pair, Tables
 __all__ = ["GroupRow", "LogStore", "MarkRow", "PositionRow", "ReplicaState", "SessionRun", "Store", "StreamRow"]
 
 
-REORDERED_ROWS = 512  # of a log, put in order at once: a page holds some 150 of them at most
+REORDERED_ROWS = 512  # Log rows that are sorted at once. A page holds about 150 at most.
 
 
 class Store:
-    """One node's storage. A partition's number comes first everywhere."""
+    """One node's storage. The partition is the first argument of every method that needs one."""
 
     def __init__(self, engine: Tables) -> None:
         self.engine = engine
-        self.commit = engine.commit  # of everything that was written; `StorageFailedError` must end the process
+        self.commit = engine.commit  # This commits all writes. After a `StorageFailedError` the process must exit.
         for table in layout.SHARED_TABLES:
             engine.create_table(table)
         self._in_pieces = layout.PIECES in engine.tables()
         self._format = int.from_bytes(self.node_value(layout.FORMAT_KEY.decode()) or b"")
 
     def begin_pieces(self, version: int = layout.ENTRIES_IN_PIECES) -> None:
-        """Store large entries in pieces from here on, and raise the format to `version`: older programs refuse it."""
+        """Raise the data format to `version`, which older programs refuse, and store large entries in pieces."""
         if self._format >= version:
             return
         self.engine.create_table(layout.PIECES)
@@ -67,14 +67,14 @@ class Store:
         return None if value is None else layout.unseal(layout.NODE, name, value)
 
     def put_node_value(self, key: str, value: bytes) -> None:
-        """Keep a value under a name."""
+        """Store a node-level value under `key`."""
         name = key.encode()
         self.engine.put(layout.NODE, [(name, layout.seal(name, value))])
 
     # Replicas
 
     def partitions(self) -> list[int]:
-        """Return the partitions this node has a replica of, as far as its state is sound."""
+        """Return the partitions of which this node has a replica with a valid state row."""
         rows = self.engine.scan(layout.RAFT, b"", layout.CONTEXT_KEYS_END)
         replicas = {layout.partition_of_key(key) for key, value in rows if layout.has_valid_checksum(key, value)}
         return sorted(replicas - dropping.tombstones(self.engine).keys())
@@ -86,7 +86,9 @@ class Store:
 
     def half_dropped_partitions(self) -> list[int]:
         """Return the partitions whose deletion is unfinished, so that `drop_partition` must continue."""
-        return sorted(number for number, word in dropping.tombstones(self.engine).items() if word != dropping.DELETED)
+        return sorted(
+            number for number, tombstone in dropping.tombstones(self.engine).items() if tombstone != dropping.DELETED
+        )
 
     def repair_states(self) -> None:
         """Repair the table of replica states if its keys are out of order, keeping only valid rows.
@@ -97,13 +99,13 @@ class Store:
         rows = self.engine.run(layout.RAFT, b"", layout.STATES_MAX)
         if all(row[0] < following[0] for row, following in pairwise(rows)):
             return
-        sound = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
-        times = Counter(key for key, _ in sound)
+        valid = [(key, value) for key, value in rows if layout.has_valid_checksum(key, value)]
+        occurrences = Counter(key for key, _ in valid)
         self.engine.delete_run(layout.RAFT, b"", len(rows))
-        self.engine.put(layout.RAFT, sorted(pair for pair in sound if times[pair[0]] == 1))
+        self.engine.put(layout.RAFT, sorted(pair for pair in valid if occurrences[pair[0]] == 1))
 
     def create_partition(self, partition: int) -> None:
-        """Make room for a partition's log; its replica exists once its state is put."""
+        """Create the table for a partition's log. The replica exists only once its state is stored."""
         self.engine.create_table(layout.log_table(partition))
         assert self.replica_state(partition) or not self.engine.count(layout.log_table(partition)), (
             "a replica is dropped before the next one"
@@ -118,14 +120,14 @@ class Store:
         return None if value is None else layout.unpack_state(key, value)
 
     def known_state(self, partition: int) -> ReplicaState:
-        """Return the state of a replica that must have one; a missing one is damage."""
+        """Return the state of a replica that must have one, or raise `DamagedError`."""
         state = self.replica_state(partition)
         if state is None:
             raise DamagedError(f"the state of the replica of partition {partition} is missing")
         return state
 
     def put_replica_state(self, partition: int, state: ReplicaState) -> None:
-        """Keep the state of this node's replica of a partition."""
+        """Store the state of this node's replica of a partition."""
         key = U16.pack(partition)
         self.engine.put(layout.RAFT, [(key, layout.pack_state(key, state))])
 
@@ -149,18 +151,18 @@ class Store:
         return self.engine.count(table) != last_index and not self.engine.run(table, last, 1)
 
     def entry(self, partition: int, index: int) -> bytes:
-        """Return the bytes of one entry; a missing one is damage."""
+        """Return the bytes of one entry, or raise `DamagedError` if it is missing."""
         data = self.engine.get(layout.log_table(partition), U64.pack(index))
         if data is None:
             raise DamagedError(f"entry {index} of partition {partition} is missing")
         return data if len(data) != PIECE_BYTES else reassemble(self.engine, partition, index, data)
 
     def entry_position_and_timestamp(self, partition: int, index: int) -> tuple[int, int]:
-        """Return position and timestamp of an entry's first event, without gathering its pieces."""
+        """Return the position and timestamp of an entry's first event, without reading its further pieces."""
         return read_position_and_timestamp(self.engine.get(layout.log_table(partition), U64.pack(index)) or b"")
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        """Return entries `first` to `last`, at least one and then as many as `bytes_max` allows; a hole is damage."""
+        """Return entries `first` to `last`: at least one, then up to `bytes_max`. A gap raises `DamagedError`."""
         found: list[bytes] = []
         bytes_left = bytes_max
         for index, stored in self._scan_log(partition, first, last):
@@ -171,15 +173,15 @@ class Store:
         return found
 
     def scan_entries(self, partition: int, first: int, last: int) -> Iterator[bytes]:
-        """Yield the bytes of entries `first` to `last`; a hole, or what stands among them and is none, is damage.
+        """Yield the bytes of entries `first` to `last`. A gap or a stray row raises `DamagedError`.
 
-        The caller finishes or drops the iterator before the next write.
+        The caller must finish or drop the iterator before the next write.
         """
         for index, stored in self._scan_log(partition, first, last):
             yield reassemble(self.engine, partition, index, stored)
 
     def _scan_log(self, partition: int, first: int, last: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the indexes of entries `first` to `last`, each with what the log's table holds of it."""
+        """Yield the index and the log table's value (a whole entry or its first piece) for `first` to `last`."""
         index = first
         for key, stored in self.engine.scan(layout.log_table(partition), U64.pack(first), U64.pack(last + 1)):
             if layout.index_of_key(key) != index:
@@ -197,10 +199,10 @@ class Store:
         """
         table, before = layout.log_table(partition), U64.pack(index - 1) if index > 1 else b""
         rows = self.engine.run(table, before, REORDERED_ROWS)
-        due = _in_order(index, rows, at_end=len(rows) < REORDERED_ROWS)
-        if due == rows:
+        ordered = _in_order(index, rows, at_end=len(rows) < REORDERED_ROWS)
+        if ordered == rows:
             return False
-        self.engine.replace_run(table, before, len(rows), due)
+        self.engine.replace_run(table, before, len(rows), ordered)
         return True
 
     def append_entries(self, partition: int, entries: Sequence[Entry]) -> None:
@@ -237,7 +239,7 @@ class Store:
             delete_pieces_from(self.engine, partition, index)
 
     def replace_entry(self, partition: int, entry: Entry) -> None:
-        """Put a good copy in the place of a damaged or lost entry."""
+        """Replace a corrupt or lost entry with a good copy."""
         assert 1 <= entry.index <= self.farthest_index(partition), "replacing never moves the log's end"
         data = entry.data
         if self._in_pieces:
@@ -253,7 +255,7 @@ class Store:
         self.engine.put(layout.POSITIONS, [layout.pack_position(partition, context, row) for row in rows])
 
     def position_head(self, partition: int, context: int) -> int:
-        """Return the position of a context's last event, 0 where there is none."""
+        """Return the position of a context's last event, or 0 if it has none."""
         check_adjacent_rows(
             self.engine, layout.POSITIONS, layout.CONTEXT_KEY.pack(partition, context) + U64.pack(layout.U64_MAX)
         )
@@ -263,31 +265,31 @@ class Store:
     def position_rows(
         self, partition: int, context: int, position: int, *, reverse: bool = False
     ) -> Iterator[PositionRow]:
-        """Yield a context's rows from the one that holds a position, or the next beyond it, on; or down from it."""
-        space = layout.CONTEXT_KEY.pack(partition, context)
-        start, stop = space, layout.context_end(partition, context)
+        """Yield a context's rows, forward or in reverse, from the one that holds `position` or else the nearest."""
+        prefix = layout.CONTEXT_KEY.pack(partition, context)
+        start, stop = prefix, layout.context_end(partition, context)
         if reverse:
-            stop = min(stop, space + U64.pack(position) + b"\x00")
+            stop = min(stop, prefix + U64.pack(position) + b"\x00")
         else:
             row = self._position_at(partition, context, position)
-            start = space + U64.pack(row.first_position if row and row.last_position >= position else position)
+            start = prefix + U64.pack(row.first_position if row and row.last_position >= position else position)
         for key, value in self.engine.scan(layout.POSITIONS, start, stop, reverse=reverse):
             yield layout.unpack_position(key, value)
 
     def _position_at(self, partition: int, context: int, position: int) -> PositionRow | None:
-        """Return the last row of a context whose first position is not beyond `position`."""
-        space = layout.CONTEXT_KEY.pack(partition, context)
-        pair = self.engine.floor(layout.POSITIONS, space + U64.pack(position))
-        return layout.unpack_position(*pair) if pair and pair[0].startswith(space) else None
+        """Return the last row of a context whose first position is at most `position`."""
+        prefix = layout.CONTEXT_KEY.pack(partition, context)
+        pair = self.engine.floor(layout.POSITIONS, prefix + U64.pack(position))
+        return layout.unpack_position(*pair) if pair and pair[0].startswith(prefix) else None
 
     # Sessions
 
     def put_session_runs(self, partition: int, runs: Iterable[SessionRun]) -> None:
-        """Keep runs of answers, each under its session and first sequence number."""
+        """Store the results of runs of appends, by session and first sequence number."""
         self.engine.put(layout.SESSIONS, [layout.pack_session_run(partition, run) for run in runs])
 
     def delete_session_runs(self, partition: int, keys: Iterable[tuple[int, int]]) -> None:
-        """Forget runs, named by session and first sequence number."""
+        """Delete runs, given as (session, first sequence number)."""
         self.engine.delete(layout.SESSIONS, [layout.session_key(partition, *key) for key in keys])
 
     def session_runs(self, partition: int) -> Iterator[SessionRun]:
@@ -298,11 +300,11 @@ class Store:
     # Groups
 
     def put_groups(self, partition: int, rows: Iterable[GroupRow]) -> None:
-        """Keep the states of groups."""
+        """Store the states of consumer groups."""
         self.engine.put(layout.GROUPS, [layout.pack_group(partition, row) for row in rows])
 
     def delete_groups(self, partition: int, keys: Iterable[tuple[int, str]]) -> None:
-        """Forget groups, named by context and name."""
+        """Delete consumer groups, given as (context, name)."""
         self.engine.delete(layout.GROUPS, [layout.group_key(partition, *key) for key in keys])
 
     def groups(self, partition: int) -> Iterator[GroupRow]:
@@ -317,7 +319,7 @@ class Store:
         mark_rows.put(self.engine, partition, rows)
 
     def marks(self, partition: int) -> list[MarkRow]:
-        """Return a partition's marks, by context and name; a missing one is damage."""
+        """Return a partition's marks, by context and name, or raise `DamagedError` if one is missing."""
         return mark_rows.read(self.engine, partition)
 
     # Repair and removal, in slices
@@ -334,17 +336,17 @@ class Store:
         return self.delete_index_rows(partition, count_max)
 
     def drop_partition(self, partition: int, bytes_max: int) -> bool:
-        """Delete a replica, about `bytes_max` bytes of it, and return whether all is gone.
+        """Delete about `bytes_max` bytes of a replica, and return whether all of it is gone.
 
-        There is no replica from the first slice on, see `rewind_node.storage.dropping`, and after a crash between two
-        `half_dropped_partitions` names it. Raises `DamagedError` where a page of it cannot be passed.
+        The replica ceases to exist with the first slice; see `dropping`. After a crash between slices,
+        `half_dropped_partitions` lists it. Raises `DamagedError` if a corrupt page blocks the deletion.
         """
-        word = dropping.tombstones(self.engine).get(partition)
-        if word is None:
+        tombstone = dropping.tombstones(self.engine).get(partition)
+        if tombstone is None:
             self.engine.delete(layout.RAFT, [U16.pack(partition)])
             mark_rows.forget_count(self.engine, partition)
             dropping.put_tombstone(self.engine, partition, dropping.DELETING)
-        if word == dropping.DELETED:
+        if tombstone == dropping.DELETED:
             return True
         if not dropping.delete_slice(self.engine, partition, bytes_max):
             return False
@@ -352,7 +354,7 @@ class Store:
         return True
 
     def delete_index_rows(self, partition: int, count_max: int) -> bool:
-        """Delete up to `count_max` index rows of a partition that is not applied, and return whether all are gone."""
+        """Delete up to `count_max` index rows of a partition whose applied index is 0. Return whether all are gone."""
         mark_rows.forget_count(self.engine, partition)
         start, stop = layout.partition_range(partition)
         for table in layout.INDEX_TABLES:
@@ -373,26 +375,26 @@ def _in_order(first: int, rows: Sequence[Pair], *, at_end: bool) -> list[Pair]:
     A row that fits nowhere still represents an entry. If the log ends with these rows (`at_end`) and has no gap for it,
     it goes after them, because a log must never end before an acknowledged entry.
     """
-    placed: dict[int, bytes] = {}
-    silent: list[tuple[int, bytes]] = []
+    by_index: dict[int, bytes] = {}
+    unreadable: list[tuple[int, bytes]] = []
     for key, data in rows:
-        said = index_of(data)
-        if said is None or said < first:
-            silent.append((layout.index_of_key(key), data))
+        header_index = index_of(data)
+        if header_index is None or header_index < first:
+            unreadable.append((layout.index_of_key(key), data))
         else:
-            placed[said] = data
-    last = max(placed, default=first - 1)
-    homeless: list[bytes] = []
-    for index, data in sorted(silent):
-        if first <= index <= last + 1 and index not in placed:
-            placed[index] = data
+            by_index[header_index] = data
+    last = max(by_index, default=first - 1)
+    unplaced: list[bytes] = []
+    for index, data in sorted(unreadable):
+        if first <= index <= last + 1 and index not in by_index:
+            by_index[index] = data
             last = max(last, index)
         else:
-            homeless.append(data)
-    holes = last + 1 - first - len(placed)
+            unplaced.append(data)
+    gaps = last + 1 - first - len(by_index)
     if at_end:
-        placed.update(enumerate(homeless[holes:], last + 1))
-    return [(U64.pack(index), data) for index, data in sorted(placed.items())]
+        by_index.update(enumerate(unplaced[gaps:], last + 1))
+    return [(U64.pack(index), data) for index, data in sorted(by_index.items())]
 
 
 class LogStore:
@@ -409,7 +411,7 @@ class LogStore:
         return self._store.last_index(self._partition)
 
     def entry(self, index: int) -> bytes:
-        """Return the bytes of one entry; a missing one is damage."""
+        """Return the bytes of one entry, or raise `DamagedError` if it is missing."""
         return self._store.entry(self._partition, index)
 
     def entries(self, first: int, last: int, bytes_max: int) -> list[bytes]:

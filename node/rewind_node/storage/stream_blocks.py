@@ -1,4 +1,4 @@
-"""The format of a segment: blocks of rows sorted by stream, and a Bloom filter.
+"""The format of a stream index segment (see `segment_tree`): blocks of rows sorted by stream, and a Bloom filter.
 
 A block is a value in table `streams`. It holds its row count, the key suffix of the next block, the rows (each a
 `ROW`), and their stream names, joined by 0x00. Its own key ends with its first row's stream and version, so one search
@@ -27,47 +27,47 @@ from rewind_cluster.fast import native_implementation
 from rewind_node.storage.layout import CHECKSUM, FILTERS, STREAMS, U64, StreamRow, seal, unseal
 from rewind_node.storage.tables import Pair
 
-Item = bytes  # a stream, 0x00, and a row of it: they sort by stream, then by version
+Item = bytes  # A stream name, 0x00 and a packed row. Items sort by stream, then by version.
 
-HEAD = Struct(">HH")  # rows, and bytes of the next block's key
-ROW = Struct(">QIQII")  # as in `StreamRow`: first version, event count, entry index, offset, length
-VALUE_BYTES_MAX = 4080  # of a block: what LMDB can put into one page of its own, see `rewind_node.storage.log_pieces`
+HEAD = Struct(">HH")  # The row count, and the length of the next block's key suffix.
+ROW = Struct(">QIQII")  # As in `StreamRow`: first version, event count, entry index, offset, length.
+VALUE_BYTES_MAX = 4080  # A block must fit into one LMDB overflow page; see `log_pieces`.
 FILTER_BITS_PER_ROW = 24
-FILTER_PIECE_BYTES = (VALUE_BYTES_MAX - CHECKSUM.size) // 8 * 8  # whole words
+FILTER_PIECE_BYTES = (VALUE_BYTES_MAX - CHECKSUM.size) // 8 * 8  # Rounded down to whole words.
 _PACKED_ROW = Struct(f"{ROW.size}s")
 _VERSION_BYTES = U64.size
 _ROW_AND_SEPARATOR_BYTES = ROW.size + 1
 _KEY_BYTES_BESIDE_NAME = 9
 _WORD_BITS = 64
-_PATTERN_SHIFT = 20  # the highest 12 bits of a checksum say which bits of its word
-_SPREAD = 0x9E37_79B9_7F4A_7C15  # 2^64 over the golden ratio: multiples of it are spread evenly over the 64 bits
-_MIXER = _SPREAD >> 32  # short, as it is multiplied by for each row
+_PATTERN_SHIFT = 20  # The highest 12 bits of a checksum select the bit pattern.
+_SPREAD = 0x9E37_79B9_7F4A_7C15  # 2^64 divided by the golden ratio. Its multiples are spread evenly over the 64 bits.
+_MIXER = _SPREAD >> 32  # A shorter constant, because it is used in a multiplication for each row.
 _MIXER_SHIFT = 15
 
-new_row = partial(tuple.__new__, StreamRow)  # as `StreamRow._make`, without a call of a Python function
+new_row = partial(tuple.__new__, StreamRow)  # Like `StreamRow._make`, but without the cost of a Python call.
 
 
 def _pattern(number: int) -> int:
-    """Return a word with up to four bits, the places of which are the highest bits of a multiple of `_SPREAD`."""
-    places = number * _SPREAD
-    return 1 << (places >> 58 & 63) | 1 << (places >> 52 & 63) | 1 << (places >> 46 & 63) | 1 << (places >> 40 & 63)
+    """Return a word with up to four bits set, at positions taken from the high bits of `number * _SPREAD`."""
+    product = number * _SPREAD
+    return 1 << (product >> 58 & 63) | 1 << (product >> 52 & 63) | 1 << (product >> 46 & 63) | 1 << (product >> 40 & 63)
 
 
 _PATTERNS = [_pattern(number) for number in range(1 << 32 - _PATTERN_SHIFT)]
 
 
 def block_ends(names: Sequence[bytes]) -> list[int]:
-    """Return where each block of these rows stops: as many as fit, one at least."""
+    """Split rows into blocks, each with as many as fit and at least one. Return each block's end offset."""
     return _fill_blocks(names, VALUE_BYTES_MAX - HEAD.size - CHECKSUM.size - _KEY_BYTES_BESIDE_NAME)
 
 
 @native_implementation(_ROW_AND_SEPARATOR_BYTES)
 def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
     sizes = list(accumulate(map(len, names)))
-    room -= max(map(len, names), default=0)  # for the name in the next block's key
+    room -= max(map(len, names), default=0)  # Leave room for the name in the next block's key.
 
-    def size_up_to(place: int) -> int:
-        return sizes[place] + (place + 1) * _ROW_AND_SEPARATOR_BYTES
+    def size_up_to(offset: int) -> int:
+        return sizes[offset] + (offset + 1) * _ROW_AND_SEPARATOR_BYTES
 
     ends = []
     stop = taken = 0
@@ -79,7 +79,7 @@ def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
 
 
 def pack_block(key: bytes, names: Sequence[bytes], rows: Sequence[bytes], following: bytes) -> Pair:
-    """Return key and value of a block. `following`: what the next block's key ends with, empty for the last."""
+    """Return a block's key and value. `following` is the next block's key suffix, or empty for the last block."""
     head = HEAD.pack(len(rows), len(following))
     return key, seal(key, b"".join((head, following, *rows, b"\x00".join(names))))
 
@@ -95,7 +95,7 @@ def key_of(name: bytes, row: bytes) -> bytes:
 
 
 class Block:
-    """A block that was read and verified. Raises `DamagedError` where it is not what was written."""
+    """A decoded block. Creating one verifies it, and raises `DamagedError` on corruption."""
 
     __slots__ = ("_body", "_rows_start", "following", "names")
 
@@ -103,30 +103,30 @@ class Block:
         body = unseal(STREAMS, key, value)
         count, following_bytes = HEAD.unpack_from(body) if len(body) >= HEAD.size else (0, 0)
         self._rows_start = HEAD.size + following_bytes
-        self.following = body[HEAD.size : self._rows_start]  # what the next block's key ends with
+        self.following = body[HEAD.size : self._rows_start]  # The next block's key suffix.
         self.names = body[self._rows_start + count * ROW.size :].split(b"\x00")
         self._body = body
         if not count or len(self.names) != count:
             raise DamagedError(f"the row {key.hex()} of table {STREAMS} does not hold what it says")
 
-    def places(self, name: bytes) -> tuple[int, int]:
+    def row_range(self, name: bytes) -> tuple[int, int]:
         """Return where a stream's rows start and stop."""
         return bisect_left(self.names, name), bisect_right(self.names, name)
 
     def rows(self, start: int, stop: int) -> list[StreamRow]:
-        """Return the rows from place `start` to before `stop`."""
+        """Return the rows from offset `start` to before `stop`."""
         packed = self._body[self._rows_start + start * ROW.size : self._rows_start + stop * ROW.size]
         return [*map(new_row, ROW.iter_unpack(packed))]
 
     def row_at(self, name: bytes, version: int) -> StreamRow | None:
         """Return a stream's last row that begins at or before `version`, or None."""
-        start, stop = self.places(name)
-        place = bisect_right(range(stop), version, start, stop, key=self._first_version)
-        return self.rows(place - 1, place)[0] if place > start else None
+        start, stop = self.row_range(name)
+        offset = bisect_right(range(stop), version, start, stop, key=self._first_version)
+        return self.rows(offset - 1, offset)[0] if offset > start else None
 
-    def _first_version(self, place: int) -> int:
+    def _first_version(self, offset: int) -> int:
         version: int
-        (version,) = U64.unpack_from(self._body, self._rows_start + place * ROW.size)
+        (version,) = U64.unpack_from(self._body, self._rows_start + offset * ROW.size)
         return version
 
     def items(self) -> list[Item]:
@@ -156,7 +156,7 @@ class StreamFilter:
 
     @classmethod
     def empty(cls, rows: int) -> "StreamFilter":
-        """Return a filter with room for so many rows."""
+        """Return an empty filter that is sized for `rows` rows."""
         return cls(array("Q", [0]) * max(1, rows * FILTER_BITS_PER_ROW // _WORD_BITS))
 
     def add(self, names: Iterable[bytes]) -> None:
@@ -193,11 +193,11 @@ def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[
     The checksum is mixed before it selects a word, because the streams of one partition share up to ten of its bits:
     with 16 partitions they would use one word in seven of a filter of 3 * 2^18 + 1 words.
     """
-    marks = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
+    probes = [(each ^ each * _MIXER >> _MIXER_SHIFT, _PATTERNS[each >> _PATTERN_SHIFT]) for each in checksums]
     found = []
     for number, each in enumerate(filters):
         words, count = each.words, len(each.words)
-        found += [(number, place) for place, (word, bits) in enumerate(marks) if words[word % count] & bits == bits]
+        found += [(number, offset) for offset, (word, bits) in enumerate(probes) if words[word % count] & bits == bits]
     return found
 
 

@@ -19,13 +19,13 @@ from multiprocessing.connection import Connection
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.errors import StorageFailedError
 
-Work = Callable[[Callable[[str], object]], None]  # called with the function that receives its lines
+Work = Callable[[Callable[[str], object]], None]  # The work is called with a function that receives its output lines.
 
 CORRUPTION_SIGNALS = frozenset({signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGSEGV})
 
 
-def run_isolated(work: Work, take: Callable[[str], object]) -> None:
-    """Run `work` in a fork of this process, which must have no other threads, and pass its lines to `take`.
+def run_isolated(work: Work, on_line: Callable[[str], object]) -> None:
+    """Run `work` in a fork of this process, which must have no other threads, and pass its lines to `on_line`.
 
     Exceptions of `work` are re-raised here. Raises `DamagedError` if the data crashed the subprocess.
     """
@@ -35,28 +35,28 @@ def run_isolated(work: Work, take: Callable[[str], object]) -> None:
     process.start()
     sender.close()
     try:
-        with suppress(EOFError):  # it has ended, or was ended in the middle of a line
+        with suppress(EOFError):  # The subprocess has exited, or was killed in the middle of a line.
             while True:
                 line = lines.recv()
                 if isinstance(line, Exception):
                     raise line
-                take(line)
+                on_line(line)
         process.join()
     finally:
-        process.kill()  # `take` may have raised before the last line
+        process.kill()  # `on_line` may have raised before the last line.
         process.join()
         lines.close()
     assert process.exitcode is not None
     assert process.exitcode <= 0, "all that was raised there is raised here"
     if process.exitcode:
-        raise _end(-process.exitcode)
+        raise _error_for_signal(-process.exitcode)
 
 
 def _work(work: Work, lines: Connection, sender: Connection) -> None:
-    lines.close()  # so that the pipe breaks when the parent exits
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent handles Ctrl-C
+    lines.close()  # Otherwise the pipe would not break when the parent exits.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # The parent handles Ctrl-C.
     faulthandler.disable()
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # silence LMDB's assertions: the parent reports the signal
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # Silence LMDB's assertions, because the parent reports the signal.
     try:
         work(sender.send)
     except BrokenPipeError:
@@ -65,7 +65,7 @@ def _work(work: Work, lines: Connection, sender: Connection) -> None:
         sender.send(error)
 
 
-def _end(number: int) -> DamagedError | StorageFailedError:
+def _error_for_signal(number: int) -> DamagedError | StorageFailedError:
     name = signal.Signals(number).name
     if number in CORRUPTION_SIGNALS:
         return DamagedError(f"a page leads nowhere: following it ended the process that reads ({name})")

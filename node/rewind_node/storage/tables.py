@@ -5,8 +5,8 @@ All reads and writes go through the open transaction: a write is visible to the 
 derived data (an entry's index rows) can be written at any time, provided that the applied index that covers it is
 written in the same transaction.
 
-Keys are 1 to `KEY_BYTES_MAX` bytes, compared bytewise. A batch that was handed over belongs to the engine until the
-next commit and must not be changed: the engine may have to repeat it. A table that is missing raises `DamagedError`.
+Keys are 1 to `KEY_BYTES_MAX` bytes, compared bytewise. A batch of items must not be changed until the next commit,
+because the engine may have to replay it. A missing table raises `DamagedError`.
 
 There are two implementations, `lmdb_engine.LmdbEngine` and, for the simulator, `memory_engine.MemoryEngine`. One
 contract suite checks both.
@@ -17,9 +17,9 @@ from typing import Protocol
 
 from rewind_node.storage.errors import AppendOrderError
 
-KEY_BYTES_MAX = 511  # LMDB's limit as it is compiled by default
+KEY_BYTES_MAX = 511  # LMDB's limit in its default build.
 
-Pair = tuple[bytes, bytes]  # key and value
+Pair = tuple[bytes, bytes]  # A key and its value.
 
 
 class TablesReader(Protocol):
@@ -30,26 +30,26 @@ class TablesReader(Protocol):
         ...
 
     def floor(self, table: str, key: bytes) -> Pair | None:
-        """Return the last pair whose key is not beyond `key`, or None."""
+        """Return the pair with the greatest key at or below `key`, or None."""
         ...
 
     def last(self, table: str) -> Pair | None:
-        """Return the table's last pair, or None where it is empty."""
+        """Return the table's last pair, or None if it is empty."""
         ...
 
     def count(self, table: str) -> int:
-        """Return how many pairs a table holds, as it keeps count of them."""
+        """Return a table's stored row count, without reading its rows."""
         ...
 
     def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order.
 
-        The caller finishes or drops the iterator before the next write or commit; going on with it is a bug.
+        The caller must finish or drop the iterator before the next write or commit.
         """
         ...
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
-        """Return the values of the first `count` pairs from `start` on: less work for each than `scan`."""
+        """Return the values of the first `count` pairs from `start` on. It is faster per pair than `scan`."""
         ...
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
@@ -73,9 +73,9 @@ class TablesReader(Protocol):
 
 
 class Tables(TablesReader, Protocol):
-    """Tables that can be written. Failures of the disk raise `StorageFailedError`: the process must end."""
+    """Writable tables. A disk failure raises `StorageFailedError`, after which the process must exit."""
 
-    page_value_bytes: int  # the largest value that fits one page
+    page_value_bytes: int  # The largest value that fits one page.
 
     @property
     def dirty(self) -> bool:
@@ -83,15 +83,15 @@ class Tables(TablesReader, Protocol):
         ...
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs, replacing those whose keys are there already."""
+        """Write pairs, replacing existing values."""
         ...
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
-        """Write pairs beyond the table's last, ascending; otherwise raise `AppendOrderError` and write none."""
+        """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
         ...
 
     def delete(self, table: str, keys: Iterable[bytes]) -> None:
-        """Delete the keys that are there."""
+        """Delete keys, ignoring missing ones."""
         ...
 
     def delete_range(self, table: str, start: bytes, stop: bytes, count_max: int | None = None) -> int:
@@ -99,19 +99,19 @@ class Tables(TablesReader, Protocol):
         ...
 
     def delete_run(self, table: str, after: bytes, count: int) -> int:
-        """Delete what `run` returns, whatever the keys say, and return how many pairs that were."""
+        """Delete the pairs that `run` returns, by cursor position rather than by key, and return how many."""
         ...
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
-        """Delete what `run` returns and write pairs, both or, where a damaged page forbids one, neither."""
+        """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
         ...
 
     def create_table(self, name: str) -> None:
-        """Create a table unless it is there."""
+        """Create a table unless it exists."""
         ...
 
     def commit(self) -> None:
-        """Make everything since the last commit durable, all or nothing. Costs nothing where nothing was written."""
+        """Atomically make all writes since the last commit durable. It costs nothing if there were none."""
         ...
 
     def commit_without_journal(self) -> None:
@@ -120,7 +120,7 @@ class Tables(TablesReader, Protocol):
 
 
 def check_append(table: str, last_key: bytes, items: Sequence[Pair]) -> None:
-    """Raise `AppendOrderError` unless the items' keys ascend from beyond `last_key`, empty for an empty table."""
+    """Raise `AppendOrderError` unless the keys ascend from above `last_key`, which is empty for an empty table."""
     for key, _ in items:
         if key <= last_key:
             raise AppendOrderError(f"key {key.hex()} appended to {table} does not lie beyond {last_key.hex()}")

@@ -125,7 +125,7 @@ def test_a_mark_of_an_earlier_term_does_not_count_although_its_entry_has_come_ba
     ):
         group.put(sender, 1, append)
         group.deliver(group.wire.pop())
-        marks.append(node.raft.take().mark)
+        marks.append(node.raft.take().token)
 
     node.raft.persisted(marks[0])
 

@@ -399,6 +399,44 @@ class OperateDone:
     result: dict[str, Any]
 
 
+@message(CLIENT_CODEC, 44)
+class ReadLog:
+    """Asks any replica for committed log entries `first` to `last`, for a backup. It waits until it has `first`."""
+
+    request: int
+    partition: int
+    first: int
+    last: int
+    deadline_us: int
+
+
+@message(CLIENT_CODEC, 45)
+class LogIs:
+    """Log entries from `first` to `last`, at least one; the second frame holds them, concatenated.
+
+    `bootstrap_record`, which includes the cluster's lineage, comes with partition 0 only.
+    """
+
+    request: int
+    last: int
+    bootstrap_record: bytes
+
+
+@message(CLIENT_CODEC, 46)
+class NoteBackup:
+    """Reports that a backup holds everything up to `timestamp`."""
+
+    request: int
+    timestamp: int
+
+
+@message(CLIENT_CODEC, 47)
+class BackupNoted:
+    """The node has recorded the recovery point."""
+
+    request: int
+
+
 @message(CLIENT_CODEC, 50)
 class Failed:
     """A request was refused. `node_id` and `term`: the partition's leader as this node knows it, "" and 0 for none."""

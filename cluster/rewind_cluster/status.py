@@ -130,6 +130,13 @@ class OriginStatus(TypedDict):
     ends: list[InheritedEnd]
 
 
+class BackupStatus(TypedDict):
+    """The newest recovery point that `rewind backup run` has reported."""
+
+    until: str  # in ISO 8601 and UTC
+    age_s: int
+
+
 class Status(TypedDict):
     """The cluster as one node sees it."""
 
@@ -146,6 +153,7 @@ class Status(TypedDict):
     work: list[str]
     security: list[str]
     keys: KeyStatus
+    backup: BackupStatus | None
     nodes: list[NodeStatus]
     partitions: list[PartitionStatus]
     groups: list[GroupSummary]

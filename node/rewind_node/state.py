@@ -28,6 +28,7 @@ from rewind_node.trackers.catch_up import Backlog, Sizes, TransferRate
 from rewind_node.trackers.failure_detector import FailureDetector
 from rewind_node.trackers.history import History
 from rewind_node.trackers.in_sync import InSyncReplicas
+from rewind_node.trackers.last_backup import LastBackup
 from rewind_node.trackers.leaders import Leaders
 from rewind_node.trackers.wall_clocks import WallClocks
 
@@ -59,6 +60,7 @@ class State:
     outbox: Outbox
     ranges: RangeReader
     activity: Activity
+    last_backup: LastBackup
     version: str  # this program's version
 
     keyring: Keyring = field(default_factory=Keyring)

@@ -10,7 +10,7 @@ from typing import Any
 from rewind_cluster import client_messages as plain
 from rewind_cluster import group_messages as groups
 from rewind_cluster import ranges
-from rewind_cluster.access.grants import EVERYTHING, SHOWN_MAX, Permission, concern
+from rewind_cluster.access.grants import BACKUP, EVERYTHING, SHOWN_MAX, Permission, concern
 from rewind_cluster.access.users import User
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
@@ -33,6 +33,12 @@ def _anybody(_user: User, _map: ClusterMap, _message: Any) -> None:
 
 def _administrator(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
     return None if EVERYTHING in user.grants else _denied(user, "may not administer the cluster", "--administer '*'")
+
+
+def _backup(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
+    if BACKUP in user.grants or EVERYTHING in user.grants:
+        return None
+    return _denied(user, "may not back up the cluster", "--backup")
 
 
 def _writer(user: User, _map: ClusterMap, _message: Any) -> Denial | None:
@@ -90,7 +96,7 @@ def _denied(user: User, what: str, flag: str) -> Denial:
 
 
 def _cut(user: User, cluster_map: ClusterMap, message: ranges.Cut) -> Denial | None:
-    check = _administrator if message.context == ranges.WHOLE_LOG else _READ
+    check = _backup if message.context == ranges.WHOLE_LOG else _READ
     return check(user, cluster_map, message)
 
 
@@ -109,6 +115,8 @@ CHECKS: dict[type[Any], Check] = {
     plain.CreateContext: _administer_named,
     plain.DeleteContext: _administer_named,
     plain.Operate: _administrator,
+    plain.ReadLog: _backup,
+    plain.NoteBackup: _backup,
     plain.OpenSession: _session_opener,
     plain.AppendBatch: _APPEND,
     plain.GetVersion: _READ_OR_APPEND,

@@ -140,6 +140,7 @@ class PeerReport:
     unheard: frozenset[str]
     version: str
     activity: ActivityReport | None
+    backup: int
 
     @property
     def supports_lookups(self) -> bool:
@@ -372,6 +373,7 @@ def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:
         frozenset(message.unheard or ()),
         message.version,
         message.activity,
+        message.backup,
     )
 
 

@@ -34,10 +34,12 @@ from rewind_cluster.client_messages import (
     ListContexts,
     ListStreams,
     MapIs,
+    NoteBackup,
     OpenSession,
     Operate,
     Ping,
     Pong,
+    ReadLog,
     ReadStream,
     Refused,
     StatusIs,
@@ -57,6 +59,7 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
 from rewind_node.access.administration import ACCESS_VERBS, Administration
 from rewind_node.access.authorization import UNKNOWN_KEY, Authorizer
 from rewind_node.access.overview import status_for
+from rewind_node.clients.backups import BackupRequests
 from rewind_node.clients.cuts import Cuts
 from rewind_node.clients.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.clients.operating import operate
@@ -67,6 +70,7 @@ from rewind_node.health.status import status
 from rewind_node.partition.contexts import deletion_changes, missing_context_error
 from rewind_node.partition.data_partition import DataPartition, Read
 from rewind_node.partition.selection import Selection
+from rewind_node.placement.throttle import RebalanceThrottle
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
 REQUEST_BYTES_MAX = 72 * 1024  # the largest header has a filter of 256 types and a prefix, 257 bytes each
@@ -86,13 +90,14 @@ Handler = Callable[[Client, Any, Frames], None]
 class ClientProtocol:
     """The dispatcher of client messages, and the state of each connection."""
 
-    def __init__(self, state: State, subscriptions: Subscriptions, cuts: Cuts) -> None:
+    def __init__(self, state: State, subscriptions: Subscriptions, cuts: Cuts, throttle: RebalanceThrottle) -> None:
         self._state = state
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
         self._authorizer = Authorizer(state)
         self.administration = Administration(state)
         self._groups = GroupProtocol(state, self._fail)
+        backups = BackupRequests(state, throttle)
         self._handlers: dict[type[Any], Handler] = {
             Ping: self._ping,
             GetMap: self._get_map,
@@ -107,6 +112,8 @@ class ClientProtocol:
             **dict.fromkeys(get_args(Read), self._with_deadline(self._read)),
             **dict.fromkeys(get_args(GroupRequest), self._with_deadline(self._group)),
             Cut: self._with_deadline(lambda client, message, _: cuts.handle(client, message)),
+            ReadLog: self._with_deadline(lambda client, message, _: backups.read_log(client, message)),
+            NoteBackup: lambda client, message, _: backups.note_backup(client, message),
             Subscribe: lambda client, message, _: subscriptions.subscribe(client, message),
             Consumed: lambda client, message, _: subscriptions.consumed(client, message),
             Unsubscribe: lambda client, message, _: subscriptions.unsubscribe(client, message),

@@ -51,6 +51,7 @@ from rewind_node.storage.layout import ENTRIES_IN_PIECES, LEVEL_5_RECORDS
 from rewind_node.storage.prepared import BOOTSTRAP_RECORD_KEY
 from rewind_node.storage.store import Store
 from rewind_node.storage.stored_clock import StoredClock
+from rewind_node.trackers.last_backup import LastBackup
 from rewind_node.trackers.wall_clocks import WallClocks
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ class Node:
             outbox=Outbox(metrics.refusals),
             ranges=RangeReader(store),
             activity=Activity(metrics, now_us),
+            last_backup=LastBackup(store),
             version=version,
             keyring=keyring or Keyring(),
         )
@@ -125,7 +127,7 @@ class Node:
         self._reporter = Reporter(self.state, self.peer_protocol.report)
         self._controller = Controller(self.state)
         self._leader_balancer = LeaderBalancer(self.state)
-        self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts)
+        self.client_protocol = ClientProtocol(self.state, self.subscriptions, self.cuts, self.throttle)
         self._key_reloader = KeyReloader(self.state, self.client_protocol)
         packed = store.node_value(BOOTSTRAP_RECORD_KEY)
         if self.state.log_report is not None:
@@ -175,6 +177,8 @@ class Node:
         if bootstrap_record.lineage is not None:
             state.clock.observe(bootstrap_record.lineage.time)
         self.replica_deletion.resume()
+        if bootstrap_record.ancestors:  # A restored cluster is backed up to the time of its restore.
+            state.last_backup.adopt(bootstrap_record.ancestors[-1].until, state.wall_us)
         self.replicas.load_all()
         if not state.replicas and not state.repairs:
             state.joining = NO_REPLICAS

@@ -41,6 +41,7 @@ def report(state: State) -> PeerStatus:
         own_warnings(state),
         group_members(state),
         state.activity.report(state.now_us),
+        state.last_backup.timestamp(state.wall_us),
     )
 
 
@@ -70,6 +71,7 @@ def receive(state: State, sender: str, received: PeerReport) -> None:
             voters = [member.node for member in state.membership(row.partition).members.values() if member.voter]
             received.replicas[number] = infer_in_sync(row, previous.replicas if previous else (), voters)
     state.peers.reports[sender] = received
+    state.last_backup.adopt(received.backup, state.wall_us)
     if state.peers.is_up(sender):  # otherwise this node cannot send to the leader, so the confirmation is already stale
         _record_confirmations(state, received.replicas)
 
@@ -98,6 +100,7 @@ class Reporter:
         state = self._state
         state.sync.sample({partition: replica.raft.commit for partition, replica in state.replicas.items()})
         state.activity.advance(state.now_us)
+        state.metrics.backup_age = state.last_backup.age_s(state.wall_us)
         renew_without_quorum(state)
         self._report()
 

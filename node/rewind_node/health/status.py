@@ -17,6 +17,7 @@ from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, R
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.connections.peers import PeerReport, report_of
 from rewind_node.health.attention import SAFE_REPLICAS, DomainRisks, attention, domain_risks, redundancy_notes
+from rewind_node.health.backup_age import backup_attention, backup_status
 from rewind_node.health.group_report import group_rows
 from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
@@ -66,6 +67,7 @@ def status(state: State) -> Status:
             places_replicas=cluster_map is not None and cluster_map.level >= feature_levels.PLACES,
         ),
         *risks.attention,
+        *backup_attention(state),
     ]
     reasons = reasons_not_ready(state)
     return {
@@ -88,6 +90,7 @@ def status(state: State) -> Status:
         "work": work.lines,
         "security": security_lines(state),
         "keys": key_status(state),
+        "backup": backup_status(state),
         "groups": group_rows(state, reports.values()),
         "history": state.history.rows(state.now_us),
         "settings": cluster_map.settings.texts() if cluster_map else {},

@@ -1,11 +1,14 @@
-"""The rebalancing throttle, which limits the time spent on sending, receiving and deleting replicas.
+"""The rebalancing throttle, which limits the time spent on sending, receiving and deleting replicas, and on backups.
 
-All three run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
+All of these run in slices, within one `copy-share` of the node's time. While none is in progress, a turn pays nothing.
 """
 
+from rewind_cluster.client_messages import ReadLog
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import FOREVER_US
+from rewind_node.connections.clients import Client
 from rewind_node.partition.replica import Replica
+from rewind_node.placement.log_reads import LogReads
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
 
@@ -54,6 +57,7 @@ class RebalanceThrottle:
         self.deadline_us = FOREVER_US  # when the next slice is due
         self._state = state
         self._replica_deletion = replica_deletion
+        self._log_reads = LogReads(state)
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # the number of reads and pushed events at the last poll
@@ -73,7 +77,12 @@ class RebalanceThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
-        self.active = bool(self._senders or state.backlogs) or self._replica_deletion.due is not None
+        self.active = bool(self._senders or state.backlogs or self._log_reads) or self._replica_deletion.due is not None
+
+    def queue_log_read(self, client: Client, message: ReadLog) -> None:
+        """Queue a backup's request, which is served in this turn if a slice is allowed."""
+        self._log_reads.add(client, message)
+        self.active = True
 
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves."""
@@ -97,7 +106,8 @@ class RebalanceThrottle:
         deleting = None if wait else self._replica_deletion.due
         if deleting is not None:
             self._replica_deletion.delete_slice(deleting)
-        self._sliced = any([deleting is not None, self._send(wait=wait), self._receive(wait=wait)])
+        has_read = not wait and self._log_reads.serve_one()
+        self._sliced = any([deleting is not None, has_read, self._send(wait=wait), self._receive(wait=wait)])
         return deleting is not None
 
     def _send(self, *, wait: bool) -> bool:
@@ -138,6 +148,7 @@ class RebalanceThrottle:
             self.deadline_us = 0
         elif (
             waiting
+            or self._log_reads.is_due
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)
         ):

@@ -46,6 +46,8 @@ NOT_FOR_NODES = {
     39,
     41,
     43,
+    45,
+    47,
     49,
     50,
     61,
@@ -74,7 +76,8 @@ APPENDING = {"OpenSession", "AppendBatch"}
 CONSUMING = {"AttendGroup", "ClaimGroup", "SettleGroup"}
 ADMINISTERING = {"CreateContext", "DeleteContext", "ResetGroup", "DeleteGroup", "ReplayParked"}
 IN_A_CONTEXT = KNOWING | READING | APPENDING | CONSUMING | ADMINISTERING
-GUARDED = IN_A_CONTEXT | {"Operate"}
+BACKING_UP = {"ReadLog", "NoteBackup"}
+GUARDED = IN_A_CONTEXT | BACKING_UP | {"Operate"}
 VALUES = {"IntType": 1, "StrType": "default", "BoolType": False, "BytesType": b"", "ListType": [], "DictType": {}}
 
 
@@ -110,6 +113,8 @@ def test_each_code_has_its_row_here():
         ("consume default/other", KNOWING | READING),
         ("consume */d*", KNOWING | READING | CONSUMING),
         ("administer default", IN_A_CONTEXT),
+        ("backup", BACKING_UP),
+        ("read *,append *,consume */*,administer d*", IN_A_CONTEXT),
         ("administer *", GUARDED),
     ],
 )
@@ -147,10 +152,10 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
 
 
 def test_a_cut_of_whole_logs_needs_more_than_permissions_in_contexts(keyed):
-    user, admin = keyed.user("reader", "read *,administer default"), keyed.admin
+    user, archiver = keyed.user("reader", "read *,administer default"), keyed.user("archiver", "backup")
 
     denied, _ = user.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, user.deadline_us)
-    allowed, _ = admin.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, admin.deadline_us)
+    allowed, _ = archiver.ask(keyed.host, Cut, WHOLE_LOG, [0, 1], 0, archiver.deadline_us)
 
     assert denied.code == Code.ACCESS_DENIED
     assert isinstance(allowed, CutIs)

@@ -1,0 +1,39 @@
+"""Requests of `rewind backup run`: reading logs, and reporting a recovery point."""
+
+from rewind_cluster import feature_levels
+from rewind_cluster.client_messages import BackupNoted, Code, Failed, NoteBackup, ReadLog
+from rewind_cluster.planning.obstacles import level_obstacle
+from rewind_node.connections.clients import Client
+from rewind_node.placement.throttle import RebalanceThrottle
+from rewind_node.state import State
+
+
+class BackupRequests:
+    """The handlers of `ReadLog` and `NoteBackup`."""
+
+    def __init__(self, state: State, throttle: RebalanceThrottle) -> None:
+        self._state = state
+        self._throttle = throttle
+
+    def read_log(self, client: Client, message: ReadLog) -> None:
+        """Queue a log read behind the throttle."""
+        if self._check_level(client, message.request):
+            self._throttle.queue_log_read(client, message)
+
+    def note_backup(self, client: Client, message: NoteBackup) -> None:
+        """Store a recovery point. It has its own commit, which is cheap because a backup reports rarely."""
+        state = self._state
+        if self._check_level(client, message.request):
+            state.last_backup.record(message.timestamp, state.wall_us)
+            state.store.commit()
+            state.outbox.send(client, BackupNoted(message.request))
+
+    def _check_level(self, client: Client, request: int) -> bool:
+        """Return whether the cluster's feature level allows backups. If not, send the refusal."""
+        cluster_map = self._state.map
+        assert cluster_map is not None
+        obstacle = level_obstacle(cluster_map, feature_levels.V0_3)
+        if obstacle:
+            # The client has had a cut, so this node's map only lags, and another node can answer.
+            self._state.outbox.send(client, Failed(request, Code.NOT_READY, obstacle, "", 0))
+        return not obstacle

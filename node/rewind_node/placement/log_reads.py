@@ -1,0 +1,84 @@
+"""Log reads for backups: the queue of `ReadLog` requests, which the throttle serves one per slice.
+
+Any replica serves them, and only with entries that it knows to be committed.
+"""
+
+from typing import NamedTuple
+
+from rewind_cluster.client_messages import Code, Failed, LogIs, ReadLog
+from rewind_cluster.names import CONTROL
+from rewind_node.connections.clients import Client
+from rewind_node.partition.replica import Replica
+from rewind_node.state import State
+
+RESPONSE_BYTES_MAX = 1024 * 1024  # about 2 ms of work; a larger entry is sent alone
+READS_MAX = 64  # A backup keeps eight requests in flight, so this allows for several backups at once.
+
+
+class _Read(NamedTuple):
+    client: Client
+    message: ReadLog
+
+
+class LogReads:
+    """The `ReadLog` requests that wait at one node, for the throttle or for their first entry to be committed."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._reads: list[_Read] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._reads)
+
+    def add(self, client: Client, message: ReadLog) -> None:
+        """Queue a request, or refuse it."""
+        read = _Read(client, message)
+        if not 1 <= message.first <= message.last:
+            self._fail(read, Code.INVALID, f"{message.first} to {message.last} is not a range of log indexes")
+        elif len(self._reads) >= READS_MAX:
+            self._fail(read, Code.OVERLOADED, f"{READS_MAX} log reads wait at this node: run fewer backups at once")
+        else:
+            self._reads.append(read)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a request can be answered now."""
+        return any(map(self._can_answer, self._reads))
+
+    def serve_one(self) -> bool:
+        """Answer the oldest request that can be answered, and return whether there was one."""
+        read = next(filter(self._can_answer, self._reads), None)
+        if read is None:
+            return False
+        self._reads.remove(read)
+        state, message = self._state, read.message
+        replica = state.replicas.get(message.partition)
+        if replica is None:
+            code = Code.DAMAGED if message.partition in state.repairs else Code.NOT_READY
+            self._fail(read, code, "no intact replica of the partition is here")
+        elif replica.raft.commit < message.first:
+            self._fail(read, Code.NOT_READY, f"this replica does not know yet that entry {message.first} is committed")
+        elif replica.damage is not None or not replica.guard(self._send, read, replica):
+            state.touch(replica)
+            self._fail(read, Code.DAMAGED, f"this replica is under repair: {replica.damage}")
+        return True
+
+    def _can_answer(self, read: _Read) -> bool:
+        """Return whether the first entry is committed here, or waiting for that is pointless.
+
+        The deadline ends only the wait for a lagging replica. Under a tight throttle every attempt would miss it.
+        """
+        state, message = self._state, read.message
+        replica = state.replicas.get(message.partition)
+        return replica is None or replica.raft.commit >= message.first or state.now_us > message.deadline_us
+
+    def _send(self, read: _Read, replica: Replica) -> None:
+        state, message, commit = self._state, read.message, replica.raft.commit
+        assert state.bootstrap_record is not None
+        entries = replica.raft.log.slice(message.first, min(message.last, commit), RESPONSE_BYTES_MAX)
+        bootstrap_record = state.bootstrap_record.pack() if message.partition == CONTROL else b""
+        response = LogIs(message.request, entries[-1].index, bootstrap_record)
+        state.outbox.send(read.client, response, b"".join([entry.data for entry in entries]))
+
+    def _fail(self, read: _Read, code: Code, text: str) -> None:
+        self._state.outbox.send(read.client, Failed(read.message.request, code, text, "", 0))

@@ -16,6 +16,7 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from rewind.cli.access import token, unsecure, user
+from rewind.cli.backup import backup
 from rewind.cli.bench import bench
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.export import export
@@ -95,6 +96,7 @@ for command in (
     marks,
     import_events,
     export,
+    backup,
     context,
     group,
     node,

@@ -1,0 +1,106 @@
+"""Copying: reading the logs up to a cut, and writing them as the next files of one chain.
+
+Memory is bounded by the reads in flight, the file that is being filled, and the file that is being written.
+"""
+
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING
+
+from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
+from rewind.backup.source import READS_IN_FLIGHT, LogChunk, LogCut, Source
+from rewind_cluster.backups.errors import BackupError
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.writer import ChainWriter
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import CONTROL
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from rewind_cluster.backups.names import FileName
+
+
+class Copier:
+    """The copier into one chain. After an error it must not be used again.
+
+    `base` is the file that it continues, and `written` has the files that it has added.
+    """
+
+    def __init__(self, runtime: Runtime, source: Source, repository: Repository, writer: ChainWriter) -> None:
+        self.writer = writer
+        self.base = writer.last
+        self.written: list[FileName] = []
+        self.stored_bytes = 0
+        self._runtime = runtime
+        self._source = source
+        self._repository = repository
+        self._events_before, self._bytes_before = writer.events, writer.entry_bytes
+        self._bootstrap_record: bytes | None = None
+        self._write: Future[None] | None = None
+
+    @property
+    def events(self) -> int:
+        """The number of events that it has copied."""
+        return self.writer.events - self._events_before
+
+    @property
+    def entry_bytes(self) -> int:
+        """The size of the entries that it has copied."""
+        return self.writer.entry_bytes - self._bytes_before
+
+    def copy(self, cut: LogCut, on_progress: OnProgress) -> Steps[None]:
+        """Copy the logs up to a cut. The last entries stay in memory until `write_recovery_point`."""
+        ends = [end.index for end in self.writer.ends]
+        waiting = deque(partition for partition, index in enumerate(cut.indexes) if ends[partition] < index)
+        reads: deque[tuple[int, Future[LogChunk]]] = deque()
+        done, total = 0, sum(cut.indexes) - sum(ends)
+
+        def start_read(partition: int) -> None:
+            reads.append((partition, self._source.read_log(partition, ends[partition] + 1, cut.indexes[partition])))
+
+        while waiting or reads:
+            while waiting and len(reads) < READS_IN_FLIGHT:
+                start_read(waiting.popleft())
+            partition, future = reads.popleft()
+            chunk = yield from wait(future)
+            done += chunk.last_index - ends[partition]
+            ends[partition] = chunk.last_index
+            if chunk.last_index < cut.indexes[partition]:
+                start_read(partition)  # The node reads the next chunk while this one is compressed.
+            if self.writer.is_full:
+                yield from self._write_file(None)
+            self._add(partition, chunk)
+            yield from on_progress(Progress("copying", done, total, self.entry_bytes))
+
+    def write_recovery_point(self, cut: LogCut) -> Steps[None]:
+        """Write the file that ends at a cut, after `copy`, and wait until all files are stored."""
+        assert all(end.index >= index for end, index in zip(self.writer.ends, cut.indexes, strict=True))
+        yield from self._write_file(cut.time_us)
+        yield from self._finish_write()
+
+    def _add(self, partition: int, chunk: LogChunk) -> None:
+        try:
+            self.writer.add(partition, chunk.data)
+            if self.writer.ends[partition].index != chunk.last_index:
+                raise DamagedError(f"they do not end at entry {chunk.last_index}")
+        except DamagedError as error:
+            text = f"a node sent entries of partition {partition} that do not fit the backup ({error})"
+            raise BackupError(f"{text}: run again, and see `rewind status`") from None
+        if partition == CONTROL:
+            self._bootstrap_record = chunk.bootstrap_record
+
+    def _write_file(self, until_us: int | None) -> Steps[None]:
+        """Start to write the next file, but only once its parent is stored, so that a crash leaves no hole."""
+        if self._bootstrap_record is None:
+            self._bootstrap_record = (yield from wait(self._source.read_log(CONTROL, 1, 1))).bootstrap_record
+        yield from self._finish_write()
+        file = self.writer.finish(until_us, self._bootstrap_record)
+        self._write = self._runtime.call(partial(self._repository.write, file.name.path, file.data))
+        self.written.append(file.name)
+        self.stored_bytes += len(file.data)
+
+    def _finish_write(self) -> Steps[None]:
+        if self._write is not None:
+            yield from wait(self._write)
+            self._write = None

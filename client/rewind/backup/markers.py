@@ -1,0 +1,46 @@
+"""Markers: the results of verifications, kept as empty files in a chain's folder.
+
+`verified-TIME` says that a complete chain was intact, and `damaged-TIME` that it was not. `TIME` is the verifying
+machine's clock in microseconds. Since that clock may be wrong, markers are never ordered by it: a damaged marker counts
+until a successful verification deletes it.
+"""
+
+import re
+
+from rewind_cluster.backups.chains import Chain
+
+VERIFIED, DAMAGED = "verified", "damaged"
+VALID_FOR_US = 86_400 * 1_000_000
+CLOCK_SKEW_MAX_US = 300 * 1_000_000  # between two machines that are both considered right
+
+_MARKER = re.compile(rf".*/({VERIFIED}|{DAMAGED})-(\d{{1,20}})", re.ASCII)
+
+
+def marker_path(chain: Chain, result: str, wall_us: int) -> str:
+    """Return the path of a new marker."""
+    return f"{chain.folder}{result}-{wall_us}"
+
+
+def marker_paths(chain: Chain) -> list[str]:
+    """Return the paths of a chain's markers."""
+    return [file.path for file in chain.others if _MARKER.fullmatch(file.path)]
+
+
+def is_marked_damaged(chain: Chain) -> bool:
+    """Return whether a verification has found damage in a chain."""
+    return bool(_times_us(chain, DAMAGED))
+
+
+def is_known_damaged(chain: Chain) -> bool:
+    """Return whether a listing shows that a chain lacks a file, or has failed a verification."""
+    return bool(chain.holes) or is_marked_damaged(chain)
+
+
+def is_recently_verified(chain: Chain, wall_us: int) -> bool:
+    """Return whether a chain passed a verification within the last day. A marker from the future does not count."""
+    return any(-CLOCK_SKEW_MAX_US <= wall_us - time_us <= VALID_FOR_US for time_us in _times_us(chain, VERIFIED))
+
+
+def _times_us(chain: Chain, result: str) -> list[int]:
+    found = (_MARKER.fullmatch(file.path) for file in chain.others)
+    return [int(marker[2]) for marker in found if marker and marker[1] == result]

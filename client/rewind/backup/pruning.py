@@ -1,0 +1,86 @@
+"""Pruning: deleting the chains that a newer one has replaced for at least `--keep`.
+
+These rules keep the last good copy, also while other runs work in the same repository:
+
+1. The chains come from a listing taken *before* the cut of the recovery point that this run has just reported. That
+   point is therefore later than any in the chains that it deletes.
+2. Only chains older than the *successor* are deleted. That is the newest chain which is complete, old enough and not
+   known to be damaged, and it must have passed a verification within the last day.
+3. A chain is deleted only if the cluster's logs continue it.
+4. Files are deleted newest first, so what a crash leaves is a valid, shorter chain.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from rewind.backup import markers
+from rewind.backup.history import RolledBackError, check_logs, open_newest_file
+from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.backup.source import LogCut, Source
+from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.errors import NewerFormatError, RepositoryError, WrongKeyError
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.repository import Repository
+
+
+def choose_successor(chains: Sequence[Chain], now_us: int, keep_us: int) -> Chain | None:
+    """Return the chain that makes all older ones unnecessary, or None if there is nothing to prune."""
+    for chain in reversed(chains[1:]):
+        first_us = chain.first_point_us
+        if first_us and max(0, now_us - first_us) >= keep_us and not markers.is_known_damaged(chain):
+            return chain
+    return None
+
+
+class Pruner:
+    """The deleter of chains. It warns about those that it must keep or cannot delete."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        source: Source,
+        repository: Repository,
+        keys: Sequence[BackupKey],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._runtime = runtime
+        self._source = source
+        self._repository = repository
+        self._keys = keys
+        self._warn = warn
+
+    def prune(self, chains: Sequence[Chain], successor: Chain, cut: LogCut) -> Steps[list[str]]:
+        """Delete the chains that are older than a verified successor, and return their names."""
+        pruned = []
+        for place, chain in enumerate(chains[: chains.index(successor)]):
+            try:
+                yield from self._check_history(chain, chains[place + 1 :], cut)
+                yield from self._delete(chain)
+            except RolledBackError as error:
+                self._warn(f"chain {chain.name} is not pruned, because {error}")
+            except WrongKeyError:
+                self._warn(
+                    f"chain {chain.name} is not pruned, because it cannot be compared with the cluster without its "
+                    f"secret: add that to the key file, or delete the folder {chain.folder}"
+                )
+            except (NewerFormatError, RepositoryError) as error:
+                self._warn(f"chain {chain.name} is not pruned: {error}")
+            else:
+                pruned.append(chain.name)
+        return pruned
+
+    def _check_history(self, chain: Chain, newer: Sequence[Chain], cut: LogCut) -> Steps[None]:
+        try:
+            file = yield from open_newest_file(self._runtime, self._repository, chain, self._keys)
+        except WrongKeyError:
+            # A run that wrote one recovery point to both chains had both secrets, and has compared the logs.
+            times_us = {name.time_us for name in chain.sizes} - {0}
+            if not any(each.first_point_us in times_us for each in newer):
+                raise
+        else:
+            if file is not None:
+                yield from check_logs(self._source, cut, file.table.ends)
+
+    def _delete(self, chain: Chain) -> Steps[None]:
+        for path in (*(name.path for name in sorted(chain.sizes, reverse=True)), *markers.marker_paths(chain)):
+            yield from wait(self._runtime.call(partial(self._repository.delete, path)))

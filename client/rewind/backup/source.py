@@ -1,0 +1,110 @@
+"""The cluster as the source of a backup: cuts of all logs, log reads, and the report of a recovery point."""
+
+from collections.abc import Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from rewind.backup.runtime import Runtime, Steps, wait
+from rewind.core.core import Core
+from rewind.core.order.cuts import CutRequest, CutResult
+from rewind.core.request_types import get_map
+from rewind.core.requests import Request, RequestTarget
+from rewind.tokens import Origin
+from rewind_cluster import feature_levels
+from rewind_cluster.client_messages import BackupNoted, LogIs, NoteBackup, ReadLog
+from rewind_cluster.clock import COUNTER_BITS, microseconds
+from rewind_cluster.errors import ProtocolError
+from rewind_cluster.names import CONTROL
+from rewind_cluster.ranges import WHOLE_LOG
+from rewind_cluster.wire import Frame
+
+READS_IN_FLIGHT = 8  # of about 1 MiB each: enough to keep several nodes busy while this process compresses
+READ_TIMEOUT_MIN_US = 60_000_000  # With `copy-share 1%`, a busy node may pause for 5 s before each read.
+REPORT_TIMEOUT_US = 2_000_000
+
+
+class LogCut(NamedTuple):
+    """A cut of all logs. The entries up to `indexes`, by partition, include all records stamped up to `time_us`."""
+
+    time_us: int
+    indexes: tuple[int, ...]
+
+
+class LogChunk(NamedTuple):
+    """Consecutive entries of one log, concatenated. `bootstrap_record` comes with those of partition 0."""
+
+    last_index: int
+    data: bytes
+    bootstrap_record: bytes
+
+
+class Source:
+    """The requests of a backup. It only reads `core`, for the cluster's ID, partitions and leaders."""
+
+    def __init__(self, runtime: Runtime, core: Core, timeout_us: int) -> None:
+        self._runtime = runtime
+        self._core = core
+        self._timeout_us = timeout_us
+
+    def connect(self) -> Steps[str]:
+        """Get the cluster's map, and return its ID."""
+        yield from wait(self._runtime.send(get_map(self._timeout_us)))
+        return self._core.cluster_id
+
+    def cut(self) -> Steps[LogCut]:
+        """Return a cut that holds everything acknowledged before the call, and no event without its causes.
+
+        It includes partition 0, which has the contexts of the events. Recovery points are whole microseconds.
+        """
+        partitions = (CONTROL, *self._core.routing.partitions)
+        origin = Origin(self._core.cluster_id, WHOLE_LOG)
+        request = CutRequest(origin, partitions, self._timeout_us, whole_microsecond=True)
+        cut: CutResult = yield from wait(self._runtime.send(request))
+        return LogCut(microseconds(cut.timestamp), tuple(cut.rows[partition].position for partition in partitions))
+
+    def read_log(self, partition: int, first: int, last: int) -> Future[LogChunk]:
+        """Start a read of committed entries, which returns those from `first` on that fit into one response."""
+
+        def accept(message: LogIs, frames: Sequence[Frame]) -> LogChunk:
+            if len(frames) != 1 or not first <= message.last <= last:
+                raise ProtocolError("a node sent other entries than were asked for")
+            return LogChunk(message.last, frames[0], message.bootstrap_record)
+
+        request = Request(
+            f"reading the log of partition {partition}",
+            max(self._timeout_us, READ_TIMEOUT_MIN_US),
+            lambda number, deadline_us: ReadLog(number, partition, first, last, deadline_us),
+            LogIs,
+            accept,
+            target=RequestTarget.REPLICA,
+            partition=partition,
+            level=feature_levels.V0_3,
+        )
+        request.avoid = self._core.routing.leader(partition).node_id  # Appends wait for the leader, so spare it.
+        return self._runtime.send(request)
+
+    def report(self, time_us: int) -> Steps[bool]:
+        """Report a recovery point to all nodes, and return whether one has stored it.
+
+        Only the leaders are waited for, because another node may be down. That one learns it from the others.
+        """
+        routing = self._core.routing
+        leaders = {routing.leader(partition).node_id for partition in (CONTROL, *routing.partitions)}
+        timestamp = ((time_us + 1) << COUNTER_BITS) - 1
+        sent = {node_id: self._runtime.send(_report_request(node_id, timestamp)) for node_id in routing.addresses}
+        awaited = [future for node_id, future in sent.items() if node_id in leaders]
+        yield from awaited
+        return any(future.exception() is None for future in awaited)
+
+
+def _report_request(node_id: str, timestamp: int) -> Request:
+    request = Request(
+        "reporting a recovery point",
+        REPORT_TIMEOUT_US,
+        lambda number, _: NoteBackup(number, timestamp),
+        BackupNoted,
+        lambda *_: True,
+        level=feature_levels.V0_3,
+    )
+    request.node_id = node_id
+    return request

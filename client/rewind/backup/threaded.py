@@ -1,0 +1,61 @@
+"""The real runtime of a backup: requests go through a blocking store's engine, and repository calls run on threads."""
+
+import os  # noqa: TID251 - this module is the real runtime
+import time  # noqa: TID251 - likewise
+from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Future
+from threading import Thread
+from typing import Any, TypeVar
+
+from rewind.core.requests import Request
+from rewind.engine.clock import now_us
+from rewind.engine.thread import Engine
+
+CLOSE_TIMEOUT_S = 5.0  # for a write in progress; files are written atomically, so abandoning one is safe
+
+T = TypeVar("T")
+
+
+class ThreadedRuntime:
+    """A `Runtime` with real clocks. `engine` is None for a command that contacts no node."""
+
+    def __init__(self, engine: Engine | None = None) -> None:
+        self._engine = engine
+        self._calls: list[Future[Any]] = []
+
+    def send(self, request: Request) -> Future[Any]:
+        """Start a request to the cluster."""
+        assert self._engine is not None
+        self._engine.check_open()
+        return self._engine.start(request)
+
+    def call(self, function: Callable[[], T]) -> Future[T]:
+        """Start a function on a daemon thread, so that a repository that hangs cannot keep the program from exiting."""
+        future: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(function())
+            except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
+                future.set_exception(error)
+
+        self._calls = [*(call for call in self._calls if not call.done()), future]
+        Thread(target=run, name="rewind-backup", daemon=True).start()
+        return future
+
+    def wall_us(self) -> int:
+        """Return the wall clock."""
+        return time.time_ns() // 1000
+
+    def monotonic_us(self) -> int:
+        """Return the monotonic clock."""
+        return now_us()
+
+    def random_bytes(self, count: int) -> bytes:
+        """Return bytes from the operating system's random source."""
+        return os.urandom(count)
+
+    def close(self) -> None:
+        """Wait briefly for the repository calls in progress."""
+        futures.wait(self._calls, CLOSE_TIMEOUT_S)

@@ -1,0 +1,122 @@
+"""Verification: reading every byte of a chain, and leaving the result in its folder."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from rewind.backup import markers
+from rewind.backup.runtime import OnProgress, Progress, Runtime, Steps, wait
+from rewind_cluster.backups.chains import Chain, chains_in
+from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, RepositoryError
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.layout import LogEnd
+from rewind_cluster.backups.names import NO_PARENT, FileName
+from rewind_cluster.backups.reader import BackupFile, renamed_files
+from rewind_cluster.backups.repository import Repository
+
+
+@dataclass(slots=True)
+class Verdict:
+    """The result for one chain. `until_us` and `events` are those of its last recovery point before any damage."""
+
+    chain: Chain
+    until_us: int | None = None
+    events: int = 0
+    problems: list[DamagedFileError] = field(default_factory=list)
+
+
+def list_chains(runtime: Runtime, repository: Repository, folder: str) -> Steps[list[Chain]]:
+    """Return the chains below a folder, oldest first.
+
+    A listing is not atomic: it can miss a concurrent run's new file, and show the one after it. So it is repeated if it
+    has a hole.
+    """
+    chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder)))))
+    if any(chain.holes for chain in chains):
+        del chains  # A long listing should be in memory only once.
+        chains = chains_in((yield from wait(runtime.call(partial(repository.list_files, folder)))))
+    return chains
+
+
+class Verifier:
+    """The verifier of a repository's chains."""
+
+    def __init__(
+        self, runtime: Runtime, repository: Repository, keys: Sequence[BackupKey], warn: Callable[[str], None]
+    ) -> None:
+        self._runtime = runtime
+        self._repository = repository
+        self._keys = keys
+        self._warn = warn
+
+    def verify(self, chain: Chain, on_progress: OnProgress) -> Steps[Verdict | None]:
+        """Verify a chain and leave a marker. Return None if it was pruned meanwhile.
+
+        Raises `WrongKeyError`, `NewerFormatError` and `RepositoryError`, which are not damage and leave no marker.
+        """
+        verdict = Verdict(chain)
+        yield from self._read_files(verdict, on_progress)
+        vanished = [problem.path for problem in verdict.problems if isinstance(problem, MissingFileError)]
+        if vanished and (yield from self._is_being_pruned(chain, vanished)):
+            return None
+        renamed = yield from wait(self._runtime.call(partial(renamed_files, self._repository, chain)))
+        named = {problem.path for problem in verdict.problems}
+        verdict.problems += [problem for problem in (*renamed, *chain.holes) if problem.path not in named]
+        yield from self._leave_marker(verdict)
+        return verdict
+
+    def _read_files(self, verdict: Verdict, on_progress: OnProgress) -> Steps[None]:
+        """Read all files, also those after a damaged one, so that one verification names them all."""
+        chain = verdict.chain
+        children = Counter(name.parent for name in chain.sizes)
+        intact: dict[str, Sequence[LogEnd]] = {}  # log ends, by ID, of the files whose children are yet to be read
+        done, total = 0, chain.stored_bytes
+        for name, size in sorted(chain.sizes.items()):
+            parent_ends = intact.get(name.parent)
+            children[name.parent] -= 1
+            if not children[name.parent]:
+                intact.pop(name.parent, None)
+            try:
+                file = yield from wait(self._runtime.call(partial(self._read_file, name, size, parent_ends)))
+            except DamagedFileError as error:
+                verdict.problems.append(error.with_traceback(None))  # The traceback would keep its data in memory.
+            else:
+                if name.parent == NO_PARENT or parent_ends is not None:
+                    if children[name.id]:
+                        intact[name.id] = file.table.ends
+                    if file.header.until_us is not None:
+                        verdict.until_us, verdict.events = file.header.until_us, file.header.events
+            done += size
+            yield from on_progress(Progress("verifying", done, total, done))
+
+    def _read_file(self, name: FileName, size: int, parent_ends: Sequence[LogEnd] | None) -> BackupFile:
+        file = BackupFile(self._repository, name, self._keys, size)
+        if name.parent == NO_PARENT or parent_ends is not None:
+            file.verify(parent_ends)
+        else:
+            for _ in file.read_blocks(file.table.blocks):
+                pass
+        return file
+
+    def _is_being_pruned(self, chain: Chain, vanished: Iterable[str]) -> Steps[bool]:
+        """Return whether files have vanished as pruning deletes them: from the end of a chain that has a successor."""
+        chains = yield from list_chains(self._runtime, self._repository, chain.cluster_id)
+        left = {name.path for each in chains if each.name == chain.name for name in each.sizes if name in chain.sizes}
+        has_successor = any(each.name > chain.name and each.until_us for each in chains)
+        return has_successor and max(left, default="") < min(vanished)
+
+    def _leave_marker(self, verdict: Verdict) -> Steps[None]:
+        """Replace the chain's markers. An intact but incomplete chain gets none, because it justifies no pruning."""
+        chain = verdict.chain
+        result = markers.DAMAGED if verdict.problems else markers.VERIFIED
+        path = markers.marker_path(chain, result, self._runtime.wall_us())
+        try:
+            if verdict.problems or verdict.until_us:
+                yield from wait(self._runtime.call(partial(self._repository.write, path, b"")))
+            for old in markers.marker_paths(chain):
+                if old != path:
+                    yield from wait(self._runtime.call(partial(self._repository.delete, old)))
+        except RepositoryError as error:
+            if verdict.problems and not markers.is_marked_damaged(chain):
+                self._warn(f"the damage may not be recorded, so start a new chain with `backup run --full`: {error}")

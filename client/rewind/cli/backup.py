@@ -1,0 +1,167 @@
+"""`rewind backup`: the commands and their options. `backup_work`, which needs the extra `backup`, runs them."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from rewind.cli.options import Options, pass_options
+from rewind.errors import RewindError
+from rewind_cluster.backups.errors import BackupError
+from rewind_cluster.backups.keys import VARIABLE, BackupKey, read_backup_keys
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.backups.urls import open_repository
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.names import shown
+from rewind_cluster.settings import UNITS_US
+
+DURATION = re.compile(r"([0-9]{1,6})([smhd])")
+CLUSTER_ID = re.compile(r"[0-9A-Za-z_-]{1,64}")
+
+
+def _duration_us(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | None:
+    if text is None:
+        return None
+    found = DURATION.fullmatch(text)
+    if not found:
+        raise click.BadParameter(f"{shown(text)} is not a duration such as 30s, 5m, 12h or 14d")
+    return int(found[1]) * UNITS_US[found[2]]
+
+
+def _interval_us(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    if (duration_us := _duration_us(context, parameter, text)) == 0:
+        raise click.BadParameter("it must be at least 1s")
+    return duration_us
+
+
+def _read_keys(_context: click.Context, _parameter: click.Parameter, path: str | None) -> tuple[BackupKey, ...]:
+    try:
+        return () if path is None else read_backup_keys(Path(path))
+    except InvalidArgumentError as error:
+        raise RewindError(str(error)) from None
+
+
+_key_option = click.option(
+    "--backup-key",
+    "keys",
+    envvar=VARIABLE,
+    show_envvar=True,
+    metavar="FILE",
+    callback=_read_keys,
+    help="The key file that encrypts the backup; `rewind-node key FILE` makes one.",
+)
+
+
+@contextmanager
+def _opened(url: str) -> Iterator[Repository]:
+    """Yield a repository, and turn the errors of backups into those that the program prints as one line."""
+    try:
+        try:
+            repository = open_repository(url)
+        except InvalidArgumentError as error:
+            raise click.UsageError(str(error)) from None
+        yield repository
+    except BackupError as error:
+        raise RewindError(str(error)) from None
+
+
+@click.group()
+def backup() -> None:
+    """Back up the cluster, and list and verify backups.
+
+    URL is the repository: an existing directory, or s3://BUCKET/PREFIX with the usual AWS_* variables.
+    `rewind-node restore` restores a backup.
+    """
+
+
+@backup.command()
+@click.argument("url")
+@click.option(
+    "--every",
+    "every_us",
+    metavar="DURATION",
+    callback=_interval_us,
+    help="Repeat at this interval until SIGTERM, also after errors.",
+)
+@click.option("--full", is_flag=True, help="Start a new chain with a full backup.")
+@click.option(
+    "--full-every",
+    "full_every_us",
+    metavar="DURATION",
+    callback=_interval_us,
+    default="14d",
+    show_default=True,
+    help="Start a new chain when the newest is this old.",
+)
+@click.option(
+    "--keep",
+    "keep_us",
+    metavar="DURATION",
+    callback=_duration_us,
+    help="Delete a chain once a newer, verified one reaches this far back.  [default: delete nothing]",
+)
+@_key_option
+@click.option("--no-encryption", is_flag=True, help="Write an unencrypted backup of a cluster that has credentials.")
+@pass_options
+def run(
+    options: Options,
+    url: str,
+    *,
+    every_us: int | None,
+    full: bool,
+    full_every_us: int,
+    keep_us: int | None,
+    keys: tuple[BackupKey, ...],
+    no_encryption: bool,
+) -> None:
+    """Copy what is new to a repository, up to a recovery point.
+
+    The recovery point holds everything that was acknowledged before the run began. An interrupted run is harmless, and
+    an interrupted full backup is resumed.
+    """
+    if keys and no_encryption:
+        raise click.UsageError(f"--no-encryption does not go with --backup-key or {VARIABLE}")
+    if options.target.credentials is not None and not keys and not no_encryption:
+        raise click.UsageError(
+            "a backup holds all events: give --backup-key FILE (`rewind-node key FILE` makes one), or --no-encryption"
+        )
+    with _opened(url) as repository:
+        from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
+
+        policy = backup_work.Policy(keys, full_every_us, keep_us)
+        if every_us is None:
+            backup_work.run_once(options, repository, policy, full=full)
+        else:
+            backup_work.run_repeatedly(options, repository, policy, every_us, full=full)
+
+
+@backup.command("list")
+@click.argument("url")
+@pass_options
+def list_chains(options: Options, url: str) -> None:
+    """List the chains in a repository, and the command that restores each cluster. Needs no node and no key."""
+    with _opened(url) as repository:
+        from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
+
+        backup_work.show_chains(options, repository)
+
+
+@backup.command()
+@click.argument("url")
+@click.option("--cluster", "cluster_id", metavar="ID", help="Only this cluster's chains.  [default: all]")
+@_key_option
+@pass_options
+def verify(options: Options, url: str, cluster_id: str | None, keys: tuple[BackupKey, ...]) -> int:
+    """Read and check every byte of a repository. Needs no node.
+
+    Exits with 1 if a file is damaged or missing, or if there is no backup. The result is left in each chain's folder,
+    so after damage the next run starts a new chain.
+    """
+    if cluster_id is not None and not CLUSTER_ID.fullmatch(cluster_id):
+        raise click.UsageError(f"{shown(cluster_id)} is not a cluster ID; `rewind backup list` shows them")
+    with _opened(url) as repository:
+        from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
+
+        return backup_work.verify_chains(options, repository, cluster_id or "", keys)

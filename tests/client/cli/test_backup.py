@@ -1,0 +1,188 @@
+"""`rewind backup` against a node in this process, with a directory as the repository: output, errors and exit codes."""
+
+import json
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+import rewind
+from rewind.cli import backup_work
+from rewind.cli.program import run
+from rewind_cluster.backups import extra
+from rewind_node.cli import execute
+from rewind_node.testing import MemoryCluster
+
+
+@pytest.fixture
+def cluster():
+    with MemoryCluster(partitions=2) as cluster, rewind.connect(cluster.url) as store:
+        for number in range(10):
+            store.append(f"order-{number}", rewind.NewEvent("Placed", b"{}"))
+        cluster.id = store.status()["cluster_id"]
+        yield cluster
+
+
+@pytest.fixture
+def repository(tmp_path):
+    (path := tmp_path / "my backups").mkdir()
+    return path
+
+
+@pytest.fixture
+def key(tmp_path, capsys):
+    assert execute(["key", str(tmp_path / "backup.key")]) == 0
+    capsys.readouterr()
+    return tmp_path / "backup.key"
+
+
+@pytest.fixture
+def backup(cluster, capsys):
+    """Return a function that runs `rewind backup`, and returns its exit code and its lines of stdout and stderr."""
+
+    def command(*words):
+        code = run(["--servers", cluster.url, "backup", *map(str, words)])
+        out, err = capsys.readouterr()
+        lines = out.splitlines()
+        return code, list(map(json.loads, lines)) if "--json" in words else lines, err.splitlines()
+
+    return command
+
+
+def backup_files(repository):
+    return sorted(repository.glob("*/*/[0-9]*"))
+
+
+def test_the_json_of_the_three_commands(cluster, backup, repository):
+    (_, [full], _), (_, [increment], _) = (backup("run", repository, "--json") for _ in range(2))
+    files = backup_files(repository)
+    names = {"cluster_id": cluster.id, "chain": files[0].parent.name, "until": increment["until"]}
+
+    assert list(full) == [
+        "cluster_id",
+        "chain",
+        "until",
+        "full",
+        "events",
+        "bytes",
+        "stored_bytes",
+        "pruned",
+        "seconds",
+    ]
+    assert (full["full"], full["events"], increment["full"], increment["events"]) == (True, 10, False, 0)
+    assert backup("list", repository, "--json")[1] == [
+        {
+            **names,
+            **dict.fromkeys(("source_cluster", "since", "key_id", "gone_before")),
+            "partitions": 2,
+            "events": 10,
+            "files": len(files),
+            "stored_bytes": full["stored_bytes"] + increment["stored_bytes"],
+            "ok": True,
+        }
+    ]
+    assert backup("verify", repository, "--json") == (0, [{**names, "ok": True, "events": 10, "problems": []}], [])
+
+
+def test_the_list_ends_with_the_command_that_restores_and_the_status_shows_the_same_time(
+    cluster, backup, repository, key, capsys
+):
+    until = backup("run", repository, "--backup-key", key)[1][0].split()[3].rstrip(":")
+
+    code, lines, _ = backup("list", repository)
+    run(["--servers", cluster.url, "status"])
+
+    assert code == 0
+    assert shlex.split(lines[-1])[:9] == [
+        *("rewind-node", "restore", str(repository), "--cluster", cluster.id),
+        *("--until", until, "--backup-key", "backup.key"),
+    ]
+    assert f"backup: until {until}, " in capsys.readouterr().out
+
+
+def test_verify_names_a_corrupt_file_and_the_next_run_starts_a_chain(backup, repository):
+    first = backup("run", repository, "--json")[1][0]
+    backup("run", repository)
+    file = backup_files(repository)[-1]
+    file.write_bytes(file.read_bytes()[:-1])
+
+    code, [verdict], _ = backup("verify", repository, "--json")
+    text = backup("verify", repository)[1]
+
+    assert (code, verdict["ok"], verdict["until"]) == (1, False, first["until"])
+    assert [problem["file"] for problem in verdict["problems"]] == [file.relative_to(repository).as_posix()]
+    assert f"{file.name} is truncated" in text[0]
+    assert backup("run", repository, "--json")[1][0]["full"]
+    assert [row["ok"] for row in backup("list", repository, "--json")[1]] == [False, True]
+
+
+def test_an_empty_repository_lists_nothing_and_fails_to_verify(backup, repository):
+    assert backup("list", repository, "--json")[:2] == (0, [])
+    assert backup("verify", repository) == (1, [], [f"rewind: there is no complete backup in {repository}"])
+
+
+def test_verify_of_another_cluster_finds_no_backup(cluster, backup, repository):
+    backup("run", repository)
+
+    assert backup("verify", repository, "--cluster", cluster.id)[0] == 0
+    assert backup("verify", repository, "--cluster", cluster.id[:8])[0] == 1
+
+
+@pytest.mark.parametrize("command", ["run", "verify"])
+def test_a_missing_key_is_one_line_and_no_damage(backup, repository, key, command, monkeypatch):
+    monkeypatch.setenv("REWIND_BACKUP_KEY", str(key))
+    backup("run", repository)
+    monkeypatch.delenv("REWIND_BACKUP_KEY")
+    before = set(repository.rglob("*"))
+
+    code, lines, [error] = backup(command, repository)
+
+    assert (code, lines, set(repository.rglob("*"))) == (1, [], before)
+    assert "give --backup-key" in error
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("run DIR --keep 14", 2, "not a duration"),
+        ("run DIR --keep -1d", 2, "not a duration"),
+        ("run DIR --every 0s", 2, "at least 1s"),
+        ("run DIR --full-every 0d", 2, "at least 1s"),
+        ("run DIR --backup-key KEY --no-encryption", 2, "does not go with"),
+        ("run ftp://host/path", 2, "a directory or s3://"),
+        ("verify DIR --cluster ../..", 2, "not a cluster ID"),
+        ("run DIR --backup-key DIR/none", 1, "the backup key"),
+        ("run DIR/none", 1, "not an existing directory"),
+        ("list DIR/none", 1, "not an existing directory"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_is_written(backup, repository, key, words, code, text):
+    given = (word.replace("DIR", str(repository)).replace("KEY", str(key)) for word in words.split())
+
+    found, _, errors = backup(*given)
+
+    assert (found, list(repository.iterdir())) == (code, [])
+    assert text in errors[-1]
+
+
+def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):
+    monkeypatch.setattr(extra, "find_spec", lambda _: None)
+
+    code, _, [error] = backup("list", repository)
+
+    assert code == 1
+    assert "[backup]" in error
+
+
+def test_other_commands_do_not_import_the_extra():
+    program = "import sys, rewind.cli.program; sys.exit(bool({'zstandard', 'obstore'} & sys.modules.keys()))"
+
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+def test_long_work_shows_progress(backup, repository, monkeypatch):
+    monkeypatch.setattr(backup_work, "LOG_PROGRESS_S", 0)
+
+    assert "copying: 100 %" in "".join(backup("run", repository)[2])
+    assert "verifying: 100 %" in "".join(backup("verify", repository)[2])

@@ -24,7 +24,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import DROP_ROWS
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.leader_transfer import choose_transfer_target
-from rewind_node.placement.replica_lifecycle import keep_id
+from rewind_node.placement.replica_lifecycle import record_id
 from rewind_node.placement.replica_progress import has_space
 from rewind_node.recovery.inheritance import inherit_logs
 from rewind_node.state import State
@@ -35,17 +35,17 @@ from rewind_node.trackers.catch_up import Backlog
 def create_replica(store: Store, partition: int, replica: ReplicaId, membership: Membership) -> None:
     """Put a replica without a log into the store; the caller commits."""
     store.create_partition(partition)
-    keep_id(store, partition, replica)
+    record_id(store, partition, replica)
     store.put_replica_state(partition, _initial_state(replica, membership))
 
 
-def pass_on_log(store: Store, partition: int, replica: ReplicaId) -> None:
+def reuse_log(store: Store, partition: int, replica: ReplicaId) -> None:
     """Reuse the data of a replica that has left its group for one with a new ID; the caller commits.
 
     The new replica is like a follower of earlier leaders: it keeps their term, its commit index is no higher than the
     old replica's, and its leader truncates conflicting entries. No membership in this log names it, so it has no vote.
     """
-    keep_id(store, partition, replica)
+    record_id(store, partition, replica)
     with suppress(DamagedError):  # loading finds the corruption too, and has the replica replaced
         store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
 
@@ -91,7 +91,7 @@ class Replicas:
         store = self._state.store
         has_log = partition in (*store.partitions(), *store.stateless_partitions())
         if has_log:
-            pass_on_log(store, partition, replica)
+            reuse_log(store, partition, replica)
         else:
             create_replica(store, partition, replica, Membership({}))
         store.commit()

@@ -55,9 +55,8 @@ class Controller:
         if not control.idle or self._reconfigure_control(control):
             return
         if changes := self._next_changes():
-            control.change(
-                lambda: changes, _ignore_result
-            )  # proposed in this turn, so that no other entry is applied first
+            # The change is proposed in this turn, so that no other entry is applied first.
+            control.change(lambda: changes, _ignore_result)
 
     def _reconfigure_control(self, control: ControlPartition) -> bool:
         """Give each node a replica of partition 0, and votes to responsive nodes that stay; return True if busy."""
@@ -133,7 +132,7 @@ def _ignore_result(_code: Code, _text: str) -> None:
 
 
 def current_situation(state: State) -> Situation:
-    """Return the situation of the cluster as this node knows it, for `next_changes`, `changes_for` and `obstacles`.
+    """Return the situation of the cluster as this node knows it, as the input of `rewind_cluster.planning`.
 
     The leader of partition 0 decides by it. Other nodes can display its consequences: they have the same map and
     reports, but their failure detectors may have run for longer. Each call rebuilds it, in about 10 us per partition,

@@ -23,7 +23,7 @@ POLL_INTERVAL_US = 1_000_000
 SLICE_BYTES = 256 * 1024  # deleted per commit, so that the pages that LMDB frees fit into one page of its free list
 
 
-def keep_id(store: Store, partition: int, replica: int) -> None:
+def record_id(store: Store, partition: int, replica: int) -> None:
     """Record a replica's ID, in the commit that creates the replica or starts to delete it."""
     if replica > highest_id(store, partition):
         store.put_node_value(_key(partition), U64.pack(replica))
@@ -71,14 +71,14 @@ class ReplicaDeletion:
     def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
         self._state = state
         self._withdraw = withdraw
-        self._going: dict[int, int] = {}  # replicas out of service, and when to delete them
+        self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
         self._stuck: set[int] = set()  # replicas whose remaining data cannot be deleted
         self._poll_us = 0
 
     def resume(self) -> None:
         """Continue the deletions that began before this node started, or when it entered its cluster."""
-        self._going = dict.fromkeys(self._state.store.half_dropped_partitions(), self._state.now_us)
+        self._scheduled = dict.fromkeys(self._state.store.half_dropped_partitions(), self._state.now_us)
 
     def make_way(self, partition: int) -> bool:
         """Return whether old data of a partition blocks a new replica, and delete it without delay if allowed.
@@ -89,10 +89,10 @@ class ReplicaDeletion:
         repair = state.repairs.get(partition)
         if partition in self._intact:
             self._intact.remove(partition)
-            del self._going[partition]
+            del self._scheduled[partition]
             return False
-        if partition in self._going:
-            self._going[partition] = state.now_us
+        if partition in self._scheduled:
+            self._scheduled[partition] = state.now_us
         elif partition not in state.replicas and repair is None:
             return partition in self._stuck
         elif self._is_obsolete(partition) or (repair is not None and repair.unrepairable):
@@ -109,7 +109,7 @@ class ReplicaDeletion:
             if self._is_obsolete(partition):
                 self._schedule(partition, self._state.now_us + GRACE_US)
         if self._state.storage_full:  # no grace period, because appends are refused until the space is free
-            self._going = dict.fromkeys(self._going, self._state.now_us)
+            self._scheduled = dict.fromkeys(self._scheduled, self._state.now_us)
 
     def _is_obsolete(self, partition: int) -> bool:
         state = self._state
@@ -120,17 +120,17 @@ class ReplicaDeletion:
 
     def _schedule(self, partition: int, due_us: int) -> None:
         state = self._state
-        keep_id(state.store, partition, own_id(state, partition))
+        record_id(state.store, partition, own_id(state, partition))
         if partition in state.replicas and state.replicas[partition].damage is None:
             self._intact.add(partition)
         self._withdraw(partition)
-        self._going[partition] = due_us
+        self._scheduled[partition] = due_us
         state.log.info("a replica is no longer needed here: its data will be deleted soon", partition=partition)
 
     @property
     def due(self) -> int | None:
         """The partition whose data is to be deleted next, or None if no deletion is due."""
-        return next((partition for partition, due_us in self._going.items() if due_us <= self._state.now_us), None)
+        return next((partition for partition, due_us in self._scheduled.items() if due_us <= self._state.now_us), None)
 
     def delete_slice(self, partition: int) -> None:
         """Delete a slice of a replica that is due. The caller must commit before the next slice."""
@@ -142,7 +142,7 @@ class ReplicaDeletion:
         except DamagedError as error:
             state.log.warning("the rest of a replica cannot be deleted", partition=partition, reason=str(error))
             self._stuck.add(partition)
-        del self._going[partition]
+        del self._scheduled[partition]
 
 
 class ReplicaCreation:

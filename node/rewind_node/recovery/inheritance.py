@@ -8,7 +8,7 @@ from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.lineage import LogEnd, LogReport
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.membership import Membership
-from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, keep_id
+from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, record_id
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import delete_prepared
 from rewind_node.storage.store import ReplicaState, Store
@@ -39,7 +39,7 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
             _create_empty(store, partition)
         else:
             applied = _keep(store, log)
-        keep_id(store, partition, replica)
+        record_id(store, partition, replica)
         term = bootstrap_record.first_term(partition)
         store.put_replica_state(partition, ReplicaState(replica, term, 0, applied, membership.pack(), 0, b"", 0))
     delete_prepared(store)

@@ -161,7 +161,7 @@ def test_a_replica_that_comes_back_in_time_goes_on_with_its_log_unless_that_is_d
     assert new.raft.replica > old.raft.replica
     assert new.logged_bytes // 10_000 == (1 if damage == "none" else 2)
     assert elastic.client().read("order", host=n3, fresh=False) == names
-    assert not n3.core.replica_deletion._going
+    assert not n3.core.replica_deletion._scheduled
 
 
 @pytest.mark.parametrize(("stays", "lost_for_ms"), [(True, 0), (False, 0), (False, 400)])

@@ -10,10 +10,10 @@ from rewind_cluster.planning.reconfiguration import begin_joint, next_step
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
 from rewind_node.core.peer_protocol import PeerProtocol
-from rewind_node.core.replicas import pass_on_log
+from rewind_node.core.replicas import reuse_log
 from rewind_node.peers.joining import refusal_for
 from rewind_node.placement.reconfiguration import follow_placements
-from rewind_node.placement.replica_lifecycle import ReplicaDeletion, keep_id
+from rewind_node.placement.replica_lifecycle import ReplicaDeletion, record_id
 from rewind_node.placement.replica_progress import complete_replicas
 from rewind_node.trackers.failure_detector import FailureDetector
 
@@ -191,7 +191,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                keep_id,
+                record_id,
                 """
                 - if replica > highest_id(store, partition):
                 + if False:
@@ -208,7 +208,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                pass_on_log,
+                reuse_log,
                 """
                 - store.put_replica_state(partition, replace(store.known_state(partition), replica=replica))
                 + pass
@@ -227,7 +227,7 @@ PLANTS = (
             Change(
                 ReplicaDeletion.make_way,
                 """
-                - del self._going[partition]
+                - del self._scheduled[partition]
                 """,
             ),
         ),

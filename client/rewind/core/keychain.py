@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from rewind.credentials import Credentials
-from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
+from rewind_cluster.access.dialling import Curve, HandshakeFailure, Mechanism
 from rewind_cluster.access.keys import SECRETS_MAX, is_key
 from rewind_cluster.errors import ProtocolError
 
@@ -41,7 +41,7 @@ class Keychain:
         self._credentials = credentials
         self._unlisted = list(credentials.file.cluster_keys if credentials else ())  # keys that no node has listed yet
         self._listed: dict[str, Sequence[str]] = {}  # the cluster keys that the node at each address has listed
-        self.security_by_address: dict[str, Way] = {}
+        self.security_by_address: dict[str, Mechanism] = {}
         # This describes the credentials file to the nodes, in each `Hello`.
         self.credentials_info = msgspec.msgpack.encode(credentials.reported) if credentials else None
 
@@ -55,13 +55,13 @@ class Keychain:
         other._unlisted = list(self._cluster_keys)
         return other
 
-    def security_options(self) -> list[Way]:
+    def security_options(self) -> list[Mechanism]:
         """Return the CURVE keys to try when dialling a node, in order. None stands for plaintext."""
         credentials = self._credentials
         if credentials is None:
             return [None]
         pairs = {key.clients_port.public: key.administrator for key in credentials.cluster}
-        security_options: list[Way] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
+        security_options: list[Mechanism] = [Curve(key, pairs.get(key, credentials.pair)) for key in self._cluster_keys]
         return [*security_options, None] if credentials.file.insecure or credentials.cluster else security_options
 
     def learn(self, address: str, keys: Sequence[str]) -> None:

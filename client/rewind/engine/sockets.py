@@ -293,7 +293,7 @@ class Sockets:
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._connected[link.address] = link
             link.attempts.succeeded()
-            self._keychain.security_by_address[link.address] = link.attempts.way
+            self._keychain.security_by_address[link.address] = link.attempts.mechanism
             self._cancel_retries(link.address)
             self._stop_resolving(link.address)
             self._to_close.extend(other for other in self._links_to(link.address) if other is not link)

@@ -30,7 +30,7 @@ QUIET_S = 0.4  # A handshake that takes longer than this continues, but the port
 # protocols wait for one before they answer.
 SIGNATURE = b"\xff" + b"\r\n" * 4 + b"\x7f\x03"
 GREETING_BYTES = 64
-MECHANISM = slice(12, 32)
+MECHANISM_FIELD = slice(12, 32)
 
 
 class Curve(NamedTuple):
@@ -40,7 +40,7 @@ class Curve(NamedTuple):
     own: KeyPair
 
 
-Way = Curve | None  # How to connect: with these CURVE credentials, or unencrypted if None.
+Mechanism = Curve | None  # How to connect: with these CURVE credentials, or unencrypted if None.
 
 
 class Port(Enum):
@@ -65,29 +65,30 @@ class HandshakeFailure(Enum):
 class ConnectionAttempts:
     """Connection attempts to one `HOST:PORT`. `wake` is called, in another thread, when the next one is due."""
 
-    def __init__(self, address: str, ways: Callable[[], Sequence[Way]], wake: Callable[[], None]) -> None:
+    def __init__(self, address: str, mechanisms: Callable[[], Sequence[Mechanism]], wake: Callable[[], None]) -> None:
         self._address = address
-        self._ways = ways
+        self._mechanisms = mechanisms
         self._wake = wake
-        self.way = ways()[0]  # The current or next attempt uses this. The last one that worked is tried first.
+        # The current or next attempt uses this. The last one that worked is tried first.
+        self.mechanism = mechanisms()[0]
         self.handshake_failure: HandshakeFailure | None = None
         self._port: Port | None = None  # The last probe's result; None if there was no probe since the last success.
         # While a probe runs, the list that its thread puts the result into.
         self._probe_result: list[Port] | None = None
         self._probe_deadline_s = 0.0
-        self._untried: list[Way] = []
+        self._untried: list[Mechanism] = []
         self._connected_s: float | None = None
         # The same, for the probe that runs during a slow handshake.
         self._parallel_probe_result: list[Port] | None = None
 
     def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
         """Make a socket ready for the next attempt, before it connects."""
-        if self.way not in self._ways():
-            self.way = self._ways()[0]
-        if self.way is not None:
-            dealer.set(zmq.CURVE_SERVERKEY, bytes.fromhex(self.way.port))
-            dealer.set(zmq.CURVE_PUBLICKEY, bytes.fromhex(self.way.own.public))
-            dealer.set(zmq.CURVE_SECRETKEY, bytes.fromhex(self.way.own.secret))
+        if self.mechanism not in self._mechanisms():
+            self.mechanism = self._mechanisms()[0]
+        if self.mechanism is not None:
+            dealer.set(zmq.CURVE_SERVERKEY, bytes.fromhex(self.mechanism.port))
+            dealer.set(zmq.CURVE_PUBLICKEY, bytes.fromhex(self.mechanism.own.public))
+            dealer.set(zmq.CURVE_SECRETKEY, bytes.fromhex(self.mechanism.own.secret))
 
     def connected(self) -> None:
         """Record that a handshake has started."""
@@ -116,7 +117,7 @@ class ConnectionAttempts:
         elif self._port is None or was_slow:
             self._schedule_probe(0)
         elif self._untried:
-            self.way = self._untried.pop(0)
+            self.mechanism = self._untried.pop(0)
         else:
             self._pause(HandshakeFailure.OTHER_KEY if self._port is Port.ENCRYPTED else None)
 
@@ -128,15 +129,19 @@ class ConnectionAttempts:
             return False
         self._port = self._probe_result[0] if self._probe_result else Port.SILENT
         self._probe_result = None
-        ways = sorted(self._ways(), key=lambda way: way != self.way)
+        mechanisms = sorted(self._mechanisms(), key=lambda mechanism: mechanism != self.mechanism)
         if self._port is Port.SILENT:
             self.handshake_failure = None
         else:
-            ways = [way for way in ways if self._port is (Port.PLAIN if way is None else Port.ENCRYPTED)]
-        if not ways:
+            mechanisms = [
+                mechanism
+                for mechanism in mechanisms
+                if self._port is (Port.PLAIN if mechanism is None else Port.ENCRYPTED)
+            ]
+        if not mechanisms:
             self._pause(_FAILURE_BY_PORT[self._port])
             return False
-        self.way, *self._untried = ways
+        self.mechanism, *self._untried = mechanisms
         return True
 
     def _pause(self, handshake_failure: HandshakeFailure | None) -> None:
@@ -154,7 +159,7 @@ class ConnectionAttempts:
 
         def run() -> None:
             time.sleep(after_s)
-            result.append(look(address))
+            result.append(probe(address))
             wake()
 
         with suppress(RuntimeError):  # If the system is out of threads, the probe times out.
@@ -169,7 +174,7 @@ _FAILURE_BY_PORT = {
 }
 
 
-def look(address: str) -> Port:
+def probe(address: str) -> Port:
     """Probe `HOST:PORT` and return the kind of server that replies."""
     host, _, port = address.rpartition(":")
     greeting = b""
@@ -189,4 +194,4 @@ def look(address: str) -> Port:
                 return Port.FOREIGN
     if len(greeting) < GREETING_BYTES:
         return Port.SILENT
-    return {b"NULL": Port.PLAIN, b"CURVE": Port.ENCRYPTED}.get(greeting[MECHANISM].rstrip(b"\0"), Port.FOREIGN)
+    return {b"NULL": Port.PLAIN, b"CURVE": Port.ENCRYPTED}.get(greeting[MECHANISM_FIELD].rstrip(b"\0"), Port.FOREIGN)

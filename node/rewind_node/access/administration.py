@@ -105,7 +105,7 @@ class Administration:
         """Whether a new client's file must allow plain connections."""
         if not all(report.locked for report in current_reports(self._state).values()):
             return True
-        return None in self._state.keyring.ways()
+        return None in self._state.keyring.mechanisms()
 
     def _unsecure(self, request: RequestContext) -> list[Change]:
         state = self._state

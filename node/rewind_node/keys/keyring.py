@@ -13,7 +13,7 @@ the network therefore cannot downgrade a node to plain connections by withholdin
 from collections.abc import Sequence
 from enum import Enum
 
-from rewind_cluster.access.dialling import Curve, HandshakeFailure, Way
+from rewind_cluster.access.dialling import Curve, HandshakeFailure, Mechanism
 from rewind_cluster.access.grants import EVERYTHING
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.users import ADMINISTRATOR, Access, User
@@ -81,9 +81,9 @@ class Keyring:
         """The keys that a client's file needs."""
         return tuple(key.clients_port.public for key in self.known)
 
-    def ways(self) -> list[Way]:
+    def mechanisms(self) -> list[Mechanism]:
         """Return the security modes in which to dial other nodes, the likeliest first. None means unencrypted."""
-        encrypted: list[Way] = [Curve(key.peers_port.public, key.node) for key in self.known]
+        encrypted: list[Mechanism] = [Curve(key.peers_port.public, key.node) for key in self.known]
         if encrypted and self.stage is not Stage.OPEN:
             return encrypted
         return [*encrypted, None] if self.locks_peers else [None, *encrypted]

@@ -66,7 +66,7 @@ class Links:
         self._resolver.keep(set(map(_place, wanted)))
         for address in wanted - self._dialled.keys() - self._undiallable:
             if address not in self._approaches:  # no wake-up needed: the loop runs at least ten times a second
-                self._approaches[address] = ConnectionAttempts(_place(address), self._keyring.ways, lambda: None)
+                self._approaches[address] = ConnectionAttempts(_place(address), self._keyring.mechanisms, lambda: None)
             endpoint = self._resolver.endpoint(_place(address))
             if endpoint is None or not self._approaches[address].is_due():
                 continue
@@ -163,7 +163,7 @@ class Links:
         if self._ways_by != (keyring.keys, keyring.stage):
             self._ways_by = keyring.keys, keyring.stage
             for dialled in list(self._dialled.values()):
-                if self._approaches[dialled.address].way not in keyring.ways():
+                if self._approaches[dialled.address].mechanism not in keyring.mechanisms():
                     self._drop(dialled, on_down)
 
     def _has_dropped(self, dialled: Dialled, on_up: Callable[[str], None]) -> bool:

@@ -39,7 +39,7 @@ def test_a_node_that_starts_alone_knows_its_users_and_dials_nobody_plain(three):
     keyring = three.host.state.keyring
     assert keyring.user_of(reader.caller.key).name == "reader"
     assert list(keyring.access.users) == ["reader"]
-    assert (keyring.locks_clients, keyring.locks_peers, None in keyring.ways()) == (False, True, False)
+    assert (keyring.locks_clients, keyring.locks_peers, None in keyring.mechanisms()) == (False, True, False)
 
 
 def test_a_node_of_a_secure_cluster_does_not_start_without_its_key(keyed):

@@ -1,0 +1,169 @@
+"""The logs of a restore: entries are stored and applied as a follower would, and committed in slices.
+
+A stored log always ends with an entry of records. Other entries are stamped one above their predecessor, whenever they
+were written, so a log that ended with one would depend on how far the backup had got. They wait in `Progress` until an
+entry of records follows. Every commit leaves a state from which a later run resumes.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+
+from rewind_cluster.backups.layout import LogEnd
+from rewind_cluster.entry import RECORDS, Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.names import CONTROL
+from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
+from rewind_node.restore.state import Progress
+from rewind_node.storage.store import ReplicaState, Store
+
+COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and an fsync costs little against this
+SLICE_BYTES = 4 * 1024 * 1024
+DROPPED_ROWS = 100_000  # of an index, deleted in one commit
+COMPACTED_ROWS = 4096  # after each run, beyond the usual pace, because a standby makes a small segment every second
+
+
+@dataclass(slots=True)
+class _Log:
+    """One partition. `end` includes the waiting entries. Partition 0 has no index."""
+
+    end: LogEnd
+    index: EventIndex | None
+    rows: int = 0  # in memory since the last checkpoint, counting one for each entry
+
+
+class RestoredLogs:
+    """The logs of some partitions in a store. `commit` must store `progress` and commit the store.
+
+    Opening them removes any entries after the timestamp `until`, which an interrupted run to a later time has left.
+    """
+
+    def __init__(
+        self, store: Store, partitions: Iterable[int], until: int, progress: Progress, commit: Callable[[], None]
+    ) -> None:
+        self._store = store
+        self._progress = progress
+        self._commit = commit
+        self._uncommitted_bytes = 0
+        self._rows = 0
+        self._logs: dict[int, _Log] = {}
+        for partition in partitions:
+            self._open(partition, until)
+
+    @property
+    def ends(self) -> dict[int, LogEnd]:
+        """The last entry that was added to each log."""
+        return {partition: log.end for partition, log in self._logs.items()}
+
+    def add(self, partition: int, entries: list[Entry], until: int) -> None:
+        """Add those of some consecutive entries that are new and begin at or before the timestamp `until`.
+
+        Raises `HistoryError` if they do not continue the log, and `DamagedError` if they cannot be applied.
+        """
+        log = self._logs[partition]
+        new = [entry for entry in entries if entry.index > log.end.index and entry.timestamp <= until]
+        try:
+            log.end = log.end.after(new)
+        except DamagedError as error:
+            raise HistoryError(f"in partition {partition}, {error}") from None
+        count = next((place for place in range(len(new), 0, -1) if new[place - 1].kind is RECORDS), 0)
+        waiting = self._progress.waiting
+        stored = [*map(Entry.decode, waiting.pop(partition, ())), *new[:count]] if count else []
+        if count < len(new):
+            waiting.setdefault(partition, []).extend(entry.data for entry in new[count:])
+        if not stored:
+            return
+        self._store.append_entries(partition, stored)
+        self._apply(log, stored)
+        size = sum(len(entry.data) for entry in stored)
+        self._progress.events += sum(entry.event_count for entry in stored)
+        self._progress.entry_bytes += size
+        self._commit_if_due(size)
+
+    def finish(self) -> None:
+        """Write all indexes, so that a node has nothing to apply when it starts. The caller commits."""
+        for log in self._logs.values():
+            if log.index is None:
+                self._put_state(CONTROL, self._store.last_index(CONTROL))
+            elif log.rows:
+                self._checkpoint(log)
+                log.index.streams.segments.compact(COMPACTED_ROWS)
+
+    def _open(self, partition: int, until: int) -> None:
+        store = self._store
+        if store.replica_state(partition) is None:
+            store.create_partition(partition)
+            self._put_state(partition, 0)
+        last = self._truncate(partition, until)
+        applied = store.known_state(partition).applied
+        while not applied and not store.drop_indexes(partition, DROPPED_ROWS):
+            self._commit()
+        index = None if partition == CONTROL else EventIndex(partition, store, applied)
+        waiting = list(map(Entry.decode, self._progress.waiting.get(partition, ())))
+        end = (LogEnd(last.index, last.digest) if last else LogEnd()).after(waiting)
+        log = self._logs[partition] = _Log(end, index)
+        for entries in stored_entries(store, partition, applied + 1) if index else ():
+            self._apply(log, entries)
+            self._commit_if_due(SLICE_BYTES)
+
+    def _truncate(self, partition: int, until: int) -> Entry | None:
+        """Delete entries from a log's end until it ends as a restore to `until` must, and return its last entry."""
+        store = self._store
+        for index in range(store.last_index(partition), 0, -1):
+            entry = Entry.decode(store.entry(partition, index))
+            if entry.kind is RECORDS and entry.timestamp <= until:
+                return entry
+            if store.known_state(partition).applied >= index:
+                self._put_state(partition, 0)  # so the index is dropped and rebuilt
+            store.truncate(partition, index)
+            self._progress.waiting.pop(partition, None)
+            self._progress.events -= entry.event_count
+            self._progress.entry_bytes -= len(entry.data)
+            self._commit_if_due(len(entry.data))
+        return None
+
+    def _apply(self, log: _Log, entries: list[Entry]) -> None:
+        if (index := log.index) is None:
+            return
+        rows = len(entries) - index.streams.row_count
+        for entry in entries:
+            index.apply(entry)
+        rows += index.streams.row_count
+        log.rows += rows
+        self._rows += rows
+        index.checkpoint_and_compact()
+        # One limit for all partitions bounds memory however many there are, and the largest makes the best segment.
+        while self._rows > CHECKPOINT_ROWS:
+            self._checkpoint(max(self._logs.values(), key=lambda other: other.rows))
+
+    def _checkpoint(self, log: _Log) -> None:
+        index = log.index
+        assert index is not None
+        index.begin_checkpoint()
+        while index.checkpointing:
+            index.write_checkpoint(CHECKPOINT_ROWS)
+        self._put_state(index.partition, index.checkpointed)
+        self._rows -= log.rows
+        log.rows = 0
+
+    def _put_state(self, partition: int, applied: int) -> None:
+        """Store a state without term, vote or membership, which the bootstrap provides."""
+        self._store.put_replica_state(partition, ReplicaState(0, 0, 0, applied, b"", 0, b"", 0))
+
+    def _commit_if_due(self, size: int) -> None:
+        self._uncommitted_bytes += size
+        if self._uncommitted_bytes >= COMMIT_BYTES:
+            self._uncommitted_bytes = 0
+            self._commit()
+
+
+class HistoryError(Exception):
+    """Entries do not continue a restored log. Nothing was added."""
+
+
+def stored_entries(store: Store, partition: int, first: int) -> Iterator[list[Entry]]:
+    """Yield a log's entries from `first` on, in slices. The store may be written between two of them."""
+    last = store.last_index(partition)
+    while first <= last:
+        entries = [Entry.decode(data) for data in store.entries(partition, first, last, SLICE_BYTES)]
+        first += len(entries)
+        yield entries

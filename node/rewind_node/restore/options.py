@@ -1,0 +1,47 @@
+"""The options of a restore, and the partitions that they select."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.bootstrap import odd
+from rewind_cluster.names import CONTROL
+from rewind_node.exits import UsageError
+from rewind_node.storage.prepared import read_prepared
+from rewind_node.storage.store import Store
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The partitions of one of `seeds` nodes, the one at `place` in their sorted list."""
+
+    place: int
+    seeds: int
+    replication_factor: int
+
+    def includes(self, partition: int) -> bool:
+        """Return whether this node takes a data partition. Each starts at the node after the previous one's last."""
+        replicas = odd(min(self.replication_factor, self.seeds))
+        return (self.place - (partition - 1) * replicas) % self.seeds < replicas
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreOptions:
+    """The choices of `rewind-node restore`, apart from the time. `only` takes precedence over `share`."""
+
+    cluster_id: str | None = None
+    keys: Sequence[BackupKey] = ()
+    only: Collection[int] | None = None
+    share: Share | None = None
+    force: bool = False
+
+    def partitions(self, store: Store, count: int) -> set[int]:
+        """Return the partitions to restore into a store, of a cluster that has `count`. Raises `UsageError`."""
+        if self.only is not None:
+            if max(self.only, default=0) > count:
+                raise UsageError(f"--only: there is no partition {max(self.only)}; the backup has 0 to {count}")
+            return {CONTROL, *self.only}
+        prepared = read_prepared(store)
+        # In a recovery the other seeds are not restored, so no node would take the rest.
+        share = None if prepared and prepared.recovery else self.share
+        return {CONTROL, *(number for number in range(1, count + 1) if share is None or share.includes(number))}

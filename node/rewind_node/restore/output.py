@@ -1,0 +1,96 @@
+"""The output of `rewind-node restore`: progress in the log, results on standard output."""
+
+import json
+import time
+from collections.abc import Sequence
+
+import click
+import msgspec
+import structlog
+
+from rewind_cluster.formatting import listed, partition_list, ranges, shown_age, shown_bytes, shown_time
+from rewind_cluster.terminal import escape_lines
+from rewind_node.restore.state import Restored
+
+PROGRESS_INTERVAL_S = 5.0
+
+
+class Output:
+    """An `Observer` that logs progress, and the printer of results."""
+
+    def __init__(self, *, as_json: bool, follows: bool) -> None:
+        self._as_json = as_json
+        self._follows = follows
+        self._log = structlog.get_logger()
+        self._began_s = self._copy_began_s = self._logged_s = time.monotonic()
+        self._done_bytes = self._total_bytes = 0
+        self._has_result = False
+
+    def started(self, cluster_id: str, until_us: int, partitions: Sequence[int], entry_bytes: int) -> None:
+        """Log the time and size of the restore; for a standby, only of the first."""
+        self._done_bytes, self._total_bytes = 0, entry_bytes
+        self._copy_began_s = self._logged_s = time.monotonic()
+        if not self._has_result:
+            details = {
+                "until": shown_time(until_us),
+                "partitions": ranges(partitions),
+                "size": shown_bytes(entry_bytes),
+            }
+            self._log.info("restoring", cluster=cluster_id, **details)
+
+    def advanced(self, entry_bytes: int) -> None:
+        """Log the progress now and then."""
+        self._done_bytes += entry_bytes
+        if (now_s := time.monotonic()) - self._logged_s >= PROGRESS_INTERVAL_S:
+            self._logged_s = now_s
+            rate = self._done_bytes / (now_s - self._copy_began_s)
+            self._log.info(
+                f"restored {100 * self._done_bytes // self._total_bytes} %",
+                done=f"{shown_bytes(self._done_bytes)} of {shown_bytes(self._total_bytes)}",
+                speed=f"{shown_bytes(round(rate))}/s",
+                left=shown_age(round((self._total_bytes - self._done_bytes) / rate)),
+            )
+
+    def warned(self, text: str) -> None:
+        """Log a warning."""
+        self._log.warning(text)
+
+    def restart_clock(self) -> None:
+        """Count the next result's seconds from now."""
+        self._began_s = time.monotonic()
+
+    def print_result(self, restored: Restored) -> None:
+        """Print a finished restore. One without partitions had nothing to do."""
+        self._has_result = True
+        seconds = round(time.monotonic() - self._began_s, 3)
+        click.echo(_as_json(restored, seconds) if self._as_json else escape_lines(self._as_text(restored, seconds)))
+
+    def _as_text(self, restored: Restored, seconds: float) -> str:
+        what = f"cluster {restored.source_cluster} up to {shown_time(restored.until_us)}"
+        if not restored.restored:
+            return f"Nothing to do: this node's cluster descends from the restore of {what}."
+        contents = f"{restored.events:,} events ({shown_bytes(restored.entry_bytes)})"
+        lines = [f"Restored {what}: {contents} in {partition_list(list(restored.restored))}, in {seconds:.1f} s."]
+        for kind, names in (("users", restored.undone.users), ("tokens", restored.undone.tokens)):
+            if names:
+                lines.append(f"These {kind} have access again that was revoked later: {listed(list(names))}.")
+        if restored.undone.deletions:
+            lines.append(f"Contexts that were deleted later exist again: {restored.undone.deletions}.")
+        if not self._follows:
+            lines.append("Next: restore the other seeds to the same time, then start all nodes.")
+        return "\n".join(lines)
+
+
+def _as_json(restored: Restored, seconds: float) -> str:
+    return json.dumps(
+        {
+            "source_cluster": restored.source_cluster,
+            "until": shown_time(restored.until_us),
+            "partitions": restored.partitions,
+            "restored": restored.restored,
+            "events": restored.events,
+            "bytes": restored.entry_bytes,
+            "undone": msgspec.structs.asdict(restored.undone),
+            "seconds": seconds,
+        }
+    )

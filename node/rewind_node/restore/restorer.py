@@ -1,0 +1,247 @@
+"""The restorer, which fills a store from a repository. It has no clock, thread or file of its own.
+
+Each log is taken up to its last entry of records that begins at or before the time of the restore. So all seeds that
+are restored to one time have equal logs, whichever chain they use and however far the backup has got meanwhile.
+"""
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+from dataclasses import replace
+from itertools import chain as chained
+from typing import Protocol
+
+import msgspec
+
+from rewind_cluster import feature_levels
+from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.errors import BackupError, DamagedFileError, NewerFormatError, WrongKeyError
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.layout import LogEnd
+from rewind_cluster.backups.names import FileName
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.bootstrap import BootstrapRecord
+from rewind_cluster.control_records import FeatureLevelChange
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
+from rewind_cluster.formatting import shown_bytes, shown_time
+from rewind_cluster.names import CONTROL
+from rewind_node.exits import UsageError
+from rewind_node.restore.catalog import Catalog
+from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries
+from rewind_node.restore.options import RestoreOptions
+from rewind_node.restore.source import Source
+from rewind_node.restore.state import Restored, Undone, check_directory, finished_restore, last_timestamp, read_progress
+from rewind_node.restore.undone import UndoneChanges, changes_in
+from rewind_node.storage.errors import StorageFullError
+from rewind_node.storage.prepared import Restore, put_restore
+from rewind_node.storage.store import Store
+
+
+class Observer(Protocol):
+    """The receiver of a restore's reports."""
+
+    def started(self, cluster_id: str, until_us: int, partitions: Sequence[int], entry_bytes: int) -> None:
+        """Report that `entry_bytes` are about to be read. It is called again if another chain has to be used."""
+
+    def advanced(self, entry_bytes: int) -> None:
+        """Report that so many more bytes are done."""
+
+    def warned(self, text: str) -> None:
+        """Report a problem that does not end the restore."""
+
+
+class SilentObserver:
+    """An observer that ignores all reports."""
+
+    def started(self, cluster_id: str, until_us: int, partitions: Sequence[int], entry_bytes: int) -> None:
+        """Do nothing."""
+
+    def advanced(self, entry_bytes: int) -> None:
+        """Do nothing."""
+
+    def warned(self, text: str) -> None:
+        """Do nothing."""
+
+
+class UnusableBackupError(BackupError):
+    """No chain can be restored to the time that was asked for."""
+
+
+class Restorer:
+    """A restore of one cluster into one store.
+
+    `room_bytes` returns how much the store may still grow. The threads of `executor` read ahead. After a
+    `BackupError` the restorer can be used again. After any other error, uncommitted writes must be discarded; a new
+    restorer then resumes at the last commit.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        repository: Repository,
+        options: RestoreOptions,
+        observer: Observer | None = None,
+        room_bytes: Callable[[], int] | None = None,
+        executor: Executor | None = None,
+    ) -> None:
+        check_directory(store, options.cluster_id, None)
+        self.catalog = Catalog(repository, options.cluster_id)
+        self._store = store
+        self._options = options
+        self._observer = observer or SilentObserver()
+        self._room_bytes = room_bytes
+        self._executor = executor
+        self._progress = read_progress(store)
+        self._row: Restore | None = None
+        self._logs: RestoredLogs | None = None
+
+    def restore(self, until_us: int | None = None) -> Restored:
+        """Restore to a time, by default the newest recovery point. It may be called again with a later one.
+
+        Raises `UsageError`, `ForeignClusterError`, `StorageError` or `BackupError`.
+        """
+        until_us = self.catalog.choose_time(until_us)
+        check_directory(self._store, self.catalog.cluster_id, until_us)
+        if not self._options.force and self._row is None:
+            self.catalog.check_descendants()
+        failures: list[BackupError] = []
+        for chain, point in self.catalog.points_covering(until_us):
+            if failures:
+                self._observer.warned(f"{failures[-1]}; trying {point.path} and its ancestors instead")
+            try:
+                self._copy(self._source(chain, point), until_us)
+            except (DamagedFileError, WrongKeyError, NewerFormatError) as error:
+                failures.append(error)
+            else:
+                return self._finish(until_us)
+        raise self._failure(failures, until_us)
+
+    def advance(self) -> Restored | None:
+        """Restore to the newest recovery point, as a standby does, or return None if there is no new one."""
+        self.catalog.list_newer_files()
+        return self.restore() if self.catalog.newest_us > self._progress.finished_us else None
+
+    def reload(self, keys: Sequence[BackupKey]) -> None:
+        """Take new keys, and list the whole repository again, so that deleted and replaced files are noticed."""
+        self._options = replace(self._options, keys=keys)
+        self.catalog = Catalog(self.catalog.repository, self.catalog.cluster_id)
+
+    def _copy(self, source: Source, until_us: int) -> None:
+        until = last_timestamp(until_us)
+        record = BootstrapRecord.unpack(source.last_file.table.bootstrap_record)
+        # The partitions of an earlier run are continued too, because all logs must end at the same time.
+        earlier = self._store.partitions() if self._progress.entry_bytes else ()
+        partitions = sorted({*self._options.partitions(self._store, record.partitions), *earlier})
+        goes_back = self._row is not None and until < self._row.until
+        self._row = Restore(record.partitions, tuple(record.ancestors), until)
+        if self._logs is None or goes_back:
+            self._logs = self._open_logs(partitions, until)
+        ends = self._logs.ends
+        plan = source.plan(ends, until)
+        self._check_room(plan.entry_bytes)
+        self._observer.started(self.catalog.cluster_id, until_us, partitions, plan.entry_bytes)
+        for name, block, entries in source.read(plan, ends, until):
+            self._add(self._logs, name, block.partition, entries, until)
+            self._observer.advanced(block.entry_bytes)
+
+    def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
+        store = self._store
+        if not self._progress.entry_bytes:  # any replicas are empty, and may have a state of the old cluster
+            self._progress.waiting.clear()
+            for partition in (*store.partitions(), *store.half_dropped_partitions()):
+                while not store.drop_partition(partition, SLICE_BYTES):
+                    pass
+        self._commit()
+        return RestoredLogs(store, partitions, until, self._progress, self._commit)
+
+    def _add(self, logs: RestoredLogs, name: FileName, partition: int, entries: list[Entry], until: int) -> None:
+        if partition == CONTROL:
+            _check_level(name, [entry for entry in entries if entry.timestamp <= until])
+        try:
+            logs.add(partition, entries, until)
+        except HistoryError as error:
+            raise DamagedFileError(name.path, f"does not continue the restored logs: {error}") from None
+        except DamagedError as error:
+            # The file has passed its checksums. No `BackupError` is raised, because the store must not be used again.
+            raise DamagedError(f"{name.path} cannot be applied to the data directory: {error}") from error
+
+    def _finish(self, until_us: int) -> Restored:
+        assert self._logs is not None
+        if not self._progress.entry_bytes:
+            raise UsageError(f"no backup covers {shown_time(until_us)}: cluster {self.catalog.cluster_id} began later")
+        self._progress.undone = self._find_undone(until_us)
+        self._progress.finished_us = until_us
+        self._logs.finish()
+        self._commit(finished=True)
+        restored = finished_restore(self._store)
+        assert restored is not None
+        return restored
+
+    def _find_undone(self, until_us: int) -> Undone:
+        """Compare partition 0 with the rest of the backup, as far as that is intact."""
+        newest_us = compared_us = self.catalog.newest_us
+        if until_us == newest_us:
+            return Undone()
+        changes = UndoneChanges(chained.from_iterable(stored_entries(self._store, CONTROL, 1)))
+        problems: list[ClusterError] = [*self.catalog.listed_damage(newest_us)]
+        unusable: set[str] = set()
+        while (found := self.catalog.last_intact(unusable)) and (compared_us := found[1].time_us) > until_us:
+            chain, point = found
+            try:
+                self._compare(changes, self._source(chain, point), last_timestamp(compared_us))
+                break
+            except DamagedFileError as error:
+                problems.append(error)
+                unusable.add(error.path)
+            except (WrongKeyError, NewerFormatError, ProtocolError) as error:
+                problems.append(error)
+                unusable.add(chain.path_to(point)[0].path)
+        if found is None or compared_us < newest_us:
+            self._observer.warned(f"more users may have been revoked after that time than are listed: {problems[0]}")
+        return changes.result
+
+    def _compare(self, changes: UndoneChanges, source: Source, later: int) -> None:
+        ends = {CONTROL: LogEnd(self._store.last_index(CONTROL))}
+        for _, _, entries in source.read(source.plan(ends, later), ends, later):
+            for entry in entries:
+                if entry.index > ends[CONTROL].index:
+                    changes.add_later(entry)
+
+    def _source(self, chain: Chain, point: FileName) -> Source:
+        return Source(self.catalog.repository, self._options.keys, chain, point, self._executor)
+
+    def _commit(self, *, finished: bool = False) -> None:
+        assert self._row is not None
+        row = msgspec.structs.replace(self._row, finished=finished, progress=msgspec.msgpack.encode(self._progress))
+        put_restore(self._store, self.catalog.cluster_id, row)
+        self._store.commit()
+        if not finished:
+            self._check_room(0)
+
+    def _check_room(self, entry_bytes: int) -> None:
+        if self._room_bytes and (room := self._room_bytes()) < entry_bytes:
+            raise StorageFullError(
+                f"the data directory's disk has {shown_bytes(max(room, 0))} free beyond its reserve, and the restore "
+                f"needs {f'{shown_bytes(entry_bytes)} and room for indexes' if entry_bytes else 'more'}: enlarge it, "
+                "then run this again to resume"
+            )
+
+    def _failure(self, failures: Sequence[BackupError], until_us: int) -> BackupError:
+        """Return the error to report. Another key or program comes first, because that loses nothing."""
+        if other := next((error for error in failures if not isinstance(error, DamagedFileError)), None):
+            return other
+        damage = [error for error in failures if isinstance(error, DamagedFileError)]
+        damage += self.catalog.listed_damage(until_us)
+        remedy = "no time can be restored"
+        if found := self.catalog.last_intact({error.path for error in damage}):
+            remedy = f"the last time that can be restored is {shown_time(found[1].time_us)}, with --until"
+        return UnusableBackupError(f"{self.catalog.repository.url}: {damage[0]}; {remedy}")
+
+
+def _check_level(name: FileName, entries: Sequence[Entry]) -> None:
+    for change in chained.from_iterable(map(changes_in, entries)):
+        if isinstance(change, FeatureLevelChange) and change.level > feature_levels.PROGRAM:
+            raise NewerFormatError(
+                f"{name.path} has entries of feature level {change.level}, and this program supports "
+                f"{feature_levels.PROGRAM}: upgrade it"
+            )

@@ -1,0 +1,123 @@
+"""The source of a restore: the blocks that some logs still need from the files that lead to one recovery point."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, Future
+from typing import NamedTuple, TypeVar
+
+from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.errors import DamagedFileError
+from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.layout import Block, LogEnd
+from rewind_cluster.backups.names import FileName
+from rewind_cluster.backups.reader import BackupFile, adjacent_blocks
+from rewind_cluster.backups.repository import Repository
+from rewind_cluster.entry import Entry
+
+FILES_AHEAD = 8  # opened at once, because a chain has thousands of small files and S3 takes long for each
+RANGES_AHEAD = 3  # of up to 8 MiB, fetched while entries are applied
+
+A = TypeVar("A")
+B = TypeVar("B")
+
+
+class Plan(NamedTuple):
+    """The files with needed blocks, oldest first, and the uncompressed size of those blocks."""
+
+    files: list[FileName]
+    entry_bytes: int
+
+
+class Source:
+    """One path through a chain. With an `executor`, its threads read ahead."""
+
+    def __init__(
+        self,
+        repository: Repository,
+        keys: Sequence[BackupKey],
+        chain: Chain,
+        point: FileName,
+        executor: Executor | None,
+    ) -> None:
+        self._repository = repository
+        self._keys = keys
+        self._chain = chain
+        self._executor = executor
+        self.last_file = self._open(point)
+
+    def plan(self, ends: Mapping[int, LogEnd], until: int) -> Plan:
+        """Return the files that continue logs with these ends up to the timestamp `until`.
+
+        It reads only tables, from the newest back to the first that is needed. So a wrong key or a truncated file is
+        found before any entry is stored. Of several damaged files it reports the oldest.
+        """
+        files, entry_bytes = [], 0
+        damage = None
+        for file in self._files_backwards():
+            if isinstance(file, DamagedFileError):
+                damage = file
+                continue
+            if blocks := _needed_blocks(file, ends, until):
+                files.append(file.name)
+                entry_bytes += sum(block.entry_bytes for block in blocks)
+            if _continues(file, ends):
+                break
+        if damage:
+            raise damage
+        return Plan(files[::-1], entry_bytes)
+
+    def read(self, plan: Plan, ends: Mapping[int, LogEnd], until: int) -> Iterator[tuple[FileName, Block, list[Entry]]]:
+        """Yield the blocks of a plan, with their entries."""
+        files = self._map(self._open_again, plan.files, FILES_AHEAD)
+        ranges = ((file, blocks) for file in files for blocks in adjacent_blocks(_needed_blocks(file, ends, until)))
+        for file, blocks, data in self._map(lambda pair: (*pair, pair[0].fetch(pair[1])), ranges, RANGES_AHEAD):
+            for block, entries in file.decode(blocks, data):
+                yield file.name, block, entries
+
+    def _files_backwards(self) -> Iterator[BackupFile | DamagedFileError]:
+        def open_or_error(name: FileName) -> BackupFile | DamagedFileError:
+            try:
+                return self._open(name)
+            except DamagedFileError as error:
+                return error
+
+        def ancestors(name: FileName) -> Iterator[FileName]:
+            while parent := self._chain.parent(name):
+                yield (name := parent)
+
+        yield self.last_file
+        yield from self._map(open_or_error, ancestors(self.last_file.name), FILES_AHEAD)
+
+    def _open(self, name: FileName) -> BackupFile:
+        return BackupFile(self._repository, name, self._keys, self._chain.sizes[name])
+
+    def _open_again(self, name: FileName) -> BackupFile:
+        return self.last_file if name == self.last_file.name else self._open(name)
+
+    def _map(self, function: Callable[[A], B], items: Iterable[A], ahead_max: int) -> Iterator[B]:
+        """Yield the results in order. The read-ahead grows with each, because a standby needs only the first few."""
+        if self._executor is None:
+            yield from map(function, items)
+            return
+        pending: deque[Future[B]] = deque()
+        for number, item in enumerate(items):
+            pending.append(self._executor.submit(function, item))
+            if len(pending) > min(number // 2, ahead_max):
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
+
+
+def _needed_blocks(file: BackupFile, ends: Mapping[int, LogEnd], until: int) -> list[Block]:
+    return [
+        block
+        for block in file.table.blocks
+        if block.partition in ends and block.last_index > ends[block.partition].index and block.first_timestamp <= until
+    ]
+
+
+def _continues(file: BackupFile, ends: Mapping[int, LogEnd]) -> bool:
+    """Return whether logs with these ends have all the entries of a file's ancestors."""
+    before = {partition: end.index for partition, end in enumerate(file.table.ends)}
+    before |= {block.partition: block.first_index - 1 for block in reversed(file.table.blocks)}
+    return all(before.get(partition, 0) <= end.index for partition, end in ends.items())

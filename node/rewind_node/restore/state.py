@@ -1,0 +1,136 @@
+"""The state of a restore in its data directory, and the check that a directory may be restored into.
+
+This module needs none of the libraries for backups, so that an init container with nothing to do never loads them.
+"""
+
+from contextlib import suppress
+
+import msgspec
+
+from rewind_cluster.clock import COUNTER_BITS, microseconds
+from rewind_cluster.entry import Entry
+from rewind_cluster.errors import DamagedError
+from rewind_cluster.formatting import shown_time
+from rewind_cluster.lineage import decode
+from rewind_node.exits import ForeignClusterError
+from rewind_node.storage import layout
+from rewind_node.storage.prepared import read_prepared, stored_ancestors, stored_bootstrap_record
+from rewind_node.storage.store import Store
+
+
+class Undone(msgspec.Struct, frozen=True):
+    """The later changes that a restore reverts: revoked users and tokens, and the number of deleted contexts."""
+
+    users: tuple[str, ...] = ()
+    tokens: tuple[str, ...] = ()
+    deletions: int = 0
+
+
+class Progress(msgspec.Struct, array_like=True):
+    """The totals of a directory's logs, stored with each commit. `finished_us`: the latest time that was completed.
+
+    `waiting` has, by partition, the entries without records that follow the stored log. Without them, a later run would
+    have to search the backup as far back as an idle partition's last election.
+    """
+
+    events: int = 0
+    entry_bytes: int = 0
+    finished_us: int = 0
+    undone: Undone = Undone()
+    waiting: dict[int, list[bytes]] = {}
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """A finished restore. `restored` lists the partitions in the directory, and `partitions` is the cluster's count."""
+
+    source_cluster: str
+    until_us: int
+    partitions: int
+    restored: tuple[int, ...]
+    events: int
+    entry_bytes: int
+    undone: Undone
+
+
+def last_timestamp(time_us: int) -> int:
+    """Return the last timestamp of a microsecond."""
+    return ((time_us + 1) << COUNTER_BITS) - 1
+
+
+def read_progress(store: Store) -> Progress:
+    """Return the progress of an earlier run, or that of none."""
+    prepared = read_prepared(store)
+    if prepared is None or prepared.restore is None:
+        return Progress()
+    return decode("the progress of the restore", prepared.restore.progress, Progress)
+
+
+def finished_restore(store: Store) -> Restored | None:
+    """Return the restore in a directory, if it is finished and no cluster has been bootstrapped from it yet."""
+    prepared = read_prepared(store)
+    if prepared is None or (restore := prepared.restore) is None or not restore.finished:
+        return None
+    progress = read_progress(store)
+    return Restored(
+        prepared.source_cluster,
+        microseconds(restore.until),
+        restore.partitions,
+        tuple(store.partitions()),
+        progress.events,
+        progress.entry_bytes,
+        progress.undone,
+    )
+
+
+def descends_from(store: Store, cluster_id: str, until_us: int) -> bool:
+    """Return whether a directory belongs to a cluster that began with exactly this restore, or to a descendant."""
+    return any(
+        (ancestor.cluster_id, ancestor.until) == (cluster_id, last_timestamp(until_us))
+        for ancestor in stored_ancestors(store)
+    )
+
+
+def check_directory(store: Store, cluster_id: str | None, until_us: int | None) -> None:
+    """Raise `ForeignClusterError` unless a directory has no logs, or an earlier run of this restore.
+
+    An argument that is None is not known yet, and is not compared.
+    """
+    prepared, record = read_prepared(store), stored_bootstrap_record(store)
+    if prepared and (progress := read_progress(store)).entry_bytes:
+        finished_us = progress.finished_us
+        if cluster_id not in (None, prepared.source_cluster):
+            raise _occupied(store, f"a restore of cluster {prepared.source_cluster}")
+        if until_us is not None and until_us < finished_us:
+            raise _occupied(store, f"cluster {prepared.source_cluster} up to the later time {shown_time(finished_us)}")
+        return
+    # A replacement node that was started too early has the old cluster's ID, but no entries.
+    owner = prepared.source_cluster if prepared and prepared.recovery else record.cluster_id if record else None
+    logs = layout.logged_partitions(store.engine.tables())
+    has_entries = any(store.engine.count(layout.log_table(partition)) for partition in logs)
+    if has_entries or (owner and cluster_id not in (None, owner)):
+        raise _occupied(store, f"cluster {owner}" if owner else "logs of an unknown cluster")
+
+
+def _occupied(store: Store, contents: str) -> ForeignClusterError:
+    events = "an unknown number of events"
+    with suppress(DamagedError):
+        count = sum(_count_events(store, partition) for partition in store.partitions())
+        events = f"{count:,} event{'' if count == 1 else 's'}"
+    return ForeignClusterError(
+        f"the data directory holds {contents}, with {events}, and is left as it is: restore into an empty directory"
+    )
+
+
+def _count_events(store: Store, partition: int) -> int:
+    """Return the number of events in a log, from each context's last position and the entries not applied yet."""
+    heads: dict[int, int] = {}
+    start, before = layout.partition_range(partition)
+    while (row := store.engine.floor(layout.POSITIONS, before)) and start <= row[0] < before:
+        _, context = layout.CONTEXT_KEY.unpack_from(row[0])
+        heads[context] = layout.unpack_position(*row).last_position
+        before = row[0][: layout.CONTEXT_KEY.size]
+    tail = store.scan_entries(partition, store.known_state(partition).applied + 1, store.last_index(partition))
+    for entry in map(Entry.decode, tail):
+        if entry.event_count:
+            heads[entry.context] = entry.first_position + entry.event_count - 1
+    return sum(heads.values())

@@ -20,7 +20,7 @@ LAYERS = {
         "server testing local",
         "loop",
         "core admin",
-        "clients recovery",
+        "clients recovery restore",
         "health",
         "access placement",
         "peers",

@@ -1,4 +1,4 @@
-"""The `rewind-node` command: run a node, a local cluster or the failover demo; recover or dump a data directory.
+"""The `rewind-node` command: run a node, a local cluster or the failover demo; restore, recover or dump data.
 
 Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.exits`), never a
 traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
@@ -27,6 +27,7 @@ from rewind_node.exits import INTERNAL_ERROR, NodeExit
 from rewind_node.storage.errors import StorageError
 
 PROGRAM = "rewind-node"
+BACKUP_KEY_VARIABLE = "REWIND_BACKUP_KEY"
 INTERRUPTED = 130  # what a shell reports of a program that Ctrl-C ended
 NODES_MAX = 9  # of a local cluster; more would only compete for the same disk
 
@@ -122,6 +123,36 @@ def recover(**flags: Any) -> None:
 
     arguments = command.Arguments(**{field.name: flags[field.name] for field in fields(command.Arguments)})
     command.recover(resolve_offline(flags, os.environ), arguments)
+
+
+@command_line.command(epilog="It also accepts the options of `run`, and needs only --data-dir of them.")
+@click.argument("url")
+@click.option("--cluster", metavar="ID", help="The cluster to restore, if the repository has several.")
+@click.option("--until", metavar="TIME", help="The time to restore to. [default: the newest recovery point]")
+@click.option(
+    "--backup-key",
+    type=_WrittenPath(readable=False, path_type=Path),
+    metavar="FILE",
+    envvar=BACKUP_KEY_VARIABLE,
+    help=f"The key of an encrypted backup. [{BACKUP_KEY_VARIABLE}]",
+)
+@click.option("--only", metavar="P,…", help="Only these partitions, and 0. [default: all, or this seed's share]")
+@click.option("--force", is_flag=True, help="Restore although a descendant of the cluster has a newer backup.")
+@click.option("--follow", is_flag=True, help="Apply each new recovery point until SIGTERM, as a standby.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@_offline_flags
+def restore(**flags: Any) -> None:
+    """Fill an empty data directory from the backup at URL: a directory, or s3://BUCKET/PREFIX.
+
+    Restore every seed to the same time, then start them all. They bootstrap a cluster with a new ID.
+    """
+    from rewind_node.config.offline import resolve_offline  # noqa: PLC0415 - see the module's docstring
+    from rewind_node.restore import command  # noqa: PLC0415
+
+    options = resolve_offline(flags, os.environ)
+    logs.configure(options.log_level, options.log_format)
+    arguments = command.Arguments(**{field.name: flags[field.name] for field in fields(command.Arguments)})
+    command.run_restore(options, arguments)
 
 
 @command_line.command()

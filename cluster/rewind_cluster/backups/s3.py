@@ -1,16 +1,21 @@
 """A repository in an S3 bucket, configured by the usual `AWS_*` variables. It needs no conditional writes."""
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from rewind_cluster.backups.errors import MissingFileError, RepositoryError
 from rewind_cluster.backups.repository import StoredFile
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig
 
 RETRIES_MAX = 5
 RETRY_FOR = timedelta(seconds=60)
@@ -19,6 +24,7 @@ SILENCE_TIMEOUT = timedelta(seconds=30)
 PAGE_FILES = 1000
 ERROR_CHARACTERS_MAX = 300
 _S3_ERROR = re.compile(r"<Code>(.*?)</Code>(?:.*?<Message>(.*?)</Message>)?", re.DOTALL)
+_SERVER = re.compile(r"https?://(?:[^/\s]*@)?([^/\s]+)")
 _CAUSE = re.compile(r'^\s*message: "(.*?)",?$', re.MULTILINE)
 
 
@@ -37,9 +43,11 @@ class S3Repository:
                 prefix=prefix.strip("/") or None,
                 retry_config={"max_retries": RETRIES_MAX, "retry_timeout": RETRY_FOR},
             )
-            self._store = store(client_options={"timeout": REQUEST_TIMEOUT, "read_timeout": SILENCE_TIMEOUT})
-            # A server is silent during an upload, so only the limit for the whole request applies there.
-            self._uploads = store(client_options={"timeout": REQUEST_TIMEOUT})
+            # Given any client options, `obstore` no longer reads this variable itself.
+            allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true", "yes", "on")
+            options: ClientConfig = {"allow_http": allow_http, "timeout": REQUEST_TIMEOUT}
+            self._store = store(client_options={**options, "read_timeout": SILENCE_TIMEOUT})
+            self._uploads = store(client_options=options)  # a server is silent during an upload
 
     def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
         """Return the files below a folder, sorted by path."""
@@ -86,6 +94,15 @@ def _one_line(text: str) -> str:
         line = ": ".join(filter(None, found.groups()))
     elif "BadScheme" in text:
         line = "the endpoint is not HTTPS; set AWS_ALLOW_HTTP=true if that is intended"
+    elif "TimedOut" in text:
+        line = f"a request to {_server(text)} timed out"
+    elif causes := _CAUSE.findall(text):
+        line = f"{_server(text)}: {causes[-1]}"
     else:
-        line = ": ".join([text.partition("\n")[0], *_CAUSE.findall(text)[-1:]])
+        line = text.partition("\n")[0]
     return " ".join(line.split())[:ERROR_CHARACTERS_MAX]
+
+
+def _server(text: str) -> str:
+    found = _SERVER.search(text)
+    return found[1] if found else "the server"

@@ -8,7 +8,7 @@ import click
 import msgspec
 import structlog
 
-from rewind_cluster.formatting import listed, partition_list, ranges, shown_age, shown_bytes, shown_time
+from rewind_cluster.formatting import format_age, format_bytes, listed, partition_list, ranges, shown_time
 from rewind_cluster.terminal import escape_lines
 from rewind_node.restore.state import Restored
 
@@ -34,7 +34,7 @@ class Output:
             details = {
                 "until": shown_time(until_us),
                 "partitions": ranges(partitions),
-                "size": shown_bytes(entry_bytes),
+                "size": format_bytes(entry_bytes),
             }
             self._log.info("restoring", cluster=cluster_id, **details)
 
@@ -46,9 +46,9 @@ class Output:
             rate = self._done_bytes / (now_s - self._copy_began_s)
             self._log.info(
                 f"restored {100 * self._done_bytes // self._total_bytes} %",
-                done=f"{shown_bytes(self._done_bytes)} of {shown_bytes(self._total_bytes)}",
-                speed=f"{shown_bytes(round(rate))}/s",
-                left=shown_age(round((self._total_bytes - self._done_bytes) / rate)),
+                done=f"{format_bytes(self._done_bytes)} of {format_bytes(self._total_bytes)}",
+                speed=f"{format_bytes(round(rate))}/s",
+                left=format_age(round((self._total_bytes - self._done_bytes) / rate)),
             )
 
     def warned(self, text: str) -> None:
@@ -69,7 +69,7 @@ class Output:
         what = f"cluster {restored.source_cluster} up to {shown_time(restored.until_us)}"
         if not restored.restored:
             return f"Nothing to do: this node's cluster descends from the restore of {what}."
-        contents = f"{restored.events:,} events ({shown_bytes(restored.entry_bytes)})"
+        contents = f"{restored.events:,} events ({format_bytes(restored.entry_bytes)})"
         lines = [f"Restored {what}: {contents} in {partition_list(list(restored.restored))}, in {seconds:.1f} s."]
         for kind, names in (("users", restored.undone.users), ("tokens", restored.undone.tokens)):
             if names:

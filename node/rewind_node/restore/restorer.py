@@ -23,7 +23,7 @@ from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.control_records import FeatureLevelChange
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
-from rewind_cluster.formatting import shown_bytes, shown_time
+from rewind_cluster.formatting import format_bytes, shown_time
 from rewind_cluster.names import CONTROL
 from rewind_node.exits import UsageError
 from rewind_node.restore.catalog import Catalog
@@ -221,8 +221,8 @@ class Restorer:
     def _check_room(self, entry_bytes: int) -> None:
         if self._room_bytes and (room := self._room_bytes()) < entry_bytes:
             raise StorageFullError(
-                f"the data directory's disk has {shown_bytes(max(room, 0))} free beyond its reserve, and the restore "
-                f"needs {f'{shown_bytes(entry_bytes)} and room for indexes' if entry_bytes else 'more'}: enlarge it, "
+                f"the data directory's disk has {format_bytes(max(room, 0))} free beyond its reserve, and the restore "
+                f"needs {f'{format_bytes(entry_bytes)} and room for indexes' if entry_bytes else 'more'}: enlarge it, "
                 "then run this again to resume"
             )
 

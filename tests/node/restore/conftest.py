@@ -35,7 +35,9 @@ class History:
         self._counts = Counter()
         fork_points = (ForkPoint(0, NO_DIGEST, 0, 1, (0,)),) * len(self.logs)
         lineage = (
-            [Lineage((Ancestor(source.cluster_id, 0, (0,) * len(self.logs)),), fork_points, 0, 1)] if source else []
+            [Lineage((Ancestor(source.cluster_id, 0, (0,) * len(self.logs)),), fork_points, 0, 1, (), (b"",))]
+            if source
+            else []
         )
         self.record = BootstrapRecord(cluster_id, partitions, 3, (NodeInfo("1", "n1", "a:1", "a:2", "a:3"),), *lineage)
         for partition in range(partitions + 1):

@@ -1,0 +1,100 @@
+"""A real S3 server for tests: SeaweedFS on loopback addresses, with dummy credentials and without telemetry."""
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from real_cluster import eventually
+
+from rewind_cluster.backups.errors import RepositoryError
+from rewind_cluster.backups.s3 import S3Repository
+from rewind_node.local.local_cluster import HOST
+from rewind_node.local.parent_death import dying_with_this_process
+
+BUCKET = "backups"
+ACCESS_KEY, SECRET_KEY = "test", "test-secret"
+PORTS = [f"-{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+
+
+class S3Server(NamedTuple):
+    """A running server with one bucket."""
+
+    pid: int
+    port: int
+
+    def use(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Point this process and its children at the server, and at no other, whatever the machine's settings."""
+        for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+            monkeypatch.delenv(name)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{HOST}:{self.port}")
+        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+
+
+@contextmanager
+def running_s3_server(directory: Path) -> Iterator[S3Server]:
+    """Start a server with its data in a directory, and wait until it stores files."""
+    program = shutil.which("weed")
+    assert program, "these tests need SeaweedFS's `weed` on the PATH: see tests/README.md"
+    credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
+    identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}), encoding="utf-8")
+    ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
+    command = [
+        *(program, "server", "-dir=.", f"-ip={HOST}", f"-ip.bind={HOST}", "-master.telemetry=false"),
+        *(
+            "-master.volumeSizeLimitMB=1024",
+            "-volume.max=16",
+            "-volume.minFreeSpace=0",
+            "-master.electionTimeout=300ms",
+        ),
+        *(
+            "-s3",
+            "-s3.config=s3.json",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+            "-filer.localSocket=filer.sock",
+        ),
+        *(f"{flag}={port}" for flag, port in ports.items()),
+    ]
+    variables = {"HOME": str(directory), "TMPDIR": str(directory), "PATH": os.environ["PATH"]}
+    variables["WEED_MASTER_VOLUME_GROWTH_COPY_1"] = "1"  # writes would wait 15 s for six more volumes
+    log = directory / "server.log"
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(
+            dying_with_this_process(command), cwd=directory, env=variables, stdout=output, stderr=output
+        ) as process,
+    ):
+        try:
+            server = S3Server(process.pid, ports["-s3.port"])
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                server.use(monkeypatch)
+                eventually(lambda: process.poll() is not None or _stores_files(), "the S3 server stores files")
+            assert process.poll() is None, log.read_text("utf-8")[-2000:]
+            yield server
+        finally:
+            process.kill()
+            for flag, port in ports.items():  # it makes these sockets whatever TMPDIR says
+                Path(f"/tmp/seaweedfs{flag.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)  # noqa: S108
+
+
+def _stores_files() -> bool:
+    """Write a file, which makes SeaweedFS create the bucket."""
+    with suppress(RepositoryError):
+        S3Repository(f"s3://{BUCKET}").write("ready", b"x" * 100_000)
+        return True
+    return False
+
+
+def _free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]

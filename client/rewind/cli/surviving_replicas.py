@@ -110,8 +110,10 @@ class SurvivingReplicas(Store):
         reachable: set[str] = set()
         while new := self._engine.core.routing.addresses.keys() - asked:
             asked |= new
-            maps = self._ask({(node_id, CONTROL): request_types.get_map(self.node_timeout_us) for node_id in new})
-            reachable |= {node_id for node_id, _ in maps}
+            requests = {(node_id, CONTROL): request_types.get_map(self.node_timeout_us) for node_id in new}
+            for request in requests.values():
+                request.accept = lambda message, _: message.index  # a prefetched request must have a result
+            reachable |= {node_id for node_id, _ in self._ask(requests)}
         return reachable
 
     def _ask(self, requests: Mapping[Key, Request]) -> dict[Key, Any]:

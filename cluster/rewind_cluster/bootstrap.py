@@ -20,11 +20,11 @@ from rewind_cluster.raft.membership import NODE_BYTES_MAX, Member, Membership
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.wire import ENCODER, unpack
 
-CONTROL_VOTERS_MAX = 5  # more voters would make partition 0 slower without making it safer in practice
+CONTROL_VOTERS_MAX = 5  # More voters would make partition 0 slower without making it safer in practice.
 NODES_MAX = 1000
 FIELD_BYTES_MAX = 1024
-NODE_FIELDS = 6  # feature level 2 adds a seventh, which older nodes ignore
-LABELS_MAX = 32  # of one node: all of them are in every node's memory and in the map
+NODE_FIELDS = 6  # Feature level 2 adds a seventh field, which older nodes ignore.
+LABELS_MAX = 32  # Labels per node are limited, because every node keeps all nodes' labels in its map.
 # A cluster ID is a UUID in hex, whose version digit selects the initial placement rule. A new field would not work,
 # because older nodes drop unknown fields when they forward the record. Their IDs always have version 4.
 ID_VERSION_DIGIT = 12

@@ -43,7 +43,7 @@ from rewind_cluster.wire import check_shape
 
 RECOVERED_CONTEXTS_MAX = 1000  # created by one entry
 _ABOUT_NODES = (RecordKind.NODE, RecordKind.STATE, RecordKind.PLACE, RecordKind.SETTLED, RecordKind.SECURE)
-_GOING = (NodeState.LEAVING, NodeState.REMOVED)
+_DEPARTING = (NodeState.LEAVING, NodeState.REMOVED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,19 +68,20 @@ class ClusterMap:
     def __init__(self, bootstrap_record: BootstrapRecord) -> None:
         self.bootstrap_record = bootstrap_record
         count = bootstrap_record.partitions
-        self._first_slots = [-(-place * SLOTS // count) for place in range(count + 1)]  # of each partition, and the end
+        # The first hash slot of each partition, followed by the number of slots.
+        self._first_slots = [-(-number * SLOTS // count) for number in range(count + 1)]
         self.index = 0
-        self.timestamp = 0  # of the entry that is being applied
+        self.timestamp = 0  # The timestamp of the entry that is being applied.
         self.nodes = {node.id: node for node in bootstrap_record.nodes}
         # The client addresses of present and former nodes.
         self.known_addresses = {node.address for node in bootstrap_record.nodes}
-        self.joined: dict[str, int] = {}  # the index of the first record about a node
+        self.joined: dict[str, int] = {}  # The log index of the first record about each node.
         default = ContextInfo(1, DEFAULT_CONTEXT, None)
         self.contexts = {default.number: default}
         self.context_numbers = {default.name: default.number}
-        self.last_context = default.number  # the highest number that was given
+        self.last_context = default.number  # The highest context number ever assigned.
         self.level = feature_levels.FIRST
-        self.removed: dict[str, str] = {}  # the names of permanently removed nodes, by ID
+        self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
         replicas = odd(bootstrap_record.replication_factor)
         # Bootstrap placement ignores labels, so rebalancing must separate replicas that share a failure domain.
         may_share = len(bootstrap_record.nodes) > replicas and any(node.labels for node in bootstrap_record.nodes)
@@ -88,7 +89,7 @@ class ClusterMap:
         self.access = Access()
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
-        self._places = {
+        self._placements = {
             partition: PartitionPlacement(bootstrap_record.places(partition)) for partition in self.partitions
         }
 
@@ -145,8 +146,8 @@ class ClusterMap:
         self.joined.setdefault(node.id, index)
 
     def _apply_change(self, index: int, change: Change) -> None:
-        if misfit := self._misfit(change):
-            raise DamagedError(f"a record of partition 0 at {index} does not fit: {misfit}")
+        if reason := self._why_invalid(change):
+            raise DamagedError(f"a record of partition 0 at {index} does not fit: {reason}")
         match change:
             case FeatureLevelChange():
                 if change.level > feature_levels.PROGRAM:
@@ -157,9 +158,9 @@ class ClusterMap:
             case StateChange():
                 self._apply_state(change)
             case PlacementChange():
-                self._places[change.partition].place(index, change)
+                self._placements[change.partition].assign(index, change)
             case PlacementConverged():
-                self._places[change.partition].settle(change)
+                self._placements[change.partition].mark_converged(change)
             case SettingChange():
                 self._set(change.name, change.value)
             case ContextDeletion():
@@ -181,8 +182,8 @@ class ClusterMap:
             self.joined.pop(change.node, None)
             return
         if self.state(change.node) is not change.state:
-            held = sum(places.may_be_on(change.node) for places in self._places.values())
-            self._since[change.node] = Since(self.timestamp, held)
+            replica_count = sum(each.may_be_on(change.node) for each in self._placements.values())
+            self._since[change.node] = Since(self.timestamp, replica_count)
         self._states[change.node] = change
         if change.state is not NodeState.DRAINED and not change.successor:
             self._set("balance", "yes")
@@ -190,11 +191,11 @@ class ClusterMap:
     def _set(self, name: str, value: str) -> None:
         self.settings = self.settings.change(name, value)
         if name == "balance" and self.settings.balance:
-            for places in self._places.values():
-                places.by_hand = False
+            for each in self._placements.values():
+                each.pinned = False
 
-    def _misfit(self, change: Change) -> str:
-        """Return why a change does not fit this map, "" if it does."""
+    def _why_invalid(self, change: Change) -> str:
+        """Return why a change is invalid for this map, or "" if it is valid."""
         match change:
             case StateChange() if change.node not in self.nodes and change.node not in self.removed:
                 return f"there is no node {change.node}"
@@ -202,8 +203,8 @@ class ClusterMap:
                 return f"the node {change.node} may have data that is needed"
             case PlacementChange() | PlacementConverged() if change.partition not in self.partitions:
                 return f"there is no partition {change.partition}"
-            case PlacementChange() if strangers := [node for node in change.nodes if node not in self.nodes]:
-                return f"there is no node {strangers[0]}"
+            case PlacementChange() if unknown := [node for node in change.nodes if node not in self.nodes]:
+                return f"there is no node {unknown[0]}"
         return ""
 
     def body(self, *changes: Change) -> bytes:
@@ -215,14 +216,14 @@ class ClusterMap:
         if level < feature_levels.PLACES and holds_level(changes):
             # The setting is an extra field of a no-op node record, because nodes of level 1 ignore it there.
             return pack_record(RecordKind.NODE, (self.nodes[min(self.nodes)].pack(), tuple(changes[0])))
-        gone = {change.node for change in changes if type(change) is StateChange and change.state in _GOING}
+        gone = {change.node for change in changes if type(change) is StateChange and change.state in _DEPARTING}
         for change in changes:
             if type(change) is FeatureLevelChange:
                 assert level < change.level <= self.possible_level(gone), "a node would stop at what it does not know"
                 level = change.level
             assert level >= feature_levels.PLACES, "a node of level 1 would stop at this record"
             assert level >= feature_levels.KEYS or not isinstance(change, AccessChange)
-            assert not self._misfit(change), self._misfit(change)
+            assert not self._why_invalid(change), self._why_invalid(change)
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 
     def possible_level(self, without: Collection[str] = ()) -> int:
@@ -261,7 +262,7 @@ class ClusterMap:
 
     def client_addresses(self, without: Collection[str] = ()) -> tuple[str, ...]:
         """Return the addresses for a credentials file: of the nodes that are neither leaving nor in `without`."""
-        staying = (node for node in self.nodes.values() if self.state(node.id) not in _GOING)
+        staying = (node for node in self.nodes.values() if self.state(node.id) not in _DEPARTING)
         return tuple(sorted({node.address for node in staying if node.id not in without}))
 
     def since(self, node_id: str) -> Since | None:
@@ -274,7 +275,7 @@ class ClusterMap:
         while (change := self._states.get(seen[-1])) and change.state is NodeState.LEAVING:
             if change.successor not in self.nodes or change.successor in seen:
                 return ""
-            seen.append(change.successor)  # and if that leaves, too, its own successor
+            seen.append(change.successor)  # If the successor is leaving too, the chain continues with its successor.
         return seen[-1] if len(seen) > 1 else ""
 
     def keeps_name(self, node: NodeInfo) -> bool:
@@ -284,11 +285,11 @@ class ClusterMap:
 
     def placement(self, partition: int) -> Placement:
         """Return where the replicas of a data partition should be."""
-        return self._places[partition].intended
+        return self._placements[partition].intended
 
     def settled(self, partition: int) -> Placement:
         """Return the last placement of a data partition that has converged."""
-        return self._places[partition].settled
+        return self._placements[partition].converged
 
     def replica_nodes(self, partition: int) -> list[str]:
         """Return the nodes on which clients find a data partition."""
@@ -298,26 +299,26 @@ class ClusterMap:
     @property
     def moving(self) -> list[int]:
         """The partitions whose placement has not converged yet."""
-        return [partition for partition, places in self._places.items() if places.moving]
+        return [partition for partition, each in self._placements.items() if each.moving]
 
     def is_pinned(self, partition: int) -> bool:
         """Return whether a partition is pinned: an operator placed it, and no rebalance has started since."""
-        return self._places[partition].by_hand
+        return self._placements[partition].pinned
 
     def may_delete(self, partition: int, node_id: str, replica: ReplicaId) -> bool:
         """Return whether a node's replica can be deleted, because other replicas have all its data.
 
         False for a replica that is newer than this map.
         """
-        return not self._places[partition].needs(node_id, replica) and replica < IDS_PER_RECORD * (self.index + 1)
+        return not self._placements[partition].needs(node_id, replica) and replica < IDS_PER_RECORD * (self.index + 1)
 
     def may_be_on(self, partition: int, node_id: str) -> bool:
         """Return whether a node may still have a needed replica of a partition, even one of an abandoned move."""
-        return self._places[partition].may_be_on(node_id)
+        return self._placements[partition].may_be_on(node_id)
 
     def is_empty(self, node_id: str) -> bool:
         """Return whether a node holds no replica that is still needed, apart from partition 0."""
-        return not any(places.may_be_on(node_id) for places in self._places.values())
+        return not any(each.may_be_on(node_id) for each in self._placements.values())
 
     def slot_ranges(self) -> list[tuple[int, int]]:
         """Return `(first slot, partition)` of each range of slots, in order."""
@@ -329,7 +330,7 @@ class ClusterMap:
 
     def owns_all(self, partition: int, checksums: Sequence[int]) -> bool:
         """Return whether a partition owns the slots of streams without tags, given the checksums of their names."""
-        # A partition's slots lie next to each other.
+        # A partition's slots are contiguous.
         return are_in_slots(checksums, self._first_slots[partition - 1], self._first_slots[partition])
 
     def is_deleted(self, context: int) -> bool:

@@ -40,21 +40,21 @@ class StateChange(NamedTuple):
 class PlacementChange(NamedTuple):
     """A partition's new placement: node IDs, in order of leader preference.
 
-    `anew`: those whose replica can never vote again, and is recreated under a new ID. `by_hand`: an operator has pinned
-    the placement, and it is left alone until the next rebalance starts.
+    `recreated`: those whose replica can never vote again, and is recreated under a new ID. `pinned`: an operator has
+    pinned the placement, and it is left alone until the next rebalance starts.
     """
 
     partition: int
     nodes: Sequence[str]
-    anew: Sequence[str] = ()
-    by_hand: bool = False
+    recreated: Sequence[str] = ()
+    pinned: bool = False
 
 
 class PlacementConverged(NamedTuple):
-    """The committed members match the `PlacementChange` at index `place`, and all respond and have caught up."""
+    """A Raft group has reached the placement at `placement_index`: its members match, respond and have caught up."""
 
     partition: int
-    place: int
+    placement_index: int
 
 
 class SettingChange(NamedTuple):
@@ -106,10 +106,10 @@ def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - 
             raise ProtocolError(f"a node's state is {state!r}, which there is not")
         return StateChange(node, NodeState(state), successor)
     if kind == RecordKind.PLACE:
-        partition, nodes, anew, by_hand = check_shape("a place", payload, int, list, list, bool)[:4]
-        if not nodes or not all(type(node) is str for node in (*nodes, *anew)) or len(set(nodes)) != len(nodes):
+        partition, nodes, recreated, pinned = check_shape("a place", payload, int, list, list, bool)[:4]
+        if not nodes or not all(type(node) is str for node in (*nodes, *recreated)) or len(set(nodes)) != len(nodes):
             raise ProtocolError("a place is no list of different nodes")
-        return PlacementChange(partition, tuple(nodes), tuple(anew), by_hand)
+        return PlacementChange(partition, tuple(nodes), tuple(recreated), pinned)
     if kind == RecordKind.SETTLED:
         return PlacementConverged(*check_shape("what is settled", payload, int, int)[:2])
     if kind == RecordKind.SETTING:

@@ -33,12 +33,12 @@ class Placement:
 
 
 class PartitionPlacement:
-    """One partition's intended placement, and the last one that has converged (`settled`)."""
+    """One partition's intended placement, and the last one that has converged (`converged`)."""
 
     def __init__(self, initial: Placement) -> None:
         self.intended = initial
-        self.settled = initial
-        self.by_hand = False
+        self.converged = initial
+        self.pinned = False
         self._ids = dict(initial.replicas)  # The replica ID of each node that may have data of the partition.
         # Replicas that are being recreated, kept until the placement converges.
         self._being_recreated: set[tuple[str, ReplicaId]] = set()
@@ -46,7 +46,7 @@ class PartitionPlacement:
     @property
     def moving(self) -> bool:
         """Whether the newest placement has not converged yet."""
-        return self.settled.index != self.intended.index
+        return self.converged.index != self.intended.index
 
     def may_be_on(self, node: str) -> bool:
         """Return whether a node may have data of the partition that is still needed."""
@@ -56,20 +56,20 @@ class PartitionPlacement:
         """Return whether a node's replica is still needed: it is until the group has converged without it."""
         return self._ids.get(node) == replica or (node, replica) in self._being_recreated
 
-    def place(self, index: int, change: PlacementChange) -> None:
+    def assign(self, index: int, change: PlacementChange) -> None:
         """Apply a new placement."""
-        self._being_recreated.update((node, self._ids[node]) for node in change.anew if node in self._ids)
+        self._being_recreated.update((node, self._ids[node]) for node in change.recreated if node in self._ids)
         replicas: dict[str, ReplicaId] = {}
         for rank, node in enumerate(change.nodes):
-            known = None if node in change.anew else self._ids.get(node)
+            known = None if node in change.recreated else self._ids.get(node)
             replicas[node] = ReplicaId(IDS_PER_RECORD * index + rank) if known is None else known
         self._ids.update(replicas)
         self.intended = Placement(index, replicas)
-        self.by_hand = change.by_hand
+        self.pinned = change.pinned
 
-    def settle(self, change: PlacementConverged) -> None:
+    def mark_converged(self, change: PlacementConverged) -> None:
         """Record that a placement has converged; ignored unless it is the newest."""
-        if change.place == self.intended.index:
-            self.settled = self.intended
-            self._ids = dict(self.settled.replicas)
+        if change.placement_index == self.intended.index:
+            self.converged = self.intended
+            self._ids = dict(self.converged.replicas)
             self._being_recreated.clear()

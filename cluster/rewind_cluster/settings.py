@@ -11,9 +11,9 @@ from typing import Any
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.errors import InvalidArgumentError
 
-REPLICAS_MAX = 7  # of a partition: three failures at once are survived, and each more costs every append
-SPREAD_MAX = 8  # labels: more than any data centre has floors
-LABEL_MAX = 64  # characters of a label's name in `spread`
+REPLICAS_MAX = 7  # Seven replicas survive three simultaneous failures, and each further one slows every append.
+SPREAD_MAX = 8  # Labels in `spread`: more levels than any data centre has.
+LABEL_MAX = 64  # Characters of a label's name in `spread`.
 UNITS_US = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000_000}
 DURATION = re.compile(r"([1-9][0-9]{0,5})([smhd])\Z")
 
@@ -36,8 +36,9 @@ class Settings:
     copy_share: int = 20
     hold_level: bool = False
     balance: bool = False
-    key_age_us: int | None = None  # users' keys that are older need attention
-    clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000  # by default, more than a client's wrong clock can cause
+    key_age_us: int | None = None  # Users' keys that are older than this are reported as a health problem.
+    # The default exceeds what a client's wrong clock can cause.
+    clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000
     backup_max_age_us: int | None = None  # an older backup, or none, needs attention
 
     def change(self, name: str, value: str) -> "Settings":
@@ -48,7 +49,7 @@ class Settings:
         return replace(self, **{field: read(name, value)})
 
     def texts(self) -> dict[str, str]:
-        """Return what operators can set, as they would type it."""
+        """Return the settings that operators can change, formatted as they would type them."""
         return {
             "replicas": str(self.replicas),
             "replace-after": _duration_text(self.replace_after_us),
@@ -72,9 +73,9 @@ def _percent(name: str, value: str) -> int:
     return _number(name, value.removesuffix("%").rstrip(), 100)
 
 
-def _number(name: str, value: str, most: int) -> int:
-    if not (value.isascii() and value.isdigit() and len(value) <= len(str(most)) and 1 <= int(value) <= most):
-        raise InvalidArgumentError(f"{name} is {value!r}, not a number from 1 to {most}")
+def _number(name: str, value: str, maximum: int) -> int:
+    if not (value.isascii() and value.isdigit() and len(value) <= len(str(maximum)) and 1 <= int(value) <= maximum):
+        raise InvalidArgumentError(f"{name} is {value!r}, not a number from 1 to {maximum}")
     return int(value)
 
 
@@ -105,7 +106,7 @@ def _labels(name: str, value: str) -> tuple[str, ...]:
     return labels
 
 
-def _yes(name: str, value: str) -> bool:
+def _yes_or_no(name: str, value: str) -> bool:
     if value not in ("yes", "no"):
         raise InvalidArgumentError(f"{name} is {value!r}, neither yes nor no")
     return value == "yes"
@@ -116,9 +117,9 @@ _FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     "replace-after": ("replace_after_us", _duration_us),
     "spread": ("spread", _labels),
     "copy-share": ("copy_share", _percent),
-    "hold-level": ("hold_level", _yes),
+    "hold-level": ("hold_level", _yes_or_no),
     "key-age": ("key_age_us", _duration_us),
     "clock-lead": ("clock_lead_us", _duration_us),
     "backup-max-age": ("backup_max_age_us", _duration_us),
-    "balance": ("balance", _yes),
+    "balance": ("balance", _yes_or_no),
 }

@@ -13,11 +13,11 @@ RotationStep = Literal["restore", "wait", "copy", "renew", "swap", "restart", "d
 class ActivityStatus(TypedDict):
     """One node's load over the last minute."""
 
-    commit_ms: float | None  # mean time of a store commit, fsync included; None if there was none
-    commit_p99_ms: float | None  # upper bound of the histogram bucket that holds the 99th percentile
-    refusals: dict[str, int]  # client requests that were refused, by reason
+    commit_ms: float | None  # Mean time of a storage commit, including fsync. None if there was no commit.
+    commit_p99_ms: float | None  # Upper bound of the histogram bucket that holds the 99th percentile.
+    refusals: dict[str, int]  # Counts of refused client requests, by reason.
     clients: int
-    cpu_percent: float  # of one core
+    cpu_percent: float  # 100 is one core.
     memory_bytes: int
 
 
@@ -26,27 +26,27 @@ class NodeStatus(TypedDict):
 
     name: str
     id: str
-    former: bool  # another node has taken its name, usually after the loss of its disk
+    former: bool  # Another node has taken this node's name, usually after the loss of its disk.
     pid: int | None
     address: str
     peer_address: str
     http_address: str
-    state: str  # up, joining, draining; unresponsive (connected, but no recent report); down (not connected)
-    state_s: int  # for how long the answering node has seen it in that state
-    report_age_ms: int | None  # of its last report
+    state: str  # up, joining, draining, unresponsive (connected, but no recent report) or down (not connected).
+    state_s: int  # How long the answering node has seen this node in that state.
+    report_age_ms: int | None  # The age of this node's last report.
     labels: dict[str, str]
-    reasons: list[str] | None  # why it is not ready; empty if it is
-    warnings: list[str] | None  # problems that do not stop it from serving, such as files that would stop a restart
-    unheard: list[str] | None  # IDs of the nodes that it cannot reach or has no recent report from
+    reasons: list[str] | None  # Why this node is not ready; empty if it is ready.
+    warnings: list[str] | None  # Problems that do not stop it from serving, such as files that would prevent a restart.
+    unheard: list[str] | None  # IDs of the nodes that it cannot reach or has no recent report from.
     clock_ahead_ms: int
-    duty: str | None  # administrative state: active, drained or leaving
-    duty_s: int | None  # since that was last changed
-    work: str | None
-    leads: int  # data partitions that it leads
-    replicas: int  # data partitions of which it has a replica
+    duty: str | None  # The administrative state: active, drained or leaving.
+    duty_s: int | None  # Seconds since `duty` last changed.
+    work: str | None  # The operation in progress on this node, as text.
+    leads: int  # The number of data partitions that it leads.
+    replicas: int  # The number of data partitions of which it has a replica.
     bytes: int | None
-    room: int | None  # bytes that it can still take
-    level: int  # feature level of its program
+    room: int | None  # Free disk space in bytes, above the reserve.
+    level: int  # The feature level that its program supports.
     version: str | None
     activity: ActivityStatus | None
 
@@ -58,7 +58,7 @@ class ReplicaStatus(TypedDict):
     node_id: str
     role: str  # leader, follower, learner or quarantined
     voter: bool
-    in_sync: bool  # its leader has confirmed recently that it answers and has caught up
+    in_sync: bool  # The leader has recently confirmed that this replica responds and has caught up.
     match: int | None
     applied: int | None
 
@@ -71,7 +71,7 @@ class PartitionStatus(TypedDict):
     leader_id: str | None
     term: int | None
     commit: int | None
-    in_sync: bool  # a leader has confirmed recently that all voters are in sync, with no change of voters pending
+    in_sync: bool  # A leader has recently confirmed that all voters are in sync, with no change of voters pending.
     replicas: list[ReplicaStatus]
     bytes: int | None
     work: str | None
@@ -82,8 +82,8 @@ class GroupSummary(TypedDict):
 
     context: str
     group: str
-    partitions: int  # that hold a state of the group
-    idle: int  # of those, how many no live member has claimed
+    partitions: int  # The number of partitions that hold state of the group.
+    idle: int  # The number of those partitions that no live member has claimed.
     members: int
     lag: int
     parked: int
@@ -99,18 +99,18 @@ class HistoryStatus(TypedDict):
 class NodeKeys(TypedDict):
     """One node's key and certificate."""
 
-    encrypted: bool  # it admits no client without credentials
-    fingerprint: str | None  # of the secret that it listens with: the first digits of a public key
-    secret: Literal["old", "new"] | None  # which one that is, during a key rotation
-    certificate_expires_s: int | None  # since the epoch; None without TLS
+    encrypted: bool  # The node admits no client without credentials.
+    fingerprint: str | None  # Identifies the secret that the node listens with: the first digits of a public key.
+    secret: Literal["old", "new"] | None  # During a key rotation, which of the two secrets that is.
+    certificate_expires_s: int | None  # Seconds since the epoch; None without TLS.
 
 
 class KeyStatus(TypedDict):
     """The state of keys and certificates. Nothing in it is secret."""
 
     secure: bool
-    rotation: RotationStep | None  # the next step of a key rotation, which `security` spells out
-    nodes: dict[str, NodeKeys]  # by ID, of the nodes that are up and have a key or a certificate
+    rotation: RotationStep | None  # The next step of a key rotation. `Status.security` explains it.
+    nodes: dict[str, NodeKeys]  # By node ID, for the nodes that are up and have a key or a certificate.
 
 
 class InheritedEnd(TypedDict):
@@ -142,22 +142,22 @@ class Status(TypedDict):
 
     cluster_id: str | None
     origin: OriginStatus | None  # None for a cluster that began empty
-    node: str  # the node that answers
+    node: str  # The node that answers.
     node_id: str
     native: bool
-    ready: bool  # this node, as `/readyz` says
+    ready: bool  # Whether the answering node is ready, as in `/readyz`.
     reasons: list[str]
-    well: bool  # the cluster: all is well, so any one node may be stopped
-    attention: list[str]  # why not; empty exactly if `well`
-    notes: list[str]  # limits of the setup that need no action now
-    work: list[str]
+    well: bool  # The cluster is healthy, so any one node may be stopped.
+    attention: list[str]  # The health problems; empty if and only if `well`.
+    notes: list[str]  # Limitations of the setup that need no action now.
+    work: list[str]  # Operations in progress, such as moves of replicas.
     security: list[str]
     keys: KeyStatus
     backup: BackupStatus | None
     nodes: list[NodeStatus]
     partitions: list[PartitionStatus]
     groups: list[GroupSummary]
-    history: list[HistoryStatus]  # the newest first
+    history: list[HistoryStatus]  # Newest first.
     settings: dict[str, str]
-    level: int | None  # the cluster's feature level
+    level: int | None  # The cluster's feature level.
     map_index: int

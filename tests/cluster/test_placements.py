@@ -63,7 +63,7 @@ def test_a_member_keeps_its_replica_id_and_others_get_one_that_was_never_used(cl
 def test_who_lost_its_vote_gets_a_new_id_on_the_same_node(cluster):
     known = cluster.map.placement(1)
 
-    index = cluster.write(PlacementChange(1, known.nodes, anew=("n2",)))
+    index = cluster.write(PlacementChange(1, known.nodes, recreated=("n2",)))
 
     place = known.nodes.index("n2")
     assert cluster.map.placement(1).replicas == {**known.replicas, "n2": IDS_PER_RECORD * index + place}
@@ -92,7 +92,7 @@ def test_the_data_of_a_lost_vote_is_needed_until_the_group_has_settled_with_the_
     nodes = cluster.map.placement(1).nodes
     lost = cluster.map.placement(1).replicas["n3"]
 
-    cluster.write(PlacementChange(1, nodes, anew=("n3",)))
+    cluster.write(PlacementChange(1, nodes, recreated=("n3",)))
     kept = not cluster.map.may_delete(1, "n3", lost)
     cluster.settle(1)
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rewind_cluster.errors import InvalidArgumentError
 
 PATTERN = re.compile(r"([A-Za-z0-9._-]{1,64}\*?|\*)\Z")
-SHOWN_MAX = 140  # characters of an invalid grant that an error quotes: no valid one is longer
+SHOWN_MAX = 140  # An error quotes this many characters of an invalid grant. No valid grant is longer.
 
 
 class Permission(StrEnum):
@@ -20,8 +20,8 @@ class Permission(StrEnum):
 
     READ = "read"
     APPEND = "append"
-    CONSUME = "consume"  # includes reading, because members of a group subscribe like readers
-    ADMINISTER = "administer"  # includes all others
+    CONSUME = "consume"  # This includes reading, because members of a group subscribe like readers.
+    ADMINISTER = "administer"  # This includes all other permissions.
     BACKUP = "backup"  # reading every log, from feature level 5 on
 
 
@@ -54,20 +54,18 @@ class Grant(NamedTuple):
         return cls(Permission.CONSUME, check_pattern(context), check_pattern(group))
 
     def includes(self, right: Permission) -> bool:
-        """Return whether it gives a permission in any context."""
-        return self.right in (right, Permission.ADMINISTER) or (self.right, right) == (
-            Permission.CONSUME,
-            Permission.READ,
-        )
+        """Return whether this grant gives a permission, whatever the context."""
+        implies_read = self.right == Permission.CONSUME and right == Permission.READ
+        return self.right in (right, Permission.ADMINISTER) or implies_read
 
     def allows(self, right: Permission, context: str, group: str = "") -> bool:
-        """Return whether it gives a permission in a context; `group` matters only for `consume`."""
-        if not self.includes(right) or not fits(self.context, context):
+        """Return whether this grant gives a permission in a context. `group` matters only for `consume`."""
+        if not self.includes(right) or not matches(self.context, context):
             return False
-        return right is not Permission.CONSUME or self.right is Permission.ADMINISTER or fits(self.group, group)
+        return right is not Permission.CONSUME or self.right is Permission.ADMINISTER or matches(self.group, group)
 
 
-EVERYTHING = Grant(Permission.ADMINISTER, "*")  # also users, tokens, nodes and settings
+EVERYTHING = Grant(Permission.ADMINISTER, "*")  # Only this grant also covers users, tokens, nodes and settings.
 BACKUP = Grant(Permission.BACKUP, "")  # The empty pattern matches no context, so it allows nothing else.
 
 
@@ -78,11 +76,11 @@ def check_pattern(text: str) -> str:
     return text
 
 
-def fits(pattern: str, name: str) -> bool:
+def matches(pattern: str, name: str) -> bool:
     """Return whether a pattern matches a name."""
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
 
 
 def concern(grants: Iterable[Grant], context: str) -> bool:
     """Return whether the grants give any permission in a context. Other contexts are hidden from the user."""
-    return any(fits(grant.context, context) for grant in grants)
+    return any(matches(grant.context, context) for grant in grants)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rewind_cluster.access.grants import Grant, fits
+from rewind_cluster.access.grants import Grant, matches
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.records import RecordKind
 
@@ -69,7 +69,7 @@ class Token(NamedTuple):
 
     def may_read(self, context: str) -> bool:
         """Return whether this token may read the events of a context."""
-        return any(fits(pattern, context) for pattern in self.contexts)
+        return any(matches(pattern, context) for pattern in self.contexts)
 
 
 def token_digest(text: str) -> bytes:

@@ -48,7 +48,7 @@ class Forecast:
             for partition in self._affected
             if partition not in self._after.without_majority
             for node in self._after.placements[partition]
-            if node not in self._before.settled[partition]
+            if node not in self._before.converged[partition]
         ]
 
     @property
@@ -133,7 +133,7 @@ def _affected(before: Layout, after: Layout, changes: Sequence[Change]) -> list[
                 affected.update(before.placements)
             case StateChange(state=NodeState.LEAVING):
                 affected |= before.hosted[change.node]
-                affected.update(each for each in before.moving if change.node in before.settled[each])
+                affected.update(each for each in before.moving if change.node in before.converged[each])
             case StateChange():
                 affected |= before.hosted[change.node]
             case PlacementChange():

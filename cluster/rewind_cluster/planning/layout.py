@@ -57,7 +57,7 @@ class Layout:
         self.states = {node: cluster_map.state(node) for node in cluster_map.nodes}
         self.successors = {node: cluster_map.successor(node) for node in cluster_map.nodes}
         self.placements = {partition: cluster_map.placement(partition).nodes for partition in cluster_map.partitions}
-        self.settled = {partition: cluster_map.settled(partition).replicas for partition in cluster_map.partitions}
+        self.converged = {partition: cluster_map.settled(partition).replicas for partition in cluster_map.partitions}
         self.pinned = set(filter(cluster_map.is_pinned, cluster_map.partitions))
         self.free_bytes = dict(situation.free_bytes)
         self.hosted: dict[str, set[int]] = {node: set() for node in cluster_map.nodes}
@@ -67,7 +67,7 @@ class Layout:
                 self.hosted[node].add(partition)
         self.without_majority = self._without_majority()
         self.moving: set[int] = set()
-        self.comers: dict[int, list[str]] = {}  # The nodes that are being given a replica, by partition.
+        self.incoming: dict[int, list[str]] = {}  # The nodes that are being given a replica, by partition.
         self.copies_in: Counter[str] = Counter()
         self.copies_out: Counter[str] = Counter()
         self._count_copies()
@@ -93,7 +93,7 @@ class Layout:
         led = {partition for partition, _ in situation.caught_up}.intersection(situation.map.moving)
         found = set()
         for partition in self.placements.keys() - led:
-            replicas = self.settled[partition]
+            replicas = self.converged[partition]
             intact = [node for node, replica in replicas.items() if (partition, replica) not in situation.lost]
             if sum(map(self.is_connected, intact)) < majority(len(replicas)):
                 found.add(partition)
@@ -105,9 +105,9 @@ class Layout:
             self.moving.add(partition)
             known = set(cluster_map.settled(partition).replicas.values())
             intended = cluster_map.placement(partition).replicas
-            comers = [node for node, replica in intended.items() if replica not in known]
-            self.comers[partition] = comers
-            copied = [node for node in comers if self._is_copy_progressing(partition, node, intended[node])]
+            incoming = [node for node, replica in intended.items() if replica not in known]
+            self.incoming[partition] = incoming
+            copied = [node for node in incoming if self._is_copy_progressing(partition, node, intended[node])]
             self.copies_in.update(copied)
             self.copies_out[self.source(partition)] += len(copied)
 
@@ -130,7 +130,7 @@ class Layout:
                     self.hosted[node].discard(change.partition)
                 for node in set(change.nodes).difference(self.placements[change.partition]):
                     self.free_bytes[node] = self.free_bytes.get(node, 0) - self.bytes_needed(change.partition)
-                self.lost.difference_update((change.partition, node) for node in change.anew)
+                self.lost.difference_update((change.partition, node) for node in change.recreated)
                 self.placements[change.partition] = tuple(change.nodes)
                 self.leader_counts[change.nodes[0]] += 1
                 for node in change.nodes:
@@ -147,7 +147,7 @@ class Layout:
     def complete_moves(self) -> None:
         """Treat all moves in flight as complete."""
         self.moving.clear()
-        self.comers.clear()
+        self.incoming.clear()
         self.copies_in.clear()
         self.copies_out.clear()
 

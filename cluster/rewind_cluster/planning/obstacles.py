@@ -39,7 +39,7 @@ def obstacles_of(layout: Layout) -> dict[int, str]:
     leaving = {node for node, state in layout.states.items() if state is NodeState.LEAVING}
     wanted = _possible_replicas(layout)
     for partition, nodes in layout.placements.items():
-        changes = partition in layout.moving or set(nodes) != layout.settled[partition].keys()
+        changes = partition in layout.moving or set(nodes) != layout.converged[partition].keys()
         is_due = changes or partition in found or len(nodes) < wanted or not leaving.isdisjoint(nodes)
         if is_due and partition in layout.without_majority:
             found[partition] = lost_majority(layout, partition)
@@ -62,7 +62,7 @@ def _possible_replicas(layout: Layout) -> int:
 
 def lost_majority(layout: Layout, partition: int) -> str:
     """Return which nodes a partition needs back. Their disks may hold the only copy of acknowledged events."""
-    replicas = layout.settled[partition]
+    replicas = layout.converged[partition]
     intact = [node for node, replica in replicas.items() if (partition, replica) not in layout.situation.lost]
     absent = sorted(layout.nodes[node].name for node in intact if not layout.is_connected(node))
     needed = majority(len(replicas)) - (len(intact) - len(absent))

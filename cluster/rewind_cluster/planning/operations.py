@@ -226,7 +226,7 @@ def _move(layout: Layout, partition: str, source: str, target: str) -> list[Chan
             f"{new.name} has {format_bytes(max(free_bytes, 0))} of room, and partition {number} needs "
             f"{format_bytes(needed)}"
         )
-    return [PlacementChange(number, tuple(new.id if node == old.id else node for node in nodes), by_hand=True)]
+    return [PlacementChange(number, tuple(new.id if node == old.id else node for node in nodes), pinned=True)]
 
 
 def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
@@ -239,7 +239,7 @@ def _transfer(layout: Layout, partition: str, node: str) -> list[Change]:
     _check_target(layout, first)
     _check_majority(layout, number)
     _check_space(layout, first)
-    return [PlacementChange(number, (first.id, *(other for other in nodes if other != first.id)), by_hand=True)]
+    return [PlacementChange(number, (first.id, *(other for other in nodes if other != first.id)), pinned=True)]
 
 
 # The cluster.

@@ -106,7 +106,9 @@ class _Planner:
                     ]
                 self._must_wait = True
         due = {(partition, node) for node in to_replace for partition in layout.hosted[node]}
-        due |= {(partition, node) for partition, comers in layout.comers.items() for node in comers if node in full}
+        due |= {
+            (partition, node) for partition, incoming in layout.incoming.items() for node in incoming if node in full
+        }
         for partition, node in sorted(due, key=lambda each: (layout.responsive_count(each[0]), each)):
             is_automatic = layout.states[node] is not NodeState.LEAVING
             if changes := self._replace(partition, node, same_domains=is_automatic):
@@ -142,7 +144,7 @@ class _Planner:
         order = [target if other == node else other for other in nodes]
         if node == nodes[0] and target != layout.successors[node]:
             order = self._order_by_leader_count(order)
-        return [PlacementChange(partition, tuple(order), by_hand=partition in layout.pinned)]
+        return [PlacementChange(partition, tuple(order), pinned=partition in layout.pinned)]
 
     def _best_target(self, partition: int, others: list[str], targets: list[str], copies: int = 1) -> str | None:
         """Return the best target for a new replica beside `others`, or None if there is none or it is busy."""
@@ -178,7 +180,7 @@ class _Planner:
                 while len(left) > layout.settings.replicas:
                     left.remove(max(left, key=lambda node: self._removal_rank(node, left)))
                 order = left if left[0] == nodes[0] else self._order_by_leader_count(left)
-                return [PlacementChange(partition, tuple(order), by_hand=partition in layout.pinned)]
+                return [PlacementChange(partition, tuple(order), pinned=partition in layout.pinned)]
         return []
 
     def _removal_rank(self, node: str, nodes: list[str]) -> tuple[object, ...]:
@@ -206,10 +208,10 @@ class _Planner:
                 grown.append(target)
                 targets.remove(target)
             else:
-                by_hand = partition in layout.pinned
+                pinned = partition in layout.pinned
                 return [
                     PlacementChange(
-                        partition, tuple(grown if by_hand else self._order_by_leader_count(grown)), by_hand=by_hand
+                        partition, tuple(grown if pinned else self._order_by_leader_count(grown)), pinned=pinned
                     )
                 ]
         return []

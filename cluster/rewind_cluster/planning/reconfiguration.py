@@ -31,12 +31,12 @@ def next_step(
     The first step records the placement's index, adds learners on its nodes and drops unwanted learners. A leader
     should transfer leadership before it proposes a step that demotes itself.
     """
-    if membership.place > placement.index:
+    if membership.placement_index > placement.index:
         return None  # This leader's map is older than the membership.
     wanted = frozenset(placement.replicas.values())
     if membership.joint:
         return _without_unwanted_learners(end_joint(membership, frozenset(ready), leader), wanted)
-    if membership.place < placement.index or not wanted <= membership.members.keys():
+    if membership.placement_index < placement.index or not wanted <= membership.members.keys():
         learners = {replica: Member(node, voter=False) for node, replica in placement.replicas.items()}
         return Membership({**learners, **_without_unwanted_learners(membership, wanted).members}, placement.index)
     return begin_joint(membership, wanted, frozenset(ready))
@@ -52,7 +52,7 @@ def has_converged(membership: Membership, placement: Placement, ready: Collectio
     """Return whether a committed membership matches a placement, and all its replicas are ready."""
     wanted = set(placement.replicas.values())
     return (
-        membership.place == placement.index
+        membership.placement_index == placement.index
         and not membership.joint
         and wanted == membership.members.keys() == set(membership.voters)
         and wanted <= set(ready)

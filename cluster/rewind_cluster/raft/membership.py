@@ -48,7 +48,7 @@ class Membership:
     """
 
     members: Mapping[ReplicaId, Member]
-    place: int = 0
+    placement_index: int = 0
     outgoing: frozenset[ReplicaId] = frozenset()
     incoming: frozenset[ReplicaId] = frozenset()
     voters: tuple[ReplicaId, ...] = field(init=False, compare=False)
@@ -72,7 +72,7 @@ class Membership:
     def with_voters(self, voters: Collection[ReplicaId]) -> Self:
         """Return a non-joint membership in which these members are voters and all others are learners."""
         members = {replica: Member(member.node, replica in voters) for replica, member in self.members.items()}
-        return type(self)(members, self.place)
+        return type(self)(members, self.placement_index)
 
     def joint_with(self, voters: Collection[ReplicaId]) -> Self:
         """Return the joint membership whose old voters are the current ones and whose new voters are `voters`."""
@@ -95,9 +95,9 @@ class Membership:
     def check_change(self, change: "Membership") -> None:
         """Raise `InvalidArgumentError` unless `change` may follow this membership in a log."""
         self._check_voters(change)
-        if change.place < self.place:
+        if change.placement_index < self.placement_index:
             raise InvalidArgumentError(
-                f"the group obeys place {self.place} already, which is newer than {change.place}"
+                f"the group obeys place {self.placement_index} already, which is newer than {change.placement_index}"
             )
         for replica, member in change.members.items():
             known = self.members.get(replica)
@@ -121,12 +121,12 @@ class Membership:
             raise InvalidArgumentError("a membership change may add or take away one voter, not more")
 
     def pack(self) -> bytes:
-        """Return the body of this membership's entry. From feature level 2 on, rows also hold `place` if it is set."""
-        place = [self.place] if self.place else []
+        """Return the body of this membership's entry. From feature level 2 on, rows include any placement index."""
+        placement_index = [self.placement_index] if self.placement_index else []
         joint_roles = dict.fromkeys(self.outgoing, ONLY_OLD) | dict.fromkeys(self.incoming, ONLY_NEW)
         packed: bytes = msgpack.packb(
             [
-                [replica, member.node, joint_roles.get(replica, member.voter), *place]
+                [replica, member.node, joint_roles.get(replica, member.voter), *placement_index]
                 for replica, member in self.members.items()
             ]
         )
@@ -144,12 +144,12 @@ class Membership:
         members = dict(_unpack_member(row) for row in rows)
         if len(members) != len(rows):
             raise DamagedError("a membership names a replica twice")
-        places = {row[MEMBER_FIELDS] if len(row) > MEMBER_FIELDS else 0 for row in rows} or {0}
-        place = places.pop()
-        if places or type(place) is not int or place < 0:
+        indexes = {row[MEMBER_FIELDS] if len(row) > MEMBER_FIELDS else 0 for row in rows} or {0}
+        placement_index = indexes.pop()
+        if indexes or type(placement_index) is not int or placement_index < 0:
             raise DamagedError("a membership does not say which place it obeys")
         outgoing, incoming = (frozenset(row[0] for row in rows if row[2] == role) for role in (ONLY_OLD, ONLY_NEW))
-        membership = cls(members, place, outgoing, incoming)
+        membership = cls(members, placement_index, outgoing, incoming)
         if membership.joint and not all(membership.voter_sets):
             raise DamagedError("a joint membership lacks old voters or new ones")
         return membership

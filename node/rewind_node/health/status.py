@@ -119,7 +119,7 @@ def observe(state: State) -> None:
             (partition, node): CatchUpProgress(
                 reported[partition].copied(node), layout.situation.sizes.get(partition, 0)
             )
-            for partition, incoming in layout.comers.items()
+            for partition, incoming in layout.incoming.items()
             for node in incoming
         }
     state.transfer_rate.record(catch_ups, state.now_us)

@@ -121,7 +121,7 @@ class _WorkDescriber:
         self._blocked = {
             partition: reason for partition, reason in obstacles_of(layout).items() if partition not in over_replicated
         }
-        self._incoming = {partition: nodes for partition, nodes in layout.comers.items() if nodes}
+        self._incoming = {partition: nodes for partition, nodes in layout.incoming.items() if nodes}
         self._work = Work()
 
     def describe(self) -> Work:

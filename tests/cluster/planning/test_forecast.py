@@ -164,12 +164,12 @@ def test_a_drain_warns_where_stopping_the_node_would_cost_a_majority(cluster):
 @pytest.mark.parametrize("verb", ["balance", "node undrain"])
 def test_balancing_forecasts_the_moves_of_pinned_replicas(verb):
     cluster = PlacedCluster(*(node(f"n{number}") for number in range(1, 5)), partitions=4)
-    cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
+    cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), pinned=True) for partition in range(1, 5)))
     cluster.run(Random(1))
     operate(cluster, "node drain", node="n4")
     if verb == "balance":
         operate(cluster, "node undrain", node="n4")
-        cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), by_hand=True) for partition in range(1, 5)))
+        cluster.write(*(PlacementChange(partition, ("n1", "n2", "n3"), pinned=True) for partition in range(1, 5)))
 
     _, result = operate(cluster, verb, **({} if verb == "balance" else {"node": "n4"}))
     cluster.run(Random(1))

@@ -85,7 +85,7 @@ def disturb(cluster, groups, random):
         case "answer":
             cluster.silent = {}
         case "place":
-            cluster.write(PlacementChange(partition, random.sample(nodes, 3), by_hand=True))
+            cluster.write(PlacementChange(partition, random.sample(nodes, 3), pinned=True))
         case "leave" if len(nodes) > 4:
             cluster.write(StateChange(random.choice(nodes), NodeState.LEAVING))
         case "lose":

@@ -247,8 +247,8 @@ def test_a_partition_is_moved_and_led_as_the_operator_says(cluster):
     moved = changes_for("partition move", {"partition": "1", "source": "n3", "target": "n5"}, cluster.situation)
     led = changes_for("partition transfer", {"partition": "1", "node": "n1"}, cluster.situation)
 
-    assert moved == [PlacementChange(1, ("n2", "n5", "n1"), by_hand=True)]
-    assert led == [PlacementChange(1, ("n1", "n2", "n3"), by_hand=True)]
+    assert moved == [PlacementChange(1, ("n2", "n5", "n1"), pinned=True)]
+    assert led == [PlacementChange(1, ("n1", "n2", "n3"), pinned=True)]
     assert forecast(cluster, moved).lines() == ["partition 1 goes to n5: 0 MB", "each keeps 3 replicas"]
     assert forecast(cluster, led).lines() == ["n1 is to lead partition 1"]
 

@@ -276,13 +276,13 @@ def test_replicas_of_one_zone_are_parted_once_there_is_room():
 
 def test_what_an_operator_has_placed_stays_until_the_next_event():
     cluster = PlacedCluster(*nodes(1, 2, 3, 4), partitions=8)
-    by_hand = PlacementChange(1, tuple(reversed(cluster.map.placement(1).nodes)), by_hand=True)
+    pinned = PlacementChange(1, tuple(reversed(cluster.map.placement(1).nodes)), pinned=True)
     cluster.run(Random(1))
 
-    cluster.write(by_hand)
+    cluster.write(pinned)
     cluster.run(Random(1))
 
-    assert cluster.map.placement(1).nodes == by_hand.nodes
+    assert cluster.map.placement(1).nodes == pinned.nodes
     assert cluster.map.is_pinned(1)
     cluster.join(node("n5"))
     assert not cluster.map.is_pinned(1)
@@ -292,7 +292,7 @@ def test_what_an_operator_has_placed_stays_until_the_next_event():
 def test_what_an_operator_has_placed_stays_so_with_another_number_of_replicas(replicas):
     cluster = PlacedCluster(*nodes(1, 2, 3, 4, 5), partitions=2)
     cluster.write(SettingChange("replicas", str(replicas)))
-    cluster.write(PlacementChange(1, cluster.map.placement(1).nodes[::-1], by_hand=True))
+    cluster.write(PlacementChange(1, cluster.map.placement(1).nodes[::-1], pinned=True))
 
     cluster.run(Random(1))
 

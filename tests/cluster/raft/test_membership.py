@@ -46,19 +46,19 @@ def test_what_is_packed_is_what_is_unpacked() -> None:
 
 
 def test_a_membership_stores_its_placement_only_if_it_has_one() -> None:
-    founded, placed = membership("12", "3"), replace(membership("12", "3"), place=9)
+    founded, placed = membership("12", "3"), replace(membership("12", "3"), placement_index=9)
 
     assert msgpack.unpackb(founded.pack())[0] == [1, "node-1", True]
     assert msgpack.unpackb(placed.pack())[0] == [1, "node-1", True, 9]
     assert Membership.unpack(placed.pack()) == placed != founded
-    assert placed.add_learner(ReplicaId(4), "node-4").place == 9
+    assert placed.add_learner(ReplicaId(4), "node-4").placement_index == 9
 
 
 def test_no_change_goes_back_to_an_older_placement() -> None:
-    placed = replace(membership("123"), place=9)
+    placed = replace(membership("123"), placement_index=9)
 
     with pytest.raises(InvalidArgumentError, match="newer"):
-        placed.check_change(replace(placed, place=8))
+        placed.check_change(replace(placed, placement_index=8))
 
 
 @pytest.mark.parametrize(

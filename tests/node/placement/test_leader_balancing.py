@@ -98,7 +98,7 @@ def test_a_stable_node_gets_an_assigned_leadership_at_once(make_cluster):
     transfer_target = next(host for host in cluster.hosts if host is not leader)
     nodes = [transfer_target.node_id, *(host.node_id for host in cluster.hosts if host is not transfer_target)]
 
-    control.change(lambda: [PlacementChange(1, tuple(nodes), (), by_hand=True)], lambda *_: None)
+    control.change(lambda: [PlacementChange(1, tuple(nodes), (), pinned=True)], lambda *_: None)
 
     cluster.until(lambda: cluster.leader(1) is transfer_target, 2000)
 

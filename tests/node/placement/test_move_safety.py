@@ -39,7 +39,7 @@ def write(cluster, *changes):
 
 def place(cluster, *hosts):
     """Have the partition placed on these hosts."""
-    return write(cluster, PlacementChange(1, [host.node_id for host in hosts], by_hand=True))
+    return write(cluster, PlacementChange(1, [host.node_id for host in hosts], pinned=True))
 
 
 def await_settled(cluster):
@@ -97,7 +97,7 @@ def test_a_leader_waits_while_its_map_is_older_than_the_placement_in_its_log(ela
     n1, n2, _, n4 = elastic.hosts
     leader = elastic.await_leader(1)
     raft = leader.state.replicas[1].raft
-    newer = Membership(raft.membership.members, place=10_000)
+    newer = Membership(raft.membership.members, placement_index=10_000)
     raft.propose_membership(newer)
 
     place(elastic, n1, n2, n4)
@@ -115,7 +115,7 @@ def test_a_group_that_has_not_seen_its_newest_placement_is_not_reported_as_conve
     await_settled(elastic)
 
     assert elastic.hosts[0].state.map.settled(1).index == newest
-    assert elastic.await_leader(1).state.replicas[1].raft.membership.place == newest
+    assert elastic.await_leader(1).state.replicas[1].raft.membership.placement_index == newest
 
 
 def test_a_new_leader_demotes_no_voter_that_has_had_no_time_to_respond(elastic):
@@ -194,7 +194,7 @@ def test_any_disk_may_be_lost_in_the_turn_in_which_votes_change(elastic, named, 
     elastic.client("early").append("order", named("a"))
     control = elastic.await_leader(CONTROL).state.control
     control.change(
-        lambda: [PlacementChange(1, [host.node_id for host in (leader, stays, n4)], by_hand=True)], lambda *_: None
+        lambda: [PlacementChange(1, [host.node_id for host in (leader, stays, n4)], pinned=True)], lambda *_: None
     )
     elastic.until(lambda: raft.membership.joint)
     if step == "out of it":

@@ -27,7 +27,7 @@ def elastic(make_cluster, monkeypatch):
 
 def place(cluster, *hosts):
     """Ask for the partition to be placed on these hosts."""
-    changes = [PlacementChange(1, [host.node_id for host in hosts], by_hand=True)]
+    changes = [PlacementChange(1, [host.node_id for host in hosts], pinned=True)]
     cluster.await_leader(CONTROL).state.control.change(lambda: changes, lambda *_: None)
 
 

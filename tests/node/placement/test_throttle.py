@@ -41,7 +41,7 @@ class Move:
         self.slow = getattr(self, slow)
         self.slow.state.map.settings = replace(self.slow.state.map.settings, copy_share=percent)
         stay = [host.node_id for host in self.cluster.hosts[:3] if host is not self.sender]
-        place = PlacementChange(1, [self.receiver.node_id, *stay], by_hand=True)
+        place = PlacementChange(1, [self.receiver.node_id, *stay], pinned=True)
         self.cluster.await_leader(CONTROL).state.control.change(lambda: [place], lambda *_: None)
 
     @property

@@ -81,7 +81,7 @@ def test_a_node_that_should_lead_but_cannot_be_elected_gets_the_lead_when_it_can
         five.cut(lonely, other)
     five.turns(REPORTED_MS)
 
-    change(five, PlacementChange(1, [host.node_id for host in (lonely, leader, *others)], by_hand=True))
+    change(five, PlacementChange(1, [host.node_id for host in (lonely, leader, *others)], pinned=True))
     five.turns(4000)
     term_while_cut = leader.state.replicas[1].raft.term
     five.heal()

@@ -47,11 +47,11 @@ PLANTS = (
             Change(
                 next_step,
                 """
-                - if membership.place > placement.index:
+                - if membership.placement_index > placement.index:
                 + if False:
                 ...
-                - if membership.place < placement.index or not wanted <= membership.members.keys():
-                + if membership.place != placement.index or not wanted <= membership.members.keys():
+                - if membership.placement_index < placement.index or not wanted <= membership.members.keys():
+                + if membership.placement_index != placement.index or not wanted <= membership.members.keys():
                 """,
             ),
             Change(
@@ -64,7 +64,7 @@ PLANTS = (
             Change(
                 Membership.check_change,
                 """
-                - if change.place < self.place:
+                - if change.placement_index < self.placement_index:
                 + if False:
                 """,
             ),

@@ -187,8 +187,8 @@ class Invariants:
         if group is None or group.term != raft.term:
             return
         before = group.membership
-        if raft.membership.place < before.place:
-            text = f"{host.name} goes from place {before.place} back to {raft.membership.place}"
+        if raft.membership.placement_index < before.placement_index:
+            text = f"{host.name} goes from place {before.placement_index} back to {raft.membership.placement_index}"
             self._note(OLDER_PLACE, partition, text)
         if before.voter_sets == raft.membership.voter_sets:
             return

@@ -244,7 +244,12 @@ def outrun(it: ActiveFault) -> None:
             world.network.mend(controller, follower)
             world.network.mend(follower, controller)
             return
-        if replica is not None and led is not None and leads is not follower and replica.raft.membership.place > place:
+        if (
+            replica is not None
+            and led is not None
+            and leads is not follower
+            and replica.raft.membership.placement_index > place
+        ):
             assert leads is not None
             assert leads.node is not None
             led.raft.transfer(replica.raft.replica, leads.monotonic_us)

@@ -68,6 +68,7 @@ from rewind_node.connections.clients import Client, SendEpoch
 from rewind_node.connections.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.health.status import status
 from rewind_node.partition.contexts import deletion_changes, missing_context_error
+from rewind_node.partition.control_partition import listing
 from rewind_node.partition.data_partition import DataPartition, Read
 from rewind_node.partition.selection import Selection
 from rewind_node.placement.throttle import RebalanceThrottle
@@ -369,7 +370,9 @@ class ClientProtocol:
 
     def _list_contexts(self, client: Client, message: ListContexts, _frames: Frames) -> None:
         state = self._state
-        if state.control is None or not state.control.leading:
+        if message.at_least is not None and state.map is not None and state.map.index >= message.at_least:
+            state.outbox.send(client, listing(state.map, client, message))
+        elif state.control is None or not state.control.leading:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
         else:
             state.touch(state.control)

@@ -107,16 +107,7 @@ class ControlPartition(Replica):
 
     def list(self, client: Client, message: ListContexts) -> None:
         """Answer with all contexts in which the client has a permission."""
-
-        def serve() -> None:
-            rows = [
-                [context.number, context.name, context.partition]
-                for context in self.map.contexts.values()
-                if client.user is None or concern(client.user.grants, context.name)
-            ]
-            self._outbox.send(client, ContextsAre(message.request, rows))
-
-        self._add_read(client, message, serve)
+        self._add_read(client, message, lambda: self._outbox.send(client, listing(self.map, client, message)))
 
     def _add_read(
         self, client: Client, message: CreateContext | FindContext | ListContexts, serve: Callable[[], None]
@@ -273,3 +264,13 @@ class ControlPartition(Replica):
         has_work = bool(self._creating or self._nodes or self._changing or self._pending_reply)
         has_work = has_work and self.applied >= self._proposed_index
         return has_work and self.leading and not self.raft.transferring
+
+
+def listing(cluster_map: ClusterMap, client: Client, message: ListContexts) -> ContextsAre:
+    """Return the answer that lists the contexts in which a client has a permission."""
+    rows = [
+        [context.number, context.name, context.partition]
+        for context in cluster_map.contexts.values()
+        if client.user is None or concern(client.user.grants, context.name)
+    ]
+    return ContextsAre(message.request, rows)

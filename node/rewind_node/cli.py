@@ -28,15 +28,15 @@ from rewind_node.storage.errors import StorageError
 
 PROGRAM = "rewind-node"
 BACKUP_KEY_VARIABLE = "REWIND_BACKUP_KEY"
-INTERRUPTED = 130  # what a shell reports of a program that Ctrl-C ended
-NODES_MAX = 9  # of a local cluster; more would only compete for the same disk
+INTERRUPTED = 130  # the exit code that a shell reports after Ctrl-C
+NODES_MAX = 9  # in a local cluster; more would only compete for the same disk
 
 
-class _WrittenPath(click.Path):
-    """A path as `config_text` reads it: a shell leaves the `~` of `--data-dir=~/data` to the program."""
+class _ExpandedPath(click.Path):
+    """A path argument that expands `~`, which a shell does not do in `--data-dir=~/data`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the path that is meant."""
+        """Return the expanded and validated path."""
         try:
             path = config_text.path_of(os.fspath(value))
         except ValueError as error:
@@ -131,7 +131,7 @@ def recover(**flags: Any) -> None:
 @click.option("--until", metavar="TIME", help="The time to restore to. [default: the newest recovery point]")
 @click.option(
     "--backup-key",
-    type=_WrittenPath(readable=False, path_type=Path),
+    type=_ExpandedPath(readable=False, path_type=Path),
     metavar="FILE",
     envvar=BACKUP_KEY_VARIABLE,
     help=f"The key of an encrypted backup. [{BACKUP_KEY_VARIABLE}]",
@@ -156,7 +156,7 @@ def restore(**flags: Any) -> None:
 
 
 @command_line.command()
-@click.argument("file", type=_WrittenPath(dir_okay=False, path_type=Path))
+@click.argument("file", type=_ExpandedPath(dir_okay=False, path_type=Path))
 @click.option("--add", is_flag=True, help="Rotation, step 1: add a new secret.")
 @click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Run it again to undo.")
 @click.option("--drop", is_flag=True, help="Step 3: delete the old secret.")
@@ -176,7 +176,7 @@ def key(file: Path, **flags: bool) -> None:
 @click.option("--nodes", type=click.IntRange(1, NODES_MAX), default=3, show_default=True, help="How many nodes.")
 @click.option("--partitions", type=click.IntRange(1, 1024), default=4, show_default=True, help="How many partitions.")
 @click.option(
-    "--data-dir", type=_WrittenPath(file_okay=False, path_type=Path), help="Keep the data. [default: temporary]"
+    "--data-dir", type=_ExpandedPath(file_okay=False, path_type=Path), help="Keep the data. [default: temporary]"
 )
 @click.option("--port-base", type=click.IntRange(1024, 64_000), default=7070, show_default=True, help="First port.")
 def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> int:
@@ -187,7 +187,7 @@ def dev(nodes: int, partitions: int, data_dir: Path | None, port_base: int) -> i
 
 
 @command_line.command()
-@click.argument("file", required=False, type=_WrittenPath(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", required=False, type=_ExpandedPath(exists=True, dir_okay=False, path_type=Path))
 def demo(file: Path | None) -> int:
     """Import events, kill a leader meanwhile, read all back. FILE holds JSON lines as for `rewind import`.
 
@@ -199,7 +199,7 @@ def demo(file: Path | None) -> int:
 
 
 @command_line.command()
-@click.argument("data_dir", type=_WrittenPath(exists=True, file_okay=False, path_type=Path))
+@click.argument("data_dir", type=_ExpandedPath(exists=True, file_okay=False, path_type=Path))
 def dump(data_dir: Path) -> None:
     """Print what a data directory holds, one JSON object per line. The node must not be running."""
     from rewind_node.storage.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
@@ -209,7 +209,7 @@ def dump(data_dir: Path) -> None:
 
 
 def execute(arguments: Sequence[str]) -> int:
-    """Run a command line and return its exit code; say what went wrong in one line."""
+    """Run a command line and return its exit code. An error is printed as one line."""
     try:
         result = command_line.main(list(arguments), prog_name=PROGRAM, standalone_mode=False)
         sys.stdout.flush()
@@ -229,7 +229,7 @@ def execute(arguments: Sequence[str]) -> int:
 
 
 def _asks_for_json(arguments: Sequence[str]) -> bool:
-    """Return whether a node is to log in JSON, as far as options that were refused still say so."""
+    """Return whether the options ask for a JSON log, even if they are invalid otherwise."""
     if not arguments or arguments[0] != run.name:
         return False
     flags = run.make_context(run.name, [*arguments[1:]], resilient_parsing=True, ignore_unknown_options=True).params

@@ -1,4 +1,8 @@
-"""Argument validation. An invalid argument raises at the call, before anything is sent."""
+"""Argument validation. An invalid argument raises at the call, before anything is sent.
+
+Each `check_` function takes a value as the caller gave it, and returns it in the form that the core uses. It raises
+`InvalidArgument`, or `TooLarge` for a value over a limit.
+"""
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
@@ -26,9 +30,10 @@ from rewind_cluster.wire import UINT_MAX
 Consistency = Literal["linearizable", "any"]
 
 TIMEOUT_MAX_S = 3600.0  # nodes accept no later deadline
-RETRY_AFTER_S = 1.0  # the default of `nack`
+RETRY_AFTER_S = 1.0  # the default delay of `nack`
 RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
-ITEMS_MAX = 1 << 16  # items read from an iterable, which may be endless: far above any argument's limit
+# An iterable may be endless, so only this many items are read. That is far above any argument's limit.
+ITEMS_MAX = 1 << 16
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 
 P = ParamSpec("P")
@@ -65,11 +70,11 @@ def check_stream(stream: object) -> str:
     return _check_stream(stream)
 
 
-def bounded(what: str, items: Iterable[T]) -> tuple[T, ...]:
+def bounded(name: str, items: Iterable[T]) -> tuple[T, ...]:
     """Return the items of an iterable argument. Raises `TooLarge` if it seems to have no end."""
     taken = tuple(islice(items, ITEMS_MAX + 1))
     if len(taken) > ITEMS_MAX:
-        raise TooLarge(f"{what} has more than {ITEMS_MAX} items, which is far over the limit; nothing was sent")
+        raise TooLarge(f"{name} has more than {ITEMS_MAX} items, which is far over the limit; nothing was sent")
     return taken
 
 
@@ -96,10 +101,10 @@ def check_after(after: object) -> int:
     return after
 
 
-def check_time(time: datetime, what: str = "after") -> int:
-    """Return the last timestamp that is not after a time."""
+def check_time(time: datetime, name: str = "after") -> int:
+    """Return the highest hybrid-clock timestamp that is not later than a `datetime`."""
     if time.utcoffset() is None:
-        raise InvalidArgument(f"{what} {time} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
+        raise InvalidArgument(f"{name} {time} has no time zone: give it tzinfo=UTC, or .astimezone() for local time")
     time_us = (time - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1)
     return min(max(0, ((time_us + 1) << COUNTER_BITS) - 1), TIMESTAMP_MAX)
 
@@ -120,20 +125,20 @@ def check_limit(limit: object) -> int | None:
     return limit
 
 
-def check_flag(what: str, flag: object) -> bool:
+def check_flag(name: str, flag: object) -> bool:
     """Return a flag, which must be True or False."""
     if type(flag) is not bool:
-        raise InvalidArgument(f"{what} {shown(flag)} is not True or False")
+        raise InvalidArgument(f"{name} {shown(flag)} is not True or False")
     return flag
 
 
 def check_prefix(prefix: object) -> str:
-    """Return the prefix of names of streams, "" for all."""
+    """Return the stream name prefix to filter by, "" for all streams."""
     return "" if isinstance(prefix, str) and not prefix else check_stream(prefix)
 
 
 def check_types(types: object) -> tuple[str, ...] | None:
-    """Return the types of events to take, None for all."""
+    """Return the event types to filter by, None for all."""
     if types is None:
         return None
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
@@ -152,7 +157,7 @@ def check_tracing(tracing: Tracing | None) -> Tracing | None:
 
 
 def check_fresh(consistency: object) -> bool:
-    """Return whether a consistency asks for the newest state."""
+    """Return whether the `consistency` argument asks for a linearizable read."""
     if not isinstance(consistency, str) or consistency not in ("linearizable", "any"):
         raise InvalidArgument(f'consistency {shown(consistency)} is neither "linearizable" nor "any"')
     return consistency == "linearizable"

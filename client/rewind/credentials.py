@@ -1,4 +1,8 @@
-"""Credentials: a user's file, or the cluster's key, given by its path or as its text."""
+"""Credentials: a user's file, or the cluster's key, given by its path or as its text.
+
+A user's file, written by `rewind user add`, holds the user's secret key, the cluster's public keys and the nodes'
+addresses. The cluster's key file is the nodes' own secret; a client that has it acts as the administrator.
+"""
 
 import json
 import logging
@@ -26,7 +30,7 @@ from rewind_cluster.access.users import ADDRESS_MAX, ADMINISTRATOR, SERVERS_REPO
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.names import CONTEXT_NAME, shown
 
-PATH_SHOWN_MAX = 255  # characters; errors abbreviate a longer path
+PATH_SHOWN_MAX = 255  # errors abbreviate a path with more characters
 VARIABLE = "REWIND_CREDENTIALS"
 TEXT = re.compile(r"\n.|secret(s|-key)\s*=")  # matches the text of a credentials file, never a path
 WARNED_FILES_MAX = 64  # a program has a few files, and may load each for several stores
@@ -36,7 +40,11 @@ logger = logging.getLogger("rewind.client")
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A client's credentials. `name`: their name in errors. `cluster`: the cluster keys, if they were given."""
+    """A client's credentials.
+
+    `name`: how errors refer to them. `file`: the public part. `pair`: the key pair that the client authenticates with.
+    `cluster`: the cluster's keys, if they were given instead of a user's file.
+    """
 
     name: str
     file: ClientFile
@@ -46,7 +54,7 @@ class Credentials:
 
     @property
     def reported(self) -> LoadedFile:
-        """The public part of the file, from which the status can tell whether it is out of date."""
+        """The public part of the file. Clients send it to the nodes, whose status warns of outdated files."""
         servers = tuple(str(each).strip()[:ADDRESS_MAX] for each in self.servers[:SERVERS_REPORTED_MAX])
         return LoadedFile(self.file.user, self.file.key, self.file.cluster_keys, self.file.insecure, servers)
 
@@ -55,7 +63,7 @@ def load_credentials(source: object) -> Credentials | None:
     """Load credentials from a path or a text. None means `REWIND_CREDENTIALS`, and "" means no credentials."""
     if source is None:
         source = os.environ.get(VARIABLE, "").strip()
-        if len(source) > 1 and source[0] == source[-1] and source[0] in "\"'":  # as files of variables leave them
+        if len(source) > 1 and source[0] == source[-1] and source[0] in "\"'":  # quotes left by an env file
             source = source[1:-1]
     if not isinstance(source, str | os.PathLike):
         raise InvalidArgument(f"credentials are a file's path or its text, not {type(source).__name__}")
@@ -69,7 +77,7 @@ def load_credentials(source: object) -> Credentials | None:
     try:
         if is_text:
             return _credentials(name, parse_secret_text(given))
-        path = Path(os.path.expanduser(given))  # noqa: PTH111 - this one leaves what it cannot expand
+        path = Path(os.path.expanduser(given))  # noqa: PTH111 - unlike pathlib, it never raises
         credentials = _credentials(name, read_secret_file(path))
     except InvalidArgumentError as error:
         raise InvalidArgument(f"{name}: {error}") from None
@@ -89,8 +97,8 @@ def _credentials(name: str, table: dict[str, Any]) -> Credentials:
         pair, public = keys[0].administrator, tuple(key.clients_port.public for key in keys)
         return Credentials(name, ClientFile(ADMINISTRATOR, pair.public, public, False), pair, cluster=keys)
     table = {"servers": [], "insecure": False, **table}
-    for field, fits in _FIELDS.items():
-        if not fits(table.get(field)):
+    for field, is_valid in _FIELDS.items():
+        if not is_valid(table.get(field)):
             raise InvalidArgumentError(
                 f"its {field!r} is missing or damaged: ask for a new file: rewind user renew NAME"
             )

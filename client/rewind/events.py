@@ -35,7 +35,7 @@ class Event(NamedTuple):
     """An event that was read.
 
     `version`: its number in its stream, from 1. `position`: its offset in its context within `partition`, from 1.
-    `timestamp`: of the hybrid logical clock, microseconds since the epoch times 4,096, plus a counter. `packed_id` and
+    `timestamp`: a hybrid logical clock value: microseconds since the epoch times 4,096, plus a counter. `packed_id` and
     `packed_metadata` are the encoded forms of `id` and `metadata`.
 
     >>> result = store.append("order-1", NewEvent("OrderPlaced", b"{}", metadata={"user": "7"}))
@@ -48,7 +48,7 @@ class Event(NamedTuple):
     'UTC'
     """
 
-    # A named tuple because a reader makes a million: a frozen dataclass takes five times as long.
+    # This is a named tuple because readers create millions, and a frozen dataclass takes five times as long.
     stream: str
     version: int
     type: str
@@ -120,7 +120,9 @@ class AppendResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """A context. `ordered`: all of it lives in one partition, `partition`, which is None otherwise.
+    """A context: a namespace of streams.
+
+    An ordered context lives entirely in one partition, `partition`. For other contexts `partition` is None.
 
     >>> context = store.create_context("journal", ordered=True)
     >>> (context.name, context.ordered, context.partition is None)

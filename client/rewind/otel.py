@@ -15,11 +15,11 @@ however much later. It is a link, not a parent: an event is handled by many, and
                 with tracing.processing(event):
                     handle(event)
 
-Attributes are named after OpenTelemetry's semantic conventions for messaging; what only Rewind has begins with
-`messaging.rewind`. Streams are too many to name spans after. So a span is named after the operation and the type of its
-events: `append OrderPlaced`, `process OrderPlaced`, and `append` where types differ. `error.type` is an exception's
-class. The metadata is that of the W3C's Trace Context (https://www.w3.org/TR/trace-context/), whatever propagators the
-process has. The span of an append links to the contexts that its events have brought.
+Attributes are named after OpenTelemetry's semantic conventions for messaging; those specific to Rewind begin with
+`messaging.rewind`. Stream names have too high a cardinality for span names, so a span is named after the operation and
+the type of its events: `append OrderPlaced`, `process OrderPlaced`, and `append` where types differ. `error.type` is an
+exception's class. The metadata is that of the W3C's Trace Context (https://www.w3.org/TR/trace-context/), whatever
+propagators the process has. The span of an append links to the trace contexts that its events already carry.
 """
 
 import logging
@@ -65,17 +65,20 @@ class Tracing:
         types: Sequence[str],
         brought: Sequence[Mapping[str, object]] = (),
     ) -> "_AppendTrace":
-        """Begin the span of an append; stores that were given this `tracing` call it."""
+        """Begin the span of an append. Stores that were given this `tracing` call it.
+
+        `brought`: the metadata of the events that already carry a trace context.
+        """
         attributes: dict[str, str | int | Sequence[str]] = {
             "messaging.system": "rewind",
             "messaging.operation.name": "append",
             "messaging.operation.type": "send",
             "messaging.rewind.destination.context": context,
-            "rewind.context": context,  # its first name
+            "rewind.context": context,  # the attribute's name in earlier releases
         }
         if len(set(streams)) == 1:
             attributes["messaging.destination.name"] = streams[0]
-        else:  # the conventions want one name, for all events
+        else:  # the conventions allow a destination name only if it applies to all events
             attributes["messaging.rewind.destination.streams"] = streams
         if len(types) > 1:
             attributes["messaging.batch.message_count"] = len(types)
@@ -105,7 +108,7 @@ class Tracing:
                 "messaging.destination.partition.id": str(event.partition),
                 "messaging.message.id": str(event.id),
                 "messaging.rewind.message.version": event.version,
-                "rewind.version": event.version,  # its first name
+                "rewind.version": event.version,  # the attribute's name in earlier releases
             },
         ) as span:
             try:

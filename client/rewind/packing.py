@@ -1,5 +1,8 @@
 """Validation of new events, and their packing into the columns that an append sends.
 
+An append carries its events as columns: all IDs, all types, all data and all metadata (`rewind_cluster.columns`).
+Functions marked `@native_fast_path` or `@native_implementation` have a compiled version, used if it is installed.
+
 Events without an ID get a random one. IDs are generated in batches, because a system call for each would cost more than
 packing the event.
 """
@@ -30,11 +33,11 @@ from rewind_cluster.names import (
     shown,
 )
 
-IDS_PER_DRAW = 256  # 4 KiB: one system call costs about as much as eight of 16 bytes
+IDS_PER_DRAW = 256  # one system call for these 4 KiB costs about as much as eight for 16 bytes each
 
 _VERSION_4 = bytes(byte & 0x0F | 0x40 for byte in range(256))
 _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
-_VERSION_AT = 6  # which byte of a UUID holds the version, and which the variant, see RFC 9562
+_VERSION_AT = 6  # the offsets of a UUID's version and variant bytes, see RFC 9562
 _VARIANT_AT = 8
 _SINGLE_IDS = struct.Struct(f"{ID_BYTES}s" * IDS_PER_DRAW)
 
@@ -64,21 +67,21 @@ class RandomIds:
             return taken
 
 
-INTEGER_MIN = -(1 << 63)  # what msgpack can hold
+INTEGER_MIN = -(1 << 63)  # msgpack's range of integers
 INTEGER_MAX = (1 << 64) - 1
 _SCALARS = (int, float, NoneType)
 _CONTAINERS = (list, tuple, dict, Mapping)  # the abstract class last, because testing for it is slow
-EVENT_BYTES = 32  # of an event beside its type, data and metadata: its ID and what msgpack adds
+EVENT_BYTES = 32  # the overhead per event: its ID and msgpack's framing
 TYPES_CACHED_MAX = 1024  # an application has dozens of types and checks one with every event
 
-OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # its size, ID, type, data, packed metadata; itself
+OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # size, ID, type, data, metadata, the object
 
 check_known_type = lru_cache(TYPES_CACHED_MAX)(check_type)
 
 
 @native_fast_path(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
 def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEvent | None:
-    """Return an append's one event, and about how many bytes it has; None if there is not exactly one.
+    """Return the packed fields and approximate size of an append's only event, or None if it has not exactly one.
 
     Raises `InvalidArgument` or `TooLarge`.
     """
@@ -97,18 +100,18 @@ def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEve
 
 
 def new_events(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> tuple[Events, int]:
-    """Return an append's events as columns, and about how many bytes. Raises `InvalidArgument` or `TooLarge`."""
+    """Return an append's events as columns, and their approximate size. Raises `InvalidArgument` or `TooLarge`."""
     event = only_event(events, ids)
     if event is not None:
         size, event_id, kind, data, metadata, _ = event
         return Events(event_id, (kind,), (data,), None if metadata is None else (metadata,)), size
-    listed = _listed(events)
+    checked = _checked_tuple(events)
     # A column whose values all have the usual type is checked as a whole, which is much faster than a call per event.
-    metadatas = _metadata_column([event.metadata for event in listed])
-    packed_ids = _id_column([event.id for event in listed], ids)
-    types, datas, size = _types_and_datas(listed)
+    metadatas = _metadata_column([event.metadata for event in checked])
+    packed_ids = _id_column([event.id for event in checked], ids)
+    types, datas, size = _types_and_datas(checked)
     columns = Events(packed_ids, types, datas, metadatas)
-    size += EVENT_BYTES * len(listed)
+    size += EVENT_BYTES * len(checked)
     size += sum(len(metadata) for metadata in metadatas or () if metadata is not None)
     if size > APPEND_BYTES_MAX // 2 and (size := len(pack_events(columns))) > APPEND_BYTES_MAX:
         raise TooLarge(f"an append of {size} bytes is over the limit of {APPEND_BYTES_MAX}; nothing was sent")
@@ -124,22 +127,22 @@ def check_own_ids(given: NewEvent | tuple[NewEvent, ...]) -> None:
         raise InvalidArgument("idempotent=True needs another ID for each event of the append; nothing was sent")
 
 
-def with_metadata(events: Events, more: Mapping[str, str]) -> Events:
-    """Return the events with `more` added to their metadata, unless they have one of its keys or it does not fit."""
+def with_metadata(events: Events, extra: Mapping[str, str]) -> Events:
+    """Return the events with `extra` added to their metadata, unless they have one of its keys or it does not fit."""
     metadatas = events.metadatas or (None,) * events.event_count
-    return events._replace(metadatas=[_more(metadata, more) for metadata in metadatas])
+    return events._replace(metadatas=[_merged(metadata, extra) for metadata in metadatas])
 
 
-def _more(packed: bytes | None, more: Mapping[str, str]) -> bytes | None:
+def _merged(packed: bytes | None, extra: Mapping[str, str]) -> bytes | None:
     metadata: dict[str, Any] = {} if packed is None else msgpack.unpackb(packed)
-    if not metadata.keys().isdisjoint(more):
+    if not metadata.keys().isdisjoint(extra):
         return packed
-    together: bytes = msgpack.packb({**metadata, **more})
-    return together if len(together) <= METADATA_BYTES_MAX else packed
+    merged: bytes = msgpack.packb({**metadata, **extra})
+    return merged if len(merged) <= METADATA_BYTES_MAX else packed
 
 
 def given_events(events: NewEvent | Iterable[NewEvent]) -> NewEvent | tuple[NewEvent, ...]:
-    """Return the one event, or a tuple of what was given: a list may change, and a generator gives its events once."""
+    """Return the only event, or a tuple of the events: a list may change, and a generator can be read only once."""
     if isinstance(events, NewEvent):
         return events
     if isinstance(events, Event | str | bytes | Mapping) or not isinstance(events, Iterable):
@@ -148,17 +151,17 @@ def given_events(events: NewEvent | Iterable[NewEvent]) -> NewEvent | tuple[NewE
     return given[0] if len(given) == 1 and isinstance(given[0], NewEvent) else given
 
 
-def _listed(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...]:
+def _checked_tuple(events: NewEvent | Iterable[NewEvent]) -> tuple[NewEvent, ...]:
     given = given_events(events)
-    listed = (given,) if isinstance(given, NewEvent) else given
-    if not listed:
+    checked = (given,) if isinstance(given, NewEvent) else given
+    if not checked:
         raise InvalidArgument("an append without events; give one at least")
-    if len(listed) > APPEND_EVENTS_MAX:
-        raise TooLarge(f"an append of {len(listed)} events is over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
-    for event in listed:
+    if len(checked) > APPEND_EVENTS_MAX:
+        raise TooLarge(f"an append of {len(checked)} events is over the limit of {APPEND_EVENTS_MAX}; nothing was sent")
+    for event in checked:
         if not isinstance(event, NewEvent):
             raise _not_an_event(event)
-    return listed
+    return checked
 
 
 def _not_an_event(given: object) -> InvalidArgument:
@@ -172,7 +175,7 @@ def _not_an_event(given: object) -> InvalidArgument:
 
 @native_fast_path(TYPE_BYTES_MAX, DATA_BYTES_MAX)
 def _types_and_datas(events: tuple[NewEvent, ...]) -> tuple[list[str], list[bytes], int]:
-    """Return two columns of events, checked, and about how many bytes they have."""
+    """Return the validated columns of types and data, and their approximate size."""
     types = [event.type for event in events]
     if _are_all(types, str):
         for kind in dict.fromkeys(types):
@@ -240,7 +243,7 @@ def pack_metadata(metadata: object) -> bytes:
         raise InvalidArgument(f"an event's metadata {shown(metadata)} is not a mapping; nothing was sent")
     try:
         packed: bytes = msgpack.packb(_plain_json(metadata))
-    except (ValueError, RecursionError) as error:  # text that is no Unicode, or pure Python's msgpack on a full stack
+    except (ValueError, RecursionError) as error:  # invalid Unicode, or pure-Python msgpack overflowed the stack
         raise InvalidArgument(f"an event's metadata cannot be encoded: {error}; nothing was sent") from None
     if len(packed) > METADATA_BYTES_MAX:
         raise TooLarge(f"metadata of {len(packed)} bytes is over the limit of {METADATA_BYTES_MAX}; nothing was sent")
@@ -255,7 +258,7 @@ def _plain_json(metadata: Mapping[Any, object]) -> dict[str, object]:
     """
     copy = dict(metadata)
     pending: list[tuple[Any, int]] = [(copy, 1)]  # copies whose items are not checked yet, and their depths
-    size = 0  # at least, when packed
+    size = 0  # a lower bound of the packed size
     while pending:
         container, depth = pending.pop()
         if depth > NESTING_MAX:

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import msgpack
 
-BROUGHT = b"traceparent"  # the key of a trace's context in an event's metadata, as the W3C has it
+TRACEPARENT = b"traceparent"  # the metadata key of a trace context, from the W3C standard
 
 
 class Trace(Protocol):
@@ -45,5 +45,5 @@ def takes_brought(tracing: Tracing) -> bool:
 
 def brought_by(metadatas: Iterable[bytes | None]) -> list[dict[str, Any]]:
     """Return the distinct metadata, unpacked, of the events that already carry a trace context."""
-    bringing = dict.fromkeys(packed for packed in metadatas if packed is not None and BROUGHT in packed)
-    return [msgpack.unpackb(packed) for packed in bringing]
+    traced = dict.fromkeys(packed for packed in metadatas if packed is not None and TRACEPARENT in packed)
+    return [msgpack.unpackb(packed) for packed in traced]

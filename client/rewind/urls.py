@@ -6,7 +6,7 @@ Hosts are names, IPv4 addresses or IPv6 addresses in brackets. The context and t
 contain a secret, because URLs get logged. No error quotes a URL, in case it contains one anyway.
 """
 
-import os  # noqa: TID251 - it reads a variable
+import os  # noqa: TID251 - only to read an environment variable
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from rewind_cluster.names import DEFAULT_CONTEXT, shown
 SCHEME = "rewind"
 SERVERS_VARIABLE = "REWIND_SERVERS"
 TIMEOUT_DEFAULT_S = 10.0
-ADDRESSES_MAX = 100  # a client needs one that is up; a hundred is a mistake
+ADDRESSES_MAX = 100  # one live node is enough, so a longer list is a mistake
 PORT_MAX = 65_535
 
 # ZeroMQ takes no host that begins with anything but a letter or a digit, and nothing beyond ASCII.
@@ -47,12 +47,12 @@ def parse_target(
     context: str | None = None,
     timeout: float | None = None,
     credentials: object = None,
-    otherwise: str | None = None,
+    default_servers: str | None = None,
 ) -> Target:
     """Return the target in a URL or list of addresses; the other arguments override the URL's.
 
-    Without `where` the first of these counts: the servers of the `credentials` given, `REWIND_SERVERS`, the servers of
-    `REWIND_CREDENTIALS`, `otherwise`.
+    Without `where`, the addresses come from the first of these that exists: the servers of the `credentials` given,
+    `REWIND_SERVERS`, the servers of `REWIND_CREDENTIALS`, `default_servers`.
     """
     loaded = None if credentials is None else load_credentials(credentials)
     if where is None and not (loaded and loaded.servers):
@@ -63,7 +63,7 @@ def parse_target(
     if credentials is None:
         loaded = load_credentials(url_credentials)
     if where is None:
-        where = loaded.servers if loaded and loaded.servers else otherwise
+        where = loaded.servers if loaded and loaded.servers else default_servers
     if where is None:
         raise InvalidArgument(f"no servers to connect to: give rewind://HOST:PORT, or set {SERVERS_VARIABLE}")
     return Target(

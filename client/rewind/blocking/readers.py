@@ -45,7 +45,7 @@ class EventReader(Iterator[Event]):
             try:
                 self._events.extend(self._read.accept(self._engine.wait(reply)))
             finally:
-                if reply.done:  # else the wait was interrupted, and the chunk is still on its way
+                if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
                     self._next = None
             self._prefetch()
         return self._events.popleft()
@@ -66,15 +66,15 @@ class ContextReader(Iterator[Event]):
         return self._read.checkpoint
 
     def _prefetch(self) -> None:
-        while (wanted := self._read.next_request()) is not None:
-            partition, request = wanted
+        while (next_request := self._read.next_request()) is not None:
+            partition, request = next_request
             try:
                 self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
                 self._read.put_back(partition)
                 raise
 
-    def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - a generator, for the speed
+    def __iter__(self) -> Iterator[Event]:  # noqa: PYI034 - a generator is faster
         """Return a generator that continues from the current event; it is faster than calling `next` repeatedly.
 
         After an error, resume with a new loop or with `next`.
@@ -98,7 +98,7 @@ class ContextReader(Iterator[Event]):
         try:
             self._read.accept(partition, self._engine.wait(reply))
         except BaseException:
-            if reply.done:  # else the wait was interrupted, and the chunk is still on its way
+            if reply.done:  # otherwise the wait was interrupted, and the chunk is still in flight
                 self._replies.popleft()
                 self._read.put_back(partition)
             raise

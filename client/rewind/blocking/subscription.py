@@ -1,4 +1,4 @@
-"""The blocking subscription: an iterator that waits for events which the engine's thread brings."""
+"""The blocking subscription: an iterator over a buffer of events, which the store's I/O thread fills."""
 
 import threading
 import weakref
@@ -20,9 +20,9 @@ class Subscription(Iterator[Event]):
 
     Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive
     or, with `ordered`, in one order.
-    It goes on through anything but `ContextNotFound`, `InvalidArgument`, `AccessDenied`, a limit of subscriptions
-    (`Overloaded`), and the end of its store (`Closed`); what it cannot get for long it complains of in the log.
-    `Store.subscribe_stream` returns one for a single stream.
+    It retries after every error except `ContextNotFound`, `InvalidArgument`, `AccessDenied`, the subscription limit
+    (`Overloaded`), and `Closed` from its store. It logs failures that persist. `Store.subscribe_stream` returns one for
+    a single stream.
     """
 
     def __init__(self, engine: Engine, state: SubscriptionState, timeout_us: int) -> None:
@@ -33,7 +33,7 @@ class Subscription(Iterator[Event]):
         self._buffer = _BlockingBuffer(inner)
         state.consumer = self._buffer
         engine.register_consumer(self._buffer, partial(subscriptions.add, state))
-        # Also on garbage collection, because a caller that leaves its loop with `break` may never close it.
+        # Unsubscribe on garbage collection too, because a caller that leaves its loop with `break` may never close it.
         self._leave = weakref.finalize(self, engine.run_in_core, partial(subscriptions.remove, state))
         self._leave.atexit = False
 
@@ -72,7 +72,7 @@ class Subscription(Iterator[Event]):
 
         `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
         time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
-        and what the filter has left out: so it may move though the list is empty.
+        and those that the filter has skipped, so it can advance even if the list is empty.
 
         Raises what the iteration raises, and `Closed` once the subscription is closed.
 
@@ -132,7 +132,7 @@ class _BlockingBuffer:
             self._changed.notify_all()
 
     def poll(self, max_events: int, left_us: int) -> list[Event]:
-        """Return the events at hand, after waiting for the first for `left_us` at most."""
+        """Return the buffered events, waiting `left_us` at most for the first."""
         inner, deadline_us = self._inner, now_us() + left_us
         with self._changed:
             inner.check_open()
@@ -144,7 +144,7 @@ class _BlockingBuffer:
                     break
                 wait_us = left_us if held_us is None else min(left_us, held_us)
                 if not self._changed.wait(wait_us / 1e6):
-                    left_us -= wait_us  # also where a test has frozen the clock
+                    left_us -= wait_us  # the wait counts even if a test has frozen the clock
                 left_us = min(left_us, deadline_us - now_us())
         if inner.error is not None:
             raise inner.error

@@ -27,9 +27,9 @@ from rewind_cluster.access.users import token_digest
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.formatting import format_age
 
-PREFIX = "rewind_"  # of a token, so that secret scanners recognise a leaked one
+PREFIX = "rewind_"  # tokens begin with this, so that secret scanners recognise a leaked one
 TOKEN_BYTES = 32
-RIGHTS = {
+PERMISSION_OPTIONS = {
     Permission.READ: ("CONTEXT", "Read, subscribe, list streams and groups."),
     Permission.APPEND: ("CONTEXT", "Append, and ask for a stream's version."),
     Permission.CONSUME: ("CONTEXT/GROUP", "Be a member of the group, and read."),
@@ -48,18 +48,22 @@ def _grant_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option for each permission to a command, and pass it `grants` in the form that `Operate` takes."""
 
     @wraps(command)
-    def with_grants(*given: Any, **named: Any) -> None:
+    def with_grants(*args: Any, **kwargs: Any) -> None:
         try:
-            grants = [Grant.parse(f"{right} {names}") for right in RIGHTS for names in named.pop(right)]
+            grants = [
+                Grant.parse(f"{permission} {names}")
+                for permission in PERMISSION_OPTIONS
+                for names in kwargs.pop(permission)
+            ]
         except InvalidArgumentError as error:
             raise click.UsageError(str(error)) from None
-        if named.pop(Permission.BACKUP):
+        if kwargs.pop(Permission.BACKUP):
             grants.append(BACKUP)
-        command(*given, grants=",".join(map(str, grants)), **named)
+        command(*args, grants=",".join(map(str, grants)), **kwargs)
 
     click.option("--backup", is_flag=True, help="Run `rewind backup run`, which reads all contexts.")(with_grants)
-    for right, (metavar, text) in reversed(RIGHTS.items()):
-        click.option(f"--{right}", multiple=True, metavar=metavar, help=text)(with_grants)
+    for permission, (metavar, text) in reversed(PERMISSION_OPTIONS.items()):
+        click.option(f"--{permission}", multiple=True, metavar=metavar, help=text)(with_grants)
     return with_grants
 
 
@@ -81,7 +85,7 @@ def user() -> None:
 @pass_options
 def add(options: Options, name: str, grants: str, path: Path | None) -> None:
     """Add a user, and write its credentials file."""
-    _give_key(options, "user add", path, name=name, grants=grants)
+    _issue_key(options, "user add", path, name=name, grants=grants)
 
 
 @user.command()
@@ -90,7 +94,7 @@ def add(options: Options, name: str, grants: str, path: Path | None) -> None:
 @pass_options
 def grant(options: Options, name: str, grants: str) -> None:
     """Grant permissions to a user."""
-    change(options, "user grant", f"granted {name}: {_some(grants)}", name=name, grants=grants)
+    change(options, "user grant", f"granted {name}: {_describe_grants(grants)}", name=name, grants=grants)
 
 
 @user.command()
@@ -99,10 +103,10 @@ def grant(options: Options, name: str, grants: str) -> None:
 @pass_options
 def revoke(options: Options, name: str, grants: str) -> None:
     """Revoke permissions, named exactly as they were granted."""
-    change(options, "user revoke", f"revoked from {name}: {_some(grants)}", name=name, grants=grants)
+    change(options, "user revoke", f"revoked from {name}: {_describe_grants(grants)}", name=name, grants=grants)
 
 
-def _some(grants: str) -> str:
+def _describe_grants(grants: str) -> str:
     if not grants:
         raise click.UsageError("name a permission, as in: --read CONTEXT")
     return grants.replace(",", ", ")
@@ -129,37 +133,37 @@ def renew(
             raise click.UsageError("--all goes with no other option but --drop-old")
         (_drop_all_old if drop_old else _renew_all)(options)
     elif drop_old or drop_new:
-        keys = [key for row in rows_of(options, "user list") if row["user"] == name for key in row["keys"]]
+        keys = [key for row in fetch_rows(options, "user list") if row["user"] == name for key in row["keys"]]
         _drop_keys(options, name, keys, old=drop_old)
     else:
-        _give_key(options, "user replace" if now else "user renew", path, name=name)
+        _issue_key(options, "user replace" if now else "user renew", path, name=name)
         if not now:
-            _say_next_step(options, name)
+            _print_next_step(options, name)
 
 
 def _renew_all(options: Options) -> None:
-    rows = rows_of(options, "user list")
+    rows = fetch_rows(options, "user list")
     if full := [row["user"] for row in rows if len(row["keys"]) >= KEYS_MAX]:
         raise InvalidArgument(
             f"nobody was renewed, because of the limit of {KEYS_MAX} keys for {', '.join(full)}; "
             "first: rewind user renew NAME --drop-old"
         )
     for row in rows:
-        _give_key(options, "user renew", None, name=row["user"])
+        _issue_key(options, "user renew", None, name=row["user"])
     if rows:
-        _say_next_step(options, "--all")
+        _print_next_step(options, "--all")
     else:
         click.echo("There are no users.", err=True)
 
 
-def _say_next_step(options: Options, who: str) -> None:
+def _print_next_step(options: Options, selector: str) -> None:
     if not options.as_json:
-        click.echo(f"Next: restart with the new file, then run: rewind user renew {who} --drop-old", err=True)
+        click.echo(f"Next: restart with the new file, then run: rewind user renew {selector} --drop-old", err=True)
 
 
 def _drop_all_old(options: Options) -> None:
     """Drop the old keys of all users, except where that would cut off a running application."""
-    rows = [row for row in rows_of(options, "user list") if len(row["keys"]) > 1]
+    rows = [row for row in fetch_rows(options, "user list") if len(row["keys"]) > 1]
     in_use = [row["user"] for row in rows if any(key["connections"] for key in row["keys"][:-1])]
     for row in rows:
         if row["user"] not in in_use:
@@ -195,13 +199,13 @@ def list_users(options: Options) -> None:
     def cells(row: Any) -> Iterable[Sequence[str]]:
         first = row["user"], ", ".join(row["grants"]) or "nothing"
         for key in reversed(row["keys"]):
-            yield *first, format_age(key["age_s"]), _seen(key)
+            yield *first, format_age(key["age_s"]), _last_seen(key)
             first = "", "(an older key)"
 
-    show(options, rows_of(options, "user list"), ("USER", "MAY", "KEY", "LAST SEEN"), cells)
+    show(options, fetch_rows(options, "user list"), ("USER", "MAY", "KEY", "LAST SEEN"), cells)
 
 
-def _seen(key: Any) -> str:
+def _last_seen(key: Any) -> str:
     if key["connections"]:
         return f"now, {key['connections']} connection{'s' * (key['connections'] > 1)} from {key['host']}"
     if key["seen_ago_s"] is None:
@@ -215,7 +219,7 @@ def log(options: Options) -> None:
     """Show the audit log of changes to users and tokens."""
     rows = [
         {"time": f"{datetime.fromtimestamp(row.pop('time_us') / 1e6, UTC):%Y-%m-%dT%H:%M:%SZ}", **row}
-        for row in rows_of(options, "user log")
+        for row in fetch_rows(options, "user log")
     ]
     show(
         options, rows, ("TIME", "BY", "FROM", "WHAT"), lambda row: [(row["time"], row["by"], row["host"], row["what"])]
@@ -232,13 +236,13 @@ def unsecure(options: Options) -> None:
     change(options, "unsecure", "restart each node once; after that their keys can be taken away")
 
 
-def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) -> None:
+def _issue_key(options: Options, verb: str, path: Path | None, **arguments: str) -> None:
     """Give a user a new key. The file is written first, so that a key without a file never replaces a usable one."""
     name, pair = arguments["name"], KeyPair.of(new_secret())
-    asked = Operation(verb, {**arguments, "key": pair.public})
+    operation = Operation(verb, {**arguments, "key": pair.public})
     with ClusterOperator(options.target) as operator:
-        reply = operator.operate(asked, dry_run=True).result
-        path = path or _free_path(name)
+        reply = operator.operate(operation, dry_run=True).result
+        path = path or _unused_path(name)
         text = file_text(
             name, pair, reply["servers"][:ADDRESSES_MAX], reply["cluster_keys"], insecure=reply["insecure"]
         )
@@ -247,7 +251,7 @@ def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) 
         except FileExistsError:
             raise InvalidArgument(f"{path} exists and is left as it is; name another with --file") from None
         try:
-            plan = operator.operate(asked, dry_run=False)
+            plan = operator.operate(operation, dry_run=False)
         except OutcomeUnknown as error:
             raise OutcomeUnknown(f"{error}; if `rewind user log` shows it, {path} is the file") from None
         except RewindError:
@@ -257,7 +261,7 @@ def _give_key(options: Options, verb: str, path: Path | None, **arguments: str) 
     print_done(options, plan, done, operation=verb, name=name, file=str(path))
 
 
-def _free_path(name: str) -> Path:
+def _unused_path(name: str) -> Path:
     names = chain([f"{name}.rewind"], (f"{name}.{number}.rewind" for number in count(2)))
     return Path(next(each for each in names if not os.path.lexists(each)))
 
@@ -277,7 +281,7 @@ def token() -> None:
 def add_token(options: Options, name: str, contexts: tuple[str, ...]) -> None:
     """Print a new token. It cannot be shown again."""
     text = PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
-    plan = ask(options, "token add", name=name, digest=token_digest(text).hex(), contexts=",".join(contexts))
+    plan = run_operation(options, "token add", name=name, digest=token_digest(text).hex(), contexts=",".join(contexts))
     print_done(options, plan, text, operation="token add", name=name, token=text)
 
 
@@ -293,27 +297,27 @@ def remove_token(options: Options, name: str) -> None:
 @pass_options
 def list_tokens(options: Options) -> None:
     """List the tokens, and the contexts that each can read."""
-    rows = rows_of(options, "token list")
+    rows = fetch_rows(options, "token list")
     show(options, rows, ("TOKEN", "READS"), lambda row: [(row["token"], ", ".join(row["read"]) or "no events")])
 
 
 # ── requests and output ──────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def ask(options: Options, verb: str, *, dry_run: bool = False, **arguments: str) -> OperationPlan:
+def run_operation(options: Options, verb: str, *, dry_run: bool = False, **arguments: str) -> OperationPlan:
     """Return the cluster's answer to an operation."""
     with ClusterOperator(options.target) as operator:
         return operator.operate(Operation(verb, arguments), dry_run=dry_run)
 
 
-def rows_of(options: Options, verb: str) -> list[Any]:
-    """Return one of the cluster's lists."""
-    return list(ask(options, verb, dry_run=True).result["rows"])
+def fetch_rows(options: Options, verb: str) -> list[Any]:
+    """Return the rows of a listing operation, such as "user list"."""
+    return list(run_operation(options, verb, dry_run=True).result["rows"])
 
 
 def change(options: Options, verb: str, done: str, **arguments: str) -> None:
     """Run an operation that changes the cluster, and print the text `done`."""
-    print_done(options, ask(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
+    print_done(options, run_operation(options, verb, dry_run=False, **arguments), done, operation=verb, **arguments)
 
 
 def print_done(options: Options, plan: OperationPlan, done: str, **fields: str) -> None:

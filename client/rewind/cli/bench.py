@@ -20,11 +20,11 @@ class ExtraMissingError(RewindError):
 class BenchGroup(click.Group):
     """The workloads as subcommands."""
 
-    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - an override
         """Return the workloads' names."""
         return list(_commands())
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - click's
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - an override
         """Return a workload's command."""
         return _commands().get(cmd_name)
 

@@ -16,7 +16,7 @@ from rewind_cluster.client_messages import Operate, OperateDone
 from rewind_cluster.names import CONTROL
 from rewind_cluster.wire import Frame
 
-OTHER_NODE_US = 1_000_000  # timeout for asking a newer node; after it the first status is used
+OTHER_NODE_US = 1_000_000  # if a newer node does not answer in this time, the first status is used
 
 Status = dict[str, Any]  # a `rewind.Status` from a node of any version, so fields may be missing
 
@@ -40,7 +40,7 @@ class OperationPlan:
 class ClusterOperator(Store):
     """A store without a context, to operate the cluster.
 
-    Raises `InvalidArgument`, which says what is missing; `Unavailable` and `OutcomeUnknown`.
+    Its calls raise `Unavailable`, `OutcomeUnknown`, or `InvalidArgument` with the reason for a refused operation.
     """
 
     def nodes(self) -> list[dict[str, Any]]:
@@ -59,12 +59,12 @@ class ClusterOperator(Store):
         return rows
 
     def health(self, timeout: float | None = None) -> Status:
-        """Return a status, during an upgrade from a node of 0.3.0 or later: older ones say `all is well` too early."""
+        """Return a status. During an upgrade, prefer a node of 0.3.0 or later: older ones report health too early."""
         status: Status = dict(self.status(timeout=timeout))
         if "well" not in status:
             for row in status["nodes"]:
-                may_know = row["state"] == "up" and row.get("level", feature_levels.V0_3) >= feature_levels.V0_3
-                if may_know and (other := self._status_of(row["id"])) is not None and "well" in other:
+                may_be_newer = row["state"] == "up" and row.get("level", feature_levels.V0_3) >= feature_levels.V0_3
+                if may_be_newer and (other := self._status_of(row["id"])) is not None and "well" in other:
                     return other
         return status
 
@@ -89,7 +89,7 @@ class ClusterOperator(Store):
 
 
 def _counts(status: Status, name: str) -> dict[str, int]:
-    """Return how many partitions with events a node leads, and has replicas of."""
+    """Return a node's number of leaderships and of replicas, without the control partition."""
     partitions = [row for row in status["partitions"] if row["partition"] != CONTROL]
     return {
         "leads": sum(row["leader"] == name for row in partitions),
@@ -98,7 +98,7 @@ def _counts(status: Status, name: str) -> dict[str, int]:
 
 
 def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request:
-    def take(message: OperateDone, _: Sequence[Frame]) -> OperationPlan:
+    def accept(message: OperateDone, _: Sequence[Frame]) -> OperationPlan:
         return OperationPlan([str(line) for line in message.lines], message.result)
 
     return Request(
@@ -106,7 +106,7 @@ def _operate(operation: Operation, timeout_us: int, *, dry_run: bool) -> Request
         timeout_us,
         lambda number, deadline_us: Operate(number, operation.verb, dict(operation.arguments), dry_run, deadline_us),
         OperateDone,
-        take,
+        accept,
         target=RequestTarget.LEADER,
         kind=RequestKind.READ if dry_run else RequestKind.WRITE,
     )

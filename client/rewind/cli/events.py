@@ -26,7 +26,7 @@ POLL_S = 0.5  # short, because on Windows Ctrl-C does not interrupt a wait for a
 AFTER_FORMS = "now, start, a checkpoint, a time like 2025-03-01T12:00 (UTC), or a position in an ordered context"
 
 
-class ExpectedType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
+class ExpectedType(click.ParamType):  # type: ignore[type-arg] # not generic in older releases of click
     """A version, `any` or `none`."""
 
     name = "expected"
@@ -41,7 +41,7 @@ class ExpectedType(click.ParamType):  # type: ignore[type-arg] # older releases 
         return int(value)
 
 
-class MetadataType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
+class MetadataType(click.ParamType):  # type: ignore[type-arg] # not generic in older releases of click
     """A JSON object."""
 
     name = "json"
@@ -138,8 +138,8 @@ def read(
             if options.as_json:
                 print_json(event_fields(event))
             else:
-                what = f"{event.type}  {shown(event.data)}{notes(event)}"
-                click.echo(f"{event.version:>6}  {iso(event)}  {what}")
+                text = f"{event.type}  {shown(event.data)}{notes(event)}"
+                click.echo(f"{event.version:>6}  {iso(event)}  {text}")
 
 
 @click.command()
@@ -250,10 +250,10 @@ def _print_context(options: Options, found: Context) -> None:
 def tail(options: Options, after: str, types: str | None, prefix: str, ordered: bool) -> None:
     """Print events as they are appended, until interrupted."""
     start = parse_after(after)
-    wanted = None if types is None else types.split(",")
+    type_list = None if types is None else types.split(",")
     with (
         options.store() as store,
-        store.subscribe(after=start, types=wanted, prefix=prefix, ordered=ordered) as subscription,
+        store.subscribe(after=start, types=type_list, prefix=prefix, ordered=ordered) as subscription,
     ):
         try:
             while True:
@@ -281,5 +281,5 @@ def _print_live(options: Options, event: Event, subscription: Subscription) -> N
     if options.as_json:
         print_json({**event_fields(event), "checkpoint": subscription.checkpoint})
     else:
-        what = f"{event.stream} {event.version}  {event.type}  {shown(event.data)}{notes(event)}"
-        click.echo(f"{iso(event)}  {what}")
+        text = f"{event.stream} {event.version}  {event.type}  {shown(event.data)}{notes(event)}"
+        click.echo(f"{iso(event)}  {text}")

@@ -15,21 +15,16 @@ from rewind.engine.group_admin import PARKED_PAGE
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
 from rewind_cluster.wire import UINT_MAX
 
-COLUMNS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
-UNLIKE = (
+JSON_FIELDS = ("epoch", "checkpoint", "head", "lag", "waiting", "parked", "replaying")
+DIFFERENT_FILTERS_WARNING = (
     "The members want different events. An event that one member skips is skipped for the whole group, so partitions "
     "go to members whose filter covers all others, if any. Give all members the same types and prefix."
 )
-SHOWN = (
-    "checkpoint",
-    "lag",
-    "waiting",
-    "parked",
-    "replaying",
-)  # the table's columns: those that an operator may have to act on
+# The table has only the fields that an operator may have to act on.
+TABLE_COLUMNS = ("checkpoint", "lag", "waiting", "parked", "replaying")
 
 
-class PositionType(click.ParamType):  # type: ignore[type-arg] # older releases of click have no generic one
+class PositionType(click.ParamType):  # type: ignore[type-arg] # not generic in older releases of click
     """A partition and a position in it."""
 
     name = "place"
@@ -88,24 +83,26 @@ def show(options: Options, name: str) -> None:
         wants = f", wants {escape_text(member['wanted'])}" if member["wanted"] else ""
         click.echo(f"member {escape_text(member['label'])} ({member['member']}) has {has}{wants}")
     if len({member["wanted"] for member in members} - {""}) > 1:
-        click.echo(UNLIKE)
+        click.echo(DIFFERENT_FILTERS_WARNING)
 
 
 def _table(rows: Sequence[dict[str, Any]], *, plain: bool) -> Table:
     table = result_table(plain=plain)
-    for column in ("partition", *SHOWN):
+    for column in ("partition", *TABLE_COLUMNS):
         table.add_column(column.upper(), justify="right")
     table.add_column("OWNER", overflow="fold")
     for row in rows:
         table.add_row(
-            str(row["partition"]), *(f"{row[column]:,}" for column in SHOWN), Text(escape_text(row["owner"] or "-"))
+            str(row["partition"]),
+            *(f"{row[column]:,}" for column in TABLE_COLUMNS),
+            Text(escape_text(row["owner"] or "-")),
         )
     return table
 
 
 def _row_fields(partition: int, row: GroupPartition, labels: dict[str, str]) -> dict[str, Any]:
     owner = labels.get(row.owner, row.owner) if row.owner else None
-    return {"partition": partition, "owner": owner, **{column: getattr(row, column) for column in COLUMNS}}
+    return {"partition": partition, "owner": owner, **{column: getattr(row, column) for column in JSON_FIELDS}}
 
 
 def _member_fields(row: GroupMember) -> dict[str, Any]:
@@ -134,7 +131,7 @@ def reset(options: Options, name: str, where: str) -> None:
         if is_new
         else f"group {name} goes on from {where}"
     )
-    _done(options, {"group": name, "reset": where, "made": is_new}, text)
+    _print_result(options, {"group": name, "reset": where, "made": is_new}, text)
 
 
 @group.command("parked")
@@ -161,40 +158,40 @@ def _all_parked(store: Store, name: str) -> Iterator[ParkedEvent]:
 def _parked_line(each: ParkedEvent) -> str:
     event = each.event
     replaying = "  (replaying)" if each.replaying else ""
-    place = f"{event.partition}:{event.position}"
+    location = f"{event.partition}:{event.position}"
     stream, kind, reason = map(escape_text, (event.stream, event.type, each.reason))
-    return f"{place:>10}  {stream} {event.version}  {kind}  attempts {each.attempts}  {reason}{replaying}"
+    return f"{location:>10}  {stream} {event.version}  {kind}  attempts {each.attempts}  {reason}{replaying}"
 
 
 @group.command("replay")
 @click.argument("name")
-@click.argument("places", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
+@click.argument("positions", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
 @pass_options
-def replay(options: Options, name: str, places: Sequence[tuple[int, int]]) -> None:
+def replay(options: Options, name: str, positions: Sequence[tuple[int, int]]) -> None:
     """Deliver parked events of the group NAME again.
 
     All of them, if none is named.
     """
     with options.store() as store:
-        count = store.replay_parked(name, places or None)
-    _done(options, {"group": name, "replaying": count}, f"{_parked_events(count)} will be delivered once more")
+        count = store.replay_parked(name, positions or None)
+    _print_result(options, {"group": name, "replaying": count}, f"{_parked_events(count)} will be delivered once more")
 
 
 @group.command("discard")
 @click.argument("name")
-@click.argument("places", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
+@click.argument("positions", nargs=-1, type=PositionType(), metavar="[PARTITION:POSITION]...")
 @click.option("--all", "everything", is_flag=True, help="All parked events.")
 @pass_options
-def discard(options: Options, name: str, places: Sequence[tuple[int, int]], everything: bool) -> None:
+def discard(options: Options, name: str, positions: Sequence[tuple[int, int]], everything: bool) -> None:
     """Discard parked events of the group NAME.
 
     The events themselves stay in their streams.
     """
-    if bool(places) == everything:
+    if bool(positions) == everything:
         raise click.UsageError("name the events, as `rewind group parked` shows them, or give --all")
     with options.store() as store:
-        count = store.discard_parked(name, None if everything else places)
-    _done(options, {"group": name, "discarded": count}, f"{_parked_events(count)} discarded")
+        count = store.discard_parked(name, None if everything else positions)
+    _print_result(options, {"group": name, "discarded": count}, f"{_parked_events(count)} discarded")
 
 
 def _parked_events(count: int) -> str:
@@ -208,10 +205,10 @@ def delete(options: Options, name: str) -> None:
     """Delete the group NAME, which must have no members."""
     with options.store() as store:
         store.delete_group(name)
-    _done(options, {"group": name, "deleted": True}, f"group {name} deleted")
+    _print_result(options, {"group": name, "deleted": True}, f"group {name} deleted")
 
 
-def _done(options: Options, fields: dict[str, Any], text: str) -> None:
+def _print_result(options: Options, fields: dict[str, Any], text: str) -> None:
     if options.as_json:
         print_json(fields)
     else:

@@ -20,8 +20,8 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import InvalidArgument, RewindError
 
-PROGRESS_S = 0.2  # five times a second
-INTERRUPTED = 130
+PROGRESS_INTERVAL_S = 0.2
+EXIT_INTERRUPTED = 130
 
 
 class IncompleteError(RewindError):
@@ -41,7 +41,7 @@ def import_events(options: Options, files: Sequence[str], in_order: bool, rate: 
     --json read` print them. It can be compressed with gzip. Imports are idempotent, so to resume an interrupted one,
     run it again. If one file continues another, name both, in order.
     """
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default cannot watch sockets
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default loop cannot watch sockets
         return runner.run(_import(options, files, rate, in_order=in_order))
 
 
@@ -61,7 +61,7 @@ async def _import(options: Options, files: Sequence[str], rate: float | None, *,
     began_s = time.monotonic()
     async with options.async_store() as store:
         importer = Importer(store, rate, _report_conflict, in_order=in_order)
-        shown = asyncio.create_task(_show_progress(options, importer.counts, total))
+        progress_task = asyncio.create_task(_show_progress(options, importer.counts, total))
         error: RewindError | None = None
         interrupted = False
         try:
@@ -71,10 +71,10 @@ async def _import(options: Options, files: Sequence[str], rate: float | None, *,
         except asyncio.CancelledError:
             interrupted = True
             await store.close(INTERRUPT_PATIENCE_S)
-        shown.cancel()
-        await asyncio.gather(shown, return_exceptions=True)
+        progress_task.cancel()
+        await asyncio.gather(progress_task, return_exceptions=True)
     _print_summary(options, importer.counts, time.monotonic() - began_s)
-    return _end(importer.counts, error, interrupted=interrupted)
+    return _exit_code(importer.counts, error, interrupted=interrupted)
 
 
 async def _import_files(importer: Importer, files: Sequence[str]) -> None:
@@ -88,12 +88,12 @@ async def _import_files(importer: Importer, files: Sequence[str]) -> None:
         await importer.set_marks()
 
 
-def _end(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int:
+def _exit_code(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int:
     if interrupted:
         click.echo(
             f"rewind: interrupted: {counts.events} events acknowledged; run the same command again to go on", err=True
         )
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     if error is not None:
         raise IncompleteError(f"{error}; {counts.events} events before it are acknowledged, nothing after it was sent")
     if counts.conflicts:
@@ -105,8 +105,8 @@ def _end(counts: Counts, error: RewindError | None, *, interrupted: bool) -> int
     return 0
 
 
-def _report_conflict(stream: str, version: int, why: str) -> None:
-    click.echo(f"rewind: stream {stream!r} holds other events; it is at version {version}: {why}", err=True)
+def _report_conflict(stream: str, version: int, reason: str) -> None:
+    click.echo(f"rewind: stream {stream!r} holds other events; it is at version {version}: {reason}", err=True)
 
 
 def _print_summary(options: Options, counts: Counts, seconds: float) -> None:
@@ -163,7 +163,7 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
     if options.as_json:
         while True:
             print_json({"kind": "progress", "events": counts.events, "total": total})
-            await asyncio.sleep(PROGRESS_S)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
     console = EscapingConsole(stderr=True)
     columns = (
         TextColumn("importing"),
@@ -178,6 +178,6 @@ async def _show_progress(options: Options, counts: Counts, total: int | None) ->
         task = progress.add_task("import", total=total, speed=0.0) if progress else None
         while True:
             if progress is not None and task is not None:
-                speed = counts.events / max(time.monotonic() - began_s, PROGRESS_S)
+                speed = counts.events / max(time.monotonic() - began_s, PROGRESS_INTERVAL_S)
                 progress.update(task, completed=counts.events, speed=speed)
-            await asyncio.sleep(PROGRESS_S)
+            await asyncio.sleep(PROGRESS_INTERVAL_S)

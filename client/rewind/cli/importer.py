@@ -6,6 +6,9 @@ already holds are read and compared. So any append can be retried, in this run o
 Each partition has one append in flight at a time. So the events of a partition keep the files' order, also across
 streams, and nothing after a refused event is written. An ordered context has one partition, so it keeps the total
 order.
+
+The reader puts each event into the *lane* of its partition, and one task per lane sends the appends. With `in_order`
+all events share one lane.
 """
 
 import asyncio
@@ -25,11 +28,11 @@ from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, StaleMa
 from rewind.events import ANY, NewEvent
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
-APPEND_TIMEOUT_S = 60.0  # an election takes a second at the worst; a restart of all nodes some more
-GIVE_UP_S = 300.0  # without any acknowledgement: then the cluster is gone and not just slow
-EVENTS_IN_FLIGHT_MAX = 8192  # read and not acknowledged: enough to keep sixteen partitions busy
-BYTES_IN_FLIGHT_MAX = 32 * 1024 * 1024  # of their JSON, because event sizes vary by a factor of ten thousand
-BATCH_BYTES_TARGET = 64 * 1024  # of one append, because a node must decode all of it to read one event
+APPEND_TIMEOUT_S = 60.0  # an election takes a second at worst, and a restart of all nodes a few more
+GIVE_UP_S = 300.0  # after this long without any acknowledgement the cluster is down, not just slow
+EVENTS_IN_FLIGHT_MAX = 8192  # this many unacknowledged events keep sixteen partitions busy
+BYTES_IN_FLIGHT_MAX = 32 * 1024 * 1024  # their JSON is limited too, because event sizes vary 10,000-fold
+BATCH_BYTES_TARGET = 64 * 1024  # appends stay small, because a node decodes a whole append to read one event
 RATE_SLACK_S = 0.005  # the import sleeps only when it is further ahead of its rate than this
 
 
@@ -41,27 +44,31 @@ class Counts:
     appended: int = 0
     already_present: int = 0
     streams: int = 0
-    marks: dict[str, int] = field(default_factory=dict)  # found in the files
+    marks: dict[str, int] = field(default_factory=dict)  # the tracking marks found in the files
     conflicts: list[tuple[str, int]] = field(default_factory=list)
     write_gap_s: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
 class Stream:
-    """One stream. `present`: its last known version. That many of the file's events are compared, not appended."""
+    """The import's state of one stream.
+
+    `lines`: how many of its events were read from the files. `present`: its last known version in the store. That many
+    of the files' events are compared with the stored ones instead of being appended.
+    """
 
     name: str
     partition: int
     lines: int = 0
     printed_version: int = 0  # the `version` field of its last line, if the input is from `rewind read`
     present: int = 0
-    asking: asyncio.Task[None] | None = None
+    version_task: asyncio.Task[None] | None = None
     conflict: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """One event in flight. `ordinal`: its number within its stream, from 1. `size`: of its JSON, in bytes."""
+    """One event in flight. `ordinal`: its number within its stream, from 1. `size`: the bytes of its JSON."""
 
     stream: Stream
     ordinal: int
@@ -85,16 +92,16 @@ class WriteGap:
         self._since_s: dict[int, float] = {}
 
     def sent(self, partition: int, now_s: float) -> None:
-        """Note that an append waits."""
+        """Record that an append was sent to a partition."""
         self._since_s[partition] = now_s
 
     def acknowledged(self, partition: int, now_s: float) -> None:
-        """Note that it was acknowledged."""
+        """Record that the partition's append was acknowledged."""
         self.longest_s = max(self.longest_s, now_s - self._since_s[partition])
 
 
 class Importer:
-    """One import into one store. `report` is called with a stream that holds other events, its version, and why.
+    """One import into one store. `report` is called with each conflicting stream, its version and the reason.
 
     `in_order`: keep the files' order over all partitions, not only in each.
     """
@@ -110,27 +117,27 @@ class Importer:
         self._streams: dict[str, Stream] = {}
         self._lanes: dict[int, Lane] = {}
         self._began_s = time.monotonic()
-        self._taken = 0
+        self._events_read = 0
         self._in_flight = 0
         self._bytes_in_flight = 0
         self._has_room = asyncio.Event()
         self._gap = WriteGap()
         self._stored = StoredEvents(store, APPEND_TIMEOUT_S, self._check_give_up)
-        self._last_s = time.monotonic()  # of the last acknowledgement
+        self._acknowledged_s = time.monotonic()  # when the last acknowledgement came
 
     async def run(self, descriptor: int) -> None:
         """Import an open file after the earlier ones. Raises `BadLineError`, or an error that retries cannot fix."""
-        bad: BadLineError | None = None
+        bad_line: BadLineError | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
                 try:
                     await self._read(descriptor, tasks)
                 except BadLineError as error:
-                    bad = error  # raised after the earlier events are imported
+                    bad_line = error  # raised after the earlier events are imported
         except BaseExceptionGroup as group:
             raise group.exceptions[0] from None
-        if bad is not None:
-            raise bad
+        if bad_line is not None:
+            raise bad_line
 
     async def set_marks(self) -> None:
         """Advance the marks found in the files. They record progress, so all events must be stored first."""
@@ -152,8 +159,8 @@ class Importer:
                 except RewindError as error:
                     raise BadLineError(f"line {objects.line}: {error}") from None
                 if not stream.conflict:
-                    await self._enter(Item(stream, stream.lines, line.event(stream.lines), len(text)), tasks)
-                    await self._keep_rate()
+                    await self._enqueue(Item(stream, stream.lines, line.event(stream.lines), len(text)), tasks)
+                    await self._throttle()
         objects.finish()
 
     def _stream(self, line: Line, tasks: asyncio.TaskGroup) -> Stream:
@@ -161,14 +168,14 @@ class Importer:
         stream = self._streams.get(line.stream)
         if stream is None:
             stream = self._streams[line.stream] = Stream(line.stream, self._store.partition_of(line.stream))
-            stream.asking = tasks.create_task(self._ask_version(stream))
+            stream.version_task = tasks.create_task(self._fetch_version(stream))
             self.counts.streams += 1
         if line.version is not None:
             _check_version(line.version, stream)
         stream.lines += 1
         return stream
 
-    async def _enter(self, item: Item, tasks: asyncio.TaskGroup) -> None:
+    async def _enqueue(self, item: Item, tasks: asyncio.TaskGroup) -> None:
         """Queue an event in its lane, waiting while the in-flight limit is reached."""
         while self._in_flight and not self._fits(item):
             self._has_room.clear()
@@ -184,34 +191,34 @@ class Importer:
     def _fits(self, item: Item) -> bool:
         return self._in_flight < EVENTS_IN_FLIGHT_MAX and self._bytes_in_flight + item.size <= BYTES_IN_FLIGHT_MAX
 
-    async def _keep_rate(self) -> None:
-        self._taken += 1
+    async def _throttle(self) -> None:
+        self._events_read += 1
         if self._rate is not None:
-            ahead_s = self._began_s + self._taken / self._rate - time.monotonic()
+            ahead_s = self._began_s + self._events_read / self._rate - time.monotonic()
             if ahead_s > RATE_SLACK_S:
                 await asyncio.sleep(ahead_s)
 
-    async def _ask_version(self, stream: Stream) -> None:
+    async def _fetch_version(self, stream: Stream) -> None:
         while True:
             try:
                 stream.present = await self._store.version(stream.name, timeout=APPEND_TIMEOUT_S)
             except DeadlineExceeded as error:
                 self._check_give_up(error)
             else:
-                stream.asking = None
+                stream.version_task = None
                 return
 
     # ── one lane ────────────────────────────────────────────────────────────────────────────────────────────────────
 
     async def _run_lane(self, lane: Lane) -> None:
         while lane.queue:
-            left = batch = await _next_batch(lane.queue)
-            while left := [item for item in left if not item.stream.conflict]:
-                present = [item for item in left if item.ordinal <= item.stream.present]
+            remaining = batch = await _next_batch(lane.queue)
+            while remaining := [item for item in remaining if not item.stream.conflict]:
+                present = [item for item in remaining if item.ordinal <= item.stream.present]
                 if present:
                     await self._compare(present)
-                    left = [item for item in left if item.ordinal > item.stream.present]
-                elif await self._append(left):
+                    remaining = [item for item in remaining if item.ordinal > item.stream.present]
+                elif await self._append(remaining):
                     break
             self._in_flight -= len(batch)
             self._bytes_in_flight -= sum(item.size for item in batch)
@@ -240,20 +247,20 @@ class Importer:
                 self._check_give_up(error)
             else:
                 self._acknowledge(len(batch))
-                self._gap.acknowledged(partition, self._last_s)
+                self._gap.acknowledged(partition, self._acknowledged_s)
                 self.counts.write_gap_s = self._gap.longest_s
                 self.counts.appended += len(batch)
                 return True
 
     def _acknowledge(self, count: int) -> None:
-        self._last_s = time.monotonic()
+        self._acknowledged_s = time.monotonic()
         self.counts.events += count
 
     def _check_give_up(self, error: RewindError) -> None:
-        if time.monotonic() - self._last_s > GIVE_UP_S:
+        if time.monotonic() - self._acknowledged_s > GIVE_UP_S:
             raise error
 
-    # ── what is there already ───────────────────────────────────────────────────────────────────────────────────────
+    # ── events that are already stored ──────────────────────────────────────────────────────────────────────────────
 
     async def _compare(self, items: list[Item]) -> None:
         """Compare events with the stored events of the same stream and version."""
@@ -265,16 +272,16 @@ class Importer:
             if event.id != item.event.id:
                 self._conflict(stream, stream.present, f"event {event.version} has another ID")
             elif not is_stored(item.event, event):
-                why = f"event {event.version} has the same ID and other content; to correct it, append a new event"
-                self._conflict(stream, stream.present, why)
+                reason = f"event {event.version} has the same ID and other content; to correct it, append a new event"
+                self._conflict(stream, stream.present, reason)
             else:
                 self._acknowledge(1)
                 self.counts.already_present += 1
 
-    def _conflict(self, stream: Stream, version: int, why: str) -> None:
+    def _conflict(self, stream: Stream, version: int, reason: str) -> None:
         stream.conflict = True
         self.counts.conflicts.append((stream.name, version))
-        self._report(stream.name, version, why)
+        self._report(stream.name, version, reason)
 
 
 def _check_version(version: int, stream: Stream) -> None:
@@ -294,8 +301,8 @@ async def _next_batch(queue: deque[Item]) -> list[Item]:
         item = queue[0]
         if batch and item.stream.partition != batch[0].stream.partition:
             break
-        if item.stream.asking is not None:
-            await item.stream.asking
+        if item.stream.version_task is not None:
+            await item.stream.version_task
         if item.ordinal > item.stream.present:
             size += item.size
         batch.append(queue.popleft())

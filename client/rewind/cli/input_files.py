@@ -20,7 +20,8 @@ from typing import Any
 from rewind.cli.json_objects import BadLineError
 
 READ_BYTES = 256 * 1024
-RETRY_S = 0.005  # for a non-blocking pipe that is empty: it holds 64 KiB, which take about as long to import
+# An empty non-blocking pipe is polled at this interval. It holds 64 KiB, which take about as long to import.
+RETRY_S = 0.005
 HEAD_BYTES = 4  # UTF-32 is recognised by four bytes, all else by fewer
 GZIP = b"\x1f\x8b"
 UNSUPPORTED = {  # the first bytes of other compressed files, and the command that decompresses them

@@ -12,14 +12,14 @@ from rewind.cli.json_values import IMPORTED_NESTING_MAX, ITEMS_MAX
 from rewind.errors import RewindError
 from rewind_cluster.names import DATA_BYTES_MAX
 
-OBJECT_BYTES_MAX = 16 * 1024 * 1024  # the largest data, escaped, and the largest metadata fit
-TOKENS_MAX = 2 * ITEMS_MAX  # brackets and comments of one object: each costs a step in Python
-SHOWN_BYTES = 30  # of invalid input, quoted in the error
-MANY = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
+OBJECT_BYTES_MAX = 16 * 1024 * 1024  # this fits the largest data, escaped, and the largest metadata
+TOKENS_MAX = 2 * ITEMS_MAX  # an object's brackets and comments are limited, because each costs a step in Python
+EXCERPT_BYTES = 30  # an error quotes this much of the invalid input
+SPLIT_ADVICE = "if it holds many events, import what `jq -c '.events[]' FILE` prints, with its name for them"
 
 # Possessive quantifiers are used only on character classes, because Python before 3.11.5 mismatches them on groups.
 _BETWEEN = re.compile(rb"(?:[\s,\x00\x1a]++|\xef\xbb\xbf)*")  # DOS end-of-file and NUL padding count as whitespace
-_MARK_PARTS = (b"\xef", b"\xef\xbb")  # of a byte-order mark, which concatenated files can have anywhere
+_BOM_PREFIXES = (b"\xef", b"\xef\xbb")  # concatenated files can have a byte-order mark anywhere
 _IN_STRING = re.compile(rb'(?:[^"\\\n]++|\\[^\n])*')
 _IN_OBJECT = re.compile(rb'(?:[^"{}\[\]/#]++|"(?:[^"\\\n]++|\\[^\n])*")*')
 _COMMENT_ENDS = {b"#": b"\n", b"//": b"\n", b"/*": b"*/"}
@@ -35,8 +35,8 @@ class JsonObjects:
     def __init__(self) -> None:
         self.line = 1
         self._text = b""
-        self._start = 0  # of the current object, or of the text before the next
-        self._at = 0  # the text is scanned up to here
+        self._start = 0  # the offset of the current object, or of the text before the next
+        self._offset = 0  # the text is scanned up to here
         self._depth = 0
         self._tokens = 0
         self._array_line = 0  # the line on which the enclosing array begins, 0 for none
@@ -46,17 +46,18 @@ class JsonObjects:
     def accept(self, chunk: bytes) -> Iterator[bytes]:
         """Yield the objects that this chunk completes. Raises `BadLineError` for text that cannot be an object."""
         self._text = self._text[self._start :] + chunk
-        self._at -= self._start
+        self._offset -= self._start
         self._start = 0
-        while self._depth or self._begin():
-            if not self._end():
+        while self._depth or self._find_start():
+            if not self._find_end():
                 break
-            text = self._text[self._start : self._at]
+            text = self._text[self._start : self._offset]
             yield text
-            self._pass(self._at)
+            self._advance_to(self._offset)
         if len(self._text) - self._start > OBJECT_BYTES_MAX:
             raise BadLineError(
-                f"line {self.line}: what begins here is longer than {OBJECT_BYTES_MAX} bytes, and no event is; {MANY}"
+                f"line {self.line}: what begins here is longer than {OBJECT_BYTES_MAX} bytes, and no event is; "
+                f"{SPLIT_ADVICE}"
             )
 
     def finish(self) -> None:
@@ -66,84 +67,86 @@ class JsonObjects:
         if self._array_line:
             raise BadLineError(f"line {self._array_line}: the array that begins here has no end: is the file cut off?")
 
-    def _pass(self, end: int) -> None:
+    def _advance_to(self, end: int) -> None:
         """Advance to `end`, counting the lines passed."""
         self.line += self._text.count(b"\n", self._start, end)
-        self._start = self._at = end
+        self._start = self._offset = end
 
-    def _begin(self) -> bool:
-        """Go to the beginning of the next object; return False where more text is needed for that."""
+    def _find_start(self) -> bool:
+        """Go to the beginning of the next object; return False if more text is needed."""
         while True:
             between = _BETWEEN.match(self._text, self._start)
             assert between is not None
-            self._pass(between.end())
+            self._advance_to(between.end())
             found = self._text[self._start : self._start + 1]
             if found == b"{":
                 self._has_comments = False
                 self._tokens = 0
                 return True
             end = self._comment_end()
-            if not found or end is None or self._text[self._start : self._start + 3] in _MARK_PARTS:
+            if not found or end is None or self._text[self._start : self._start + 3] in _BOM_PREFIXES:
                 return False
-            if end > self._at:
-                self._pass(end)
+            if end > self._offset:
+                self._advance_to(end)
             elif found == b"[" and not self._array_line:
                 self._array_line = self.line
-                self._pass(self._start + 1)
+                self._advance_to(self._start + 1)
             elif found == b"]" and self._array_line:
                 self._array_line = 0
-                self._pass(self._start + 1)
+                self._advance_to(self._start + 1)
             else:
-                raise BadLineError(f"line {self.line}: {self._shown()} is no event, which is a JSON object: {{…}}")
+                raise BadLineError(f"line {self.line}: {self._excerpt()} is no event, which is a JSON object: {{…}}")
 
     def _comment_end(self) -> int | None:
         """Return the end of the comment at the current offset: that offset if there is none, None if incomplete."""
         for beginning, ending in _COMMENT_ENDS.items():
-            if self._text.startswith(beginning, self._at):
-                found = self._text.find(ending, self._at + len(beginning))
+            if self._text.startswith(beginning, self._offset):
+                found = self._text.find(ending, self._offset + len(beginning))
                 return None if found < 0 else found + len(ending)
-        return None if self._text[self._at : self._at + 2] == b"/" else self._at
+        return None if self._text[self._offset : self._offset + 2] == b"/" else self._offset
 
-    def _shown(self) -> str:
-        line = self._text[self._start : self._start + SHOWN_BYTES].partition(b"\n")[0]
+    def _excerpt(self) -> str:
+        line = self._text[self._start : self._start + EXCERPT_BYTES].partition(b"\n")[0]
         return repr(line.decode(errors="replace"))
 
-    def _end(self) -> bool:
-        """Go to the end of the object; return False where more text is needed for that."""
+    def _find_end(self) -> bool:
+        """Go to the end of the object; return False if more text is needed."""
         while True:
             if self._in_string and not self._end_string():
                 return False
-            inside = _IN_OBJECT.match(self._text, self._at)
+            inside = _IN_OBJECT.match(self._text, self._offset)
             assert inside is not None
-            self._at = inside.end()
-            found = self._text[self._at : self._at + 1]
+            self._offset = inside.end()
+            found = self._text[self._offset : self._offset + 1]
             if found in (b"{", b"["):
                 self._check_opening()
                 self._depth += 1
             elif found in (b"}", b"]"):
                 self._depth -= 1
-            elif found == b'"':  # it does not end in this chunk, or never
+            elif found == b'"':  # the string does not end in this chunk
                 self._in_string = True
             elif not found or (end := self._comment_end()) is None:
                 return False
-            elif end == self._at:
+            elif end == self._offset:
                 raise BadLineError(f"line {self.line}: it is not JSON: it has a / that is in no text and no comment")
             else:
                 self._has_comments = True
-                self._at = end - 1
-            self._at += 1
+                self._offset = end - 1
+            self._offset += 1
             self._tokens += 1
             if self._tokens > TOKENS_MAX:
-                raise BadLineError(f"line {self.line}: its data is over the limit of {DATA_BYTES_MAX} bytes; {MANY}")
+                raise BadLineError(
+                    f"line {self.line}: its data is over the limit of {DATA_BYTES_MAX} bytes; {SPLIT_ADVICE}"
+                )
             if not self._depth:
                 return True
 
     def _end_string(self) -> bool:
         """Advance past the string; return False if more text is needed."""
-        inside = _IN_STRING.match(self._text, self._at)
+        inside = _IN_STRING.match(self._text, self._offset)
         assert inside is not None
-        self._at = inside.end()
-        found = self._text[self._at : self._at + 2]
+        self._offset = inside.end()
+        found = self._text[self._offset : self._offset + 2]
         if found.startswith(b"\n") or found == b"\\\n":
             raise BadLineError(
                 f"line {self.line}: the event that begins here has a text without its closing quote on the same line; "
@@ -152,7 +155,7 @@ class JsonObjects:
         if not found.startswith(b'"'):
             return False
         self._in_string = False
-        self._at += 1
+        self._offset += 1
         return True
 
     def _check_opening(self) -> None:
@@ -162,7 +165,7 @@ class JsonObjects:
                 f"line {self.line}: its nesting is over the limit of {IMPORTED_NESTING_MAX} levels; give deeper data "
                 "as data_base64"
             )
-        if self._depth and not self._has_comments and self._text[self._at - 1] not in b"[{,:":
-            before = self._text[max(self._start, self._at - SHOWN_BYTES) : self._at].rstrip()
+        if self._depth and not self._has_comments and self._text[self._offset - 1] not in b"[{,:":
+            before = self._text[max(self._start, self._offset - EXCERPT_BYTES) : self._offset].rstrip()
             if before and before[-1] not in b"[{,:":
                 raise BadLineError(f"line {self.line}: the event that begins here does not end before the next begins")

@@ -18,25 +18,29 @@ from rewind.errors import InvalidArgument
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
 
 DOUBLE_DIGITS_MAX = 767  # significant decimal digits of a double, written out in full
-# Of `data` in an imported line. Exports stay within `NESTING_MAX`, but those of earlier releases go on to almost 1,000.
+# This limits `data` in an imported line. Exports stay within `NESTING_MAX`, but those of earlier releases can have
+# almost 1,000 levels.
 IMPORTED_NESTING_MAX = 1024
-# In one event: with its comma or bracket, an item has two bytes of compact data, or one of packed metadata.
+# No valid event has more JSON items, because each takes at least two bytes of compact data (with its comma or bracket)
+# or one byte of packed metadata.
 ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
-QUOTES_MAX = 4 * ITEMS_MAX  # more than the bytes of data, `data_text` and metadata: not worth tidying
+# A text with more quotes than this exceeds the limits of data, `data_text` and metadata together, so its comments are
+# not stripped.
+QUOTES_MAX = 4 * ITEMS_MAX
 
-_DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # as signed bytes
-_NO_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
-_MAY_NEED_TIDYING = re.compile(rb"[/#]|,\s*+[}\]]")
+_DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # +1 and -1 as signed bytes
+_NON_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[{]}")
+_MAY_HAVE_EXTENSIONS = re.compile(rb"[/#]|,\s*+[}\]]")
 _VISIBLE = re.compile(rb"[^\n]")
 _COMMENT = re.compile(rb'("(?:[^"\\]++|\\.)*")|//[^\n]*+|#[^\n]*+|/\*.*?\*/', re.DOTALL)
-_LAST_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
+_TRAILING_COMMA = re.compile(rb'("(?:[^"\\]++|\\.)*")|,(?=\s*[}\]])', re.DOTALL)
 
 
 def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
     """Parse a JSON value. Raises `InvalidArgument` if it is invalid or cannot be parsed without loss."""
     if _is_deeper(text, nesting_max):
         raise InvalidArgument(f"it is nested more than {nesting_max} levels deep")
-    if len(text) > DATA_BYTES_MAX and _outside_strings(text).count(b",") > ITEMS_MAX:  # slow to parse, and in vain
+    if len(text) > DATA_BYTES_MAX and _outside_strings(text).count(b",") > ITEMS_MAX:  # fail before a slow parse
         raise InvalidArgument(f"its data is over the limit of {DATA_BYTES_MAX} bytes")
     try:
         decoded = text.decode()
@@ -48,11 +52,11 @@ def load(text: bytes, nesting_max: int = NESTING_MAX) -> Any:
     try:
         return _decode(decoded)
     except json.JSONDecodeError as error:
-        place = f"column {error.colno}" if error.lineno == 1 else f"its line {error.lineno}, column {error.colno}"
-        raise InvalidArgument(f"it is not JSON: {error.msg} at {place}") from None
+        location = f"column {error.colno}" if error.lineno == 1 else f"its line {error.lineno}, column {error.colno}"
+        raise InvalidArgument(f"it is not JSON: {error.msg} at {location}") from None
     except InvalidArgument:
         raise
-    except ValueError:  # from `int`
+    except ValueError:  # raised by `int` for too many digits
         raise InvalidArgument(
             f"it has a number of more than {sys.get_int_max_str_digits()} digits: give it as a text, or the data as "
             "data_base64"
@@ -67,9 +71,9 @@ def load_typed(text: bytes) -> Any:
     try:
         return load(text, nesting_max)
     except InvalidArgument:
-        if not _MAY_NEED_TIDYING.search(text) or text.count(b'"') > QUOTES_MAX:
+        if not _MAY_HAVE_EXTENSIONS.search(text) or text.count(b'"') > QUOTES_MAX:
             raise
-    return load(_LAST_COMMA.sub(_blank, _COMMENT.sub(_blank, text)), nesting_max)
+    return load(_TRAILING_COMMA.sub(_blank, _COMMENT.sub(_blank, text)), nesting_max)
 
 
 def compact(value: object) -> bytes:
@@ -82,7 +86,7 @@ def is_compact(data: bytes) -> bool:
     if len(data) > NESTING_MAX and _is_deeper(data, NESTING_MAX):
         return False
     try:
-        # As `compact(load(data)) == data`, but ten times as fast: an export asks it of every event.
+        # This equals `compact(load(data)) == data`, but is ten times as fast. An export calls it for every event.
         return _rewrite(_read_back(data)) == data
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return False
@@ -105,7 +109,7 @@ def is_same(one: Any, other: Any) -> bool:
 def _is_deeper(text: bytes, nesting_max: int) -> bool:
     if text.count(b"[") + text.count(b"{") <= nesting_max:
         return False
-    steps = array("b", _outside_strings(text).translate(_DEPTH_STEPS, _NO_BRACKETS))
+    steps = array("b", _outside_strings(text).translate(_DEPTH_STEPS, _NON_BRACKETS))
     return nesting_max + 1 in accumulate(steps)
 
 
@@ -133,7 +137,7 @@ def _repeated(pairs: list[tuple[str, Any]]) -> str:
 
 def _exact_float(text: str) -> float:
     number = float(text)
-    if repr(number) != text and not _is_written_so(number, text):
+    if repr(number) != text and not _is_lossless(number, text):
         raise InvalidArgument(
             f"the number {shown(text)[1:-1]} would lose digits: give it as a text, or the data as data_base64"
         )
@@ -147,7 +151,7 @@ def _shortest_float(text: str) -> msgspec.Raw:
     return msgspec.Raw(text.encode())
 
 
-def _is_written_so(number: float, text: str) -> bool:
+def _is_lossless(number: float, text: str) -> bool:
     """Return whether the text equals the double, printed in its shortest form or with as many digits as the text."""
     try:
         given = Decimal(text)

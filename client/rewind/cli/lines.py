@@ -7,10 +7,10 @@ together with `data` if they are JSON, for people and their tools. The bytes are
 So an export imports to the same bytes, and a line is never stored with a changed meaning. Metadata that JSON would
 change is written only as `metadata_base64`, which holds its msgpack.
 
-`time` is kept in the metadata, under `time`: as it was given where it has an offset, else in ISO with `Z`, since no
-offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is derived
-from stream, ordinal in the stream and content, so that the same line of the same file always has the same ID. `null` is
-as good as absent, but for `data`.
+`time` is kept in the metadata, under `time`: unchanged if it has a UTC offset, otherwise in ISO format with `Z`,
+because no offset means UTC. An event without one is exported with the time at which it was appended. A missing `id` is
+derived from stream, ordinal in the stream and content, so that the same line of the same file always has the same ID. A
+field that is `null` counts as absent, except for `data`.
 
 A line `{"mark", "value"}` is a tracking mark, not an event.
 """
@@ -41,11 +41,12 @@ from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import DATA_BYTES_MAX, METADATA_BYTES_MAX, NESTING_MAX, shown
 
 FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64")
-PLACE_FIELDS = frozenset(("version", "timestamp", "position", "partition"))  # what `rewind read` prints has all of them
-PRINTED_FIELDS = PLACE_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
+# A line with all of these is taken for the output of `rewind read` or `tail`.
+LOCATION_FIELDS = frozenset(("version", "timestamp", "position", "partition"))
+PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint"))
 TIME = "time"
-TIME_BYTES = 48  # of a time in packed metadata, its name included
-SMALL_MAP = 0x80  # msgpack's first byte of a map with up to 15 pairs, without their count
+TIME_BYTES = 48  # the size of a time in packed metadata, with its key
+SMALL_MAP = 0x80  # msgpack's "fixmap" header; the number of pairs, up to 15, is added to it
 UUID_VERSION_CUSTOM = 8  # RFC 9562: a custom format
 SECOND_US = 1_000_000
 NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, and within few seconds
@@ -53,9 +54,9 @@ NAMES_CACHED_MAX = 4096  # a context's events come from few streams at a time, a
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One line's event. `id` is None where the line has none, `version` unless `rewind read` or `tail` printed it.
+    """One line's event. `id` is None if the line has none. Only the output of `read` and `tail` has a `version`.
 
-    `has_local_time`: its time has no offset, so its derived ID takes no digit below the microsecond into account.
+    `has_local_time`: its time has no offset, so its derived ID ignores digits below the microsecond.
     """
 
     stream: str
@@ -73,7 +74,7 @@ class Line:
 
     def _derived_id(self, ordinal: int) -> UUID:
         metadata = self.metadata
-        if self.has_local_time and isinstance(metadata, dict):  # as all releases derive it
+        if self.has_local_time and isinstance(metadata, dict):  # earlier releases derive the same ID
             metadata = {**metadata, TIME: cut_to_microseconds(metadata[TIME])}
         packed = pack_metadata(metadata) if metadata else None
         content = msgpack.packb((self.stream, ordinal, self.type, self.data, packed))
@@ -83,7 +84,7 @@ class Line:
         return UUID(bytes=bytes(raw))
 
 
-# ── in ──────────────────────────────────────────────────────────────────────────────────────────────────────────────
+# ── import ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def parse_line(text: bytes) -> Line | dict[str, int]:
@@ -105,7 +106,7 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
     fields = {name: value for name, value in fields.items() if value is not None or name == "data"}
     if fields.keys() - {"data"} == {"mark", "value"} and fields.get("data") is None:
         return check_marks({check_mark(fields["mark"]): fields["value"]})
-    is_printed = fields.keys() >= PLACE_FIELDS
+    is_printed = fields.keys() >= LOCATION_FIELDS
     _check_fields(fields, PRINTED_FIELDS if is_printed else frozenset(FIELDS))
     if is_printed and type(fields["version"]) is not int:
         raise InvalidArgument(f"its version {shown(fields['version'])} is not a number")
@@ -224,7 +225,7 @@ def _has_room_for_time(metadata: dict[str, Any]) -> bool:
 
 
 def is_stored(new: NewEvent, event: Event) -> bool:
-    """Return whether an event that was read is the one to import, apart from its ID.
+    """Return whether a stored event equals the one to import, apart from its ID.
 
     Times are compared only if both have one, because exports of version 0.1.0, and copies made from them, have none.
     """
@@ -233,15 +234,15 @@ def is_stored(new: NewEvent, event: Event) -> bool:
     metadata = json_metadata(event.packed_metadata)
     if metadata is None or isinstance(new.metadata, PackedMetadata):
         return bool(new.metadata) and pack_metadata(new.metadata) == event.packed_metadata
-    wanted = dict(new.metadata or {})
-    is_cut = isinstance(wanted.get(TIME), str) and cut_to_microseconds(wanted[TIME]) == metadata.get(TIME)
-    if is_cut or TIME not in wanted or TIME not in metadata:
-        wanted.pop(TIME, None)
+    expected = dict(new.metadata or {})
+    is_cut = isinstance(expected.get(TIME), str) and cut_to_microseconds(expected[TIME]) == metadata.get(TIME)
+    if is_cut or TIME not in expected or TIME not in metadata:
+        expected.pop(TIME, None)
         metadata.pop(TIME, None)
-    return is_same(wanted, metadata)
+    return is_same(expected, metadata)
 
 
-# ── out ─────────────────────────────────────────────────────────────────────────────────────────────────────────────
+# ── export ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def data_fields(data: bytes) -> dict[str, Any]:
@@ -263,8 +264,8 @@ def export_line(event: Event) -> bytes:
         time, metadata = _time_text(event.timestamp), b""
     else:
         time, metadata = _time_and_metadata(event, event.packed_metadata)
-    number = event.packed_id.hex()
-    given_id = f"{number[:8]}-{number[8:12]}-{number[12:16]}-{number[16:20]}-{number[20:]}".encode()
+    digits = event.packed_id.hex()
+    given_id = f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}".encode()
     names = (_name_text(event.stream), _name_text(event.type))
     return b'{"stream":%b,"type":%b,%b%b,"id":"%b"%b}\n' % (*names, data, time, given_id, metadata)
 

@@ -61,18 +61,18 @@ def _cells(row: dict[str, Any]) -> list[str]:
 
 
 def node_name(row: Mapping[str, Any]) -> str:
-    """Return a node's name, set apart from that of the node that replaces it."""
+    """Return a node's name, prefixed with "former" if a new node has taken the name over."""
     return f"former {row['name']}" if row.get("former") else str(row.get("name"))
 
 
 def state_text(row: dict[str, Any]) -> str:
     """Return a node's STATE cell: whether it is up, its administrative state, and its work in progress."""
     duty, work = row.get("duty"), row.get("work")
-    leaves = duty == "leaving"
-    parts = [str(row["state"])] if row["state"] != "up" or not leaves else []
+    is_leaving = duty == "leaving"
+    parts = [str(row["state"])] if row["state"] != "up" or not is_leaving else []
     if duty not in (None, "active"):
-        parts.append(f"{duty}: {work}" if leaves and work else str(duty))
-    if work and not leaves:
+        parts.append(f"{duty}: {work}" if is_leaving and work else str(duty))
+    if work and not is_leaving:
         parts.append(str(work))
     return ", ".join(parts)
 
@@ -87,9 +87,9 @@ def remove(options: Options, name: str, replicas: str | None, *, dry_run: bool, 
     NODE can be up or down. When it has no replicas left, it is removed from the cluster permanently. To remove several
     nodes together, separate their names with commas.
     """
-    more = {} if replicas is None else {"replicas": replicas}
-    asked = Operation("node remove", {"node": name, **more})
-    return operate(options, asked, _has_left(name), dry_run=dry_run, wait=wait)
+    extra = {} if replicas is None else {"replicas": replicas}
+    request = Operation("node remove", {"node": name, **extra})
+    return operate(options, request, _has_left(name), dry_run=dry_run, wait=wait)
 
 
 @node.command("replace")
@@ -102,8 +102,8 @@ def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait:
     NODE can be up or down. Replicas of partitions that SUCCESSOR already has go to other nodes. Then NODE is removed
     from the cluster permanently.
     """
-    asked = Operation("node replace", {"node": name, "successor": successor})
-    return operate(options, asked, _has_left(name), dry_run=dry_run, wait=wait)
+    request = Operation("node replace", {"node": name, "successor": successor})
+    return operate(options, request, _has_left(name), dry_run=dry_run, wait=wait)
 
 
 @node.command("drain")
@@ -117,7 +117,9 @@ def drain(options: Options, name: str, *, dry_run: bool, wait: bool) -> int:
 
     def is_done(status: Status) -> bool:
         return not any(
-            partition["leader"] == each["name"] for each in _named(status, name) for partition in status["partitions"]
+            partition["leader"] == each["name"]
+            for each in _nodes_named(status, name)
+            for partition in status["partitions"]
         )
 
     return operate(options, Operation("node drain", {"node": name}), is_done, dry_run=dry_run, wait=wait)
@@ -141,8 +143,10 @@ def is_quiet(status: Status) -> bool:
 
 def _has_left(names: str) -> Any:
     """Return a predicate on a status: whether all the nodes in the comma-separated `names` have left."""
-    return lambda status: not any(row["duty"] == "leaving" for name in names.split(",") for row in _named(status, name))
+    return lambda status: (
+        not any(row["duty"] == "leaving" for name in names.split(",") for row in _nodes_named(status, name))
+    )
 
 
-def _named(status: Status, name: str) -> list[dict[str, Any]]:
+def _nodes_named(status: Status, name: str) -> list[dict[str, Any]]:
     return [row for row in status["nodes"] if name in (row["name"], row["id"])]

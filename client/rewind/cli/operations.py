@@ -20,7 +20,7 @@ from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
 
 POLL_S = 1.0
-PROGRESS_S = 10.0  # between progress lines when stderr is not a terminal
+PROGRESS_S = 10.0  # the interval of progress lines when stderr is not a terminal
 EXIT_INTERRUPTED = 130  # the program's usual exit code for Ctrl-C
 
 Until = Callable[[Status], bool]
@@ -33,26 +33,28 @@ def operation(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option("--wait", is_flag=True, help="Show progress until it is done. Ctrl-C stops only the waiting.")
     @pass_options
     @wraps(command)
-    def with_options(*given: Any, **named: Any) -> Any:
-        return command(*given, **named)
+    def with_options(*args: Any, **kwargs: Any) -> Any:
+        return command(*args, **kwargs)
 
     return with_options
 
 
-def operate(options: Options, asked: Operation, until: Until, *, dry_run: bool, wait: bool) -> int:
+def operate(options: Options, request: Operation, until: Until, *, dry_run: bool, wait: bool) -> int:
     """Start an operation, print its plan, and wait for it if asked to. Return the exit code.
 
     `until` returns whether the operation is done, given a status that includes it.
     """
     with ClusterOperator(options.target) as operator:
-        plan = operator.operate(asked, dry_run=dry_run)
-        _print_plan(options, asked, plan, dry_run=dry_run, hint=not (dry_run or wait))
+        plan = operator.operate(request, dry_run=dry_run)
+        _print_plan(options, request, plan, dry_run=dry_run, hint=not (dry_run or wait))
         return _wait(operator, plan.result["map_index"], until) if wait and not dry_run else 0
 
 
-def _print_plan(options: Options, asked: Operation, plan: OperationPlan, *, dry_run: bool, hint: bool) -> None:
+def _print_plan(options: Options, request: Operation, plan: OperationPlan, *, dry_run: bool, hint: bool) -> None:
     if options.as_json:
-        print_json({"operation": asked.verb, **asked.arguments, "dry_run": dry_run, "lines": plan.lines, **plan.result})
+        print_json(
+            {"operation": request.verb, **request.arguments, "dry_run": dry_run, "lines": plan.lines, **plan.result}
+        )
         return
     for line in plan.lines:
         click.echo(_sentence(line, plan.result.get("leaders", {}).values()))
@@ -61,9 +63,9 @@ def _print_plan(options: Options, asked: Operation, plan: OperationPlan, *, dry_
 
 
 def _sentence(line: str, names: Any) -> str:
-    """Return a line of a plan as a sentence; one that begins with a node's name leaves that as it is."""
-    shown = escape_text(line)
-    return f"{shown if line.split(' ', maxsplit=1)[0] in names else shown[:1].upper() + shown[1:]}."
+    """Return a line of a plan with a full stop, and capitalised unless it begins with a node's name."""
+    escaped = escape_text(line)
+    return f"{escaped if line.split(' ', maxsplit=1)[0] in names else escaped[:1].upper() + escaped[1:]}."
 
 
 def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
@@ -73,11 +75,11 @@ def _wait(operator: ClusterOperator, map_index: int, until: Until) -> int:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             printed_s = time.monotonic()
             while True:
-                found = _status(operator)
-                if found is not None and found["map_index"] >= map_index:
-                    if until(found):
+                status = _status(operator)
+                if status is not None and status["map_index"] >= map_index:
+                    if until(status):
                         break
-                    lines = [Text(escape_text(f"work: {line}")) for line in found["work"]]
+                    lines = [Text(escape_text(f"work: {line}")) for line in status["work"]]
                     if console.is_terminal:
                         live.update(Group(*lines), refresh=True)
                     elif lines and time.monotonic() - printed_s >= PROGRESS_S:

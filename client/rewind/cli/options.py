@@ -57,7 +57,7 @@ def pass_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")
     @click.pass_obj
     @wraps(command)
-    def with_options(options: Options, /, *given: Any, as_json: bool, **named: Any) -> Any:
-        return command(replace(options, as_json=options.as_json or as_json), *given, **named)
+    def with_options(options: Options, /, *args: Any, as_json: bool, **kwargs: Any) -> Any:
+        return command(replace(options, as_json=options.as_json or as_json), *args, **kwargs)
 
     return with_options

@@ -18,14 +18,14 @@ from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind_cluster.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
-UNFOLDED_CHARS = 10_000  # wider than any line
+UNWRAPPED_WIDTH = 10_000  # wider than any line
 
 
 def result_console() -> Console:
     """Return the console for results. It does not wrap lines in a file or a pipe, so that they can be searched."""
     console = EscapingConsole()
     if not console.is_terminal:
-        console.width = UNFOLDED_CHARS
+        console.width = UNWRAPPED_WIDTH
     return console
 
 
@@ -70,9 +70,9 @@ def _data_fields(data: bytes) -> dict[str, Any]:
     return fields
 
 
-def iso(what: Any) -> str:
+def iso(event_or_result: Any) -> str:
     """Return the time of an event or a result in ISO, in UTC."""
-    text: str = what.time.astimezone(UTC).isoformat(timespec="microseconds")
+    text: str = event_or_result.time.astimezone(UTC).isoformat(timespec="microseconds")
     return text.replace("+00:00", "Z")
 
 

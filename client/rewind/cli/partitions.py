@@ -53,8 +53,8 @@ def _cells(row: PartitionStatus, names: dict[str, str]) -> list[str]:
 @operation
 def move(options: Options, number: str, source: str, target: str, *, dry_run: bool, wait: bool) -> int:
     """Move a replica of PARTITION from the node FROM to the node TO."""
-    asked = Operation("partition move", {"partition": number, "source": source, "target": target})
-    return operate(options, asked, lambda status: not _row(status, number)["work"], dry_run=dry_run, wait=wait)
+    request = Operation("partition move", {"partition": number, "source": source, "target": target})
+    return operate(options, request, lambda status: not _row(status, number)["work"], dry_run=dry_run, wait=wait)
 
 
 @partition.command("transfer")
@@ -71,8 +71,8 @@ def transfer(options: Options, number: str, node: str, *, dry_run: bool, wait: b
         leader = _row(status, number)["leader"]
         return any(leader == row["name"] and node in (row["name"], row["id"]) for row in status["nodes"])
 
-    asked = Operation("partition transfer", {"partition": number, "node": node})
-    return operate(options, asked, is_done, dry_run=dry_run, wait=wait)
+    request = Operation("partition transfer", {"partition": number, "node": node})
+    return operate(options, request, is_done, dry_run=dry_run, wait=wait)
 
 
 def _row(status: Status, number: str) -> dict[str, Any]:

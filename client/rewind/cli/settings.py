@@ -39,14 +39,14 @@ def settings(options: Options, name: str | None, value: str | None, *, dry_run: 
         return 0
     if value is None:
         raise click.UsageError(f"give a value for {name}, as in: rewind settings {name} VALUE")
-    asked = Operation("set", {"name": name, "value": value})
-    return operate(options, asked, lambda _: True, dry_run=dry_run, wait=False)
+    request = Operation("set", {"name": name, "value": value})
+    return operate(options, request, lambda _: True, dry_run=dry_run, wait=False)
 
 
 def _show(options: Options) -> None:
     with options.cluster() as store:
-        found = store.status().get("settings", {})
+        values = store.status().get("settings", {})
     if options.as_json:
-        print_json(found)
+        print_json(values)
         return
-    result_console().print(text_table(("SETTING", "VALUE"), found.items()))
+    result_console().print(text_table(("SETTING", "VALUE"), values.items()))

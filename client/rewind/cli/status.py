@@ -27,10 +27,10 @@ from rewind_cluster.formatting import format_age
 from rewind_cluster.names import CONTROL
 
 WATCH_S = 1.0
-WAIT_DEFAULT_S = 600.0  # replacing a disk of some tens of gigabytes
+WAIT_DEFAULT_S = 600.0  # long enough to refill a replaced disk of some tens of gigabytes
 POLL_S = 0.2
 EXIT_NOT_WELL = 1
-RUNS = {True: "which has the native module", False: "which runs in pure Python"}
+IMPLEMENTATION_TEXTS = {True: "which has the native module", False: "which runs in pure Python"}
 STATE_STYLES = {"up": "green", "down": "bold red"}
 NUMBERS = ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
 
@@ -74,8 +74,8 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
         console = result_console()
         console.print(render(found, plain=not console.is_terminal))
     if wait and not well:
-        why = "the reasons are above" if found.get("attention") else "not every node has reported in that time"
-        click.echo(f"rewind: not all is well after {options.timeout_s or WAIT_DEFAULT_S:g} s: {why}", err=True)
+        reason = "the reasons are above" if found.get("attention") else "not every node has reported in that time"
+        click.echo(f"rewind: not all is well after {options.timeout_s or WAIT_DEFAULT_S:g} s: {reason}", err=True)
     return EXIT_NOT_WELL if (check or wait) and not well else 0
 
 
@@ -139,7 +139,11 @@ def render(found: Status, *, plain: bool) -> RenderableType:
     lines = [_text(f"attention: {note}", style="" if plain else "bold red") for note in found.get("attention", ())]
     return Group(
         _text(f"cluster {found.get('cluster_id') or 'unknown'}"),
-        *([_text(f"told by {found.get('node')}, {RUNS[bool(found['native'])]}")] if "native" in found else []),
+        *(
+            [_text(f"told by {found.get('node')}, {IMPLEMENTATION_TEXTS[bool(found['native'])]}")]
+            if "native" in found
+            else []
+        ),
         Text(""),
         _nodes(found, plain=plain),
         Text(""),
@@ -166,7 +170,7 @@ def _nodes(found: Status, *, plain: bool) -> Table:
             _text(node.get("state"), style="" if plain else STATE_STYLES.get(str(node.get("state")), "yellow")),
             str(node.get("address")),
             str(node.get("leads", leads[node.get("name")])),
-            _known(node.get("pid")),
+            _or_unknown(node.get("pid")),
         )
         for node in found.get("nodes", [])
     ]
@@ -178,10 +182,10 @@ def _partitions(found: Status, *, plain: bool) -> Table:
     nodes = {node.get(key): node for key in ("name", "id") for node in found.get("nodes", [])}
     rows = [
         (
-            _known(row.get("partition")),
+            _or_unknown(row.get("partition")),
             _text(row.get("leader") or "none", style="" if plain or row.get("leader") else "bold red"),
-            _known(row.get("term")),
-            _known(row.get("commit")),
+            _or_unknown(row.get("term")),
+            _or_unknown(row.get("commit")),
             ", ".join(_replica(replica, row.get("commit"), nodes) for replica in row.get("replicas", [])),
         )
         for row in found.get("partitions", [])
@@ -200,7 +204,7 @@ def _replica(replica: Status, commit: Any, nodes: Mapping[Any, Status]) -> str:
     return node_name(node) + (f" ({', '.join(notes)})" if notes else "")
 
 
-def _known(value: Any) -> str:
+def _or_unknown(value: Any) -> str:
     return "?" if value is None else str(value)
 
 

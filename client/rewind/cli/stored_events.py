@@ -13,8 +13,8 @@ from rewind.aio.store import AsyncStore
 from rewind.errors import DeadlineExceeded
 from rewind.events import Event
 
-KEPT_EVENTS_MAX = 65_536  # sixteen partitions, whose chunks of 4,096 events come in turn
-KEPT_BYTES_MAX = 32 * 1024 * 1024  # of their data
+KEPT_EVENTS_MAX = 65_536  # the buffer holds one chunk of 4,096 events from each of sixteen partitions
+KEPT_BYTES_MAX = 32 * 1024 * 1024  # the buffered events' data is limited too
 
 StreamVersion = tuple[str, int]  # a stream and a version
 
@@ -30,41 +30,41 @@ class StoredEvents:
         self._check_give_up = check_give_up
         self._context: AsyncIterator[Event] | None = None  # opened on first use: most imports compare nothing
         self._reading = asyncio.Lock()
-        self._kept: dict[StreamVersion, Event] = {}
-        self._kept_bytes = 0
+        self._buffer: dict[StreamVersion, Event] = {}
+        self._buffered_bytes = 0
         self._reads_ahead = True
 
-    async def find(self, places: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
+    async def find(self, keys: Sequence[StreamVersion]) -> dict[StreamVersion, Event]:
         """Return the events with these streams and versions. The versions of each stream must ascend."""
         async with self._reading:
-            found = {place: event for place in places if (event := await self._next(place)) is not None}
+            found = {key: event for key in keys if (event := await self._read_ahead_to(key)) is not None}
         missing: dict[str, list[int]] = {}
-        for stream, version in places:
+        for stream, version in keys:
             if (stream, version) not in found:
                 missing.setdefault(stream, []).append(version)
-        for events in await asyncio.gather(*(self._of_stream(*each) for each in missing.items())):
+        for events in await asyncio.gather(*(self._read_stream(*each) for each in missing.items())):
             found.update(((event.stream, event.version), event) for event in events)
         return found
 
-    async def _next(self, place: StreamVersion) -> Event | None:
+    async def _read_ahead_to(self, key: StreamVersion) -> Event | None:
         """Read ahead to an event. Return None if the context ends or the buffer fills before it is found."""
         if self._context is None:
             self._context = self._store.read_all(timeout=self._timeout_s)
         context = self._context
-        while place not in self._kept and self._reads_ahead:
+        while key not in self._buffer and self._reads_ahead:
             event = await self._with_retries(lambda: anext(context, None))
             if event is not None:
-                self._kept[event.stream, event.version] = event
-                self._kept_bytes += len(event.data)
+                self._buffer[event.stream, event.version] = event
+                self._buffered_bytes += len(event.data)
             self._reads_ahead = (
-                event is not None and len(self._kept) < KEPT_EVENTS_MAX and self._kept_bytes < KEPT_BYTES_MAX
+                event is not None and len(self._buffer) < KEPT_EVENTS_MAX and self._buffered_bytes < KEPT_BYTES_MAX
             )
-        found = self._kept.pop(place, None)
+        found = self._buffer.pop(key, None)
         if found is not None:
-            self._kept_bytes -= len(found.data)
+            self._buffered_bytes -= len(found.data)
         return found
 
-    async def _of_stream(self, stream: str, versions: Sequence[int]) -> list[Event]:
+    async def _read_stream(self, stream: str, versions: Sequence[int]) -> list[Event]:
         after, limit = versions[0] - 1, versions[-1] - versions[0] + 1
 
         async def read() -> list[Event]:
@@ -73,9 +73,9 @@ class StoredEvents:
 
         return await self._with_retries(read)
 
-    async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
-                return await ask()
+                return await read()
             except DeadlineExceeded as error:
                 self._check_give_up(error)

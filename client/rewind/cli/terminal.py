@@ -1,8 +1,9 @@
 """The command's standard output and standard error: all text that is written to them is escaped here.
 
-A command needs to do nothing for that, whether it uses `click.echo`, `logging` or a console of this module. Only line
-feeds pass, so a value that may contain one goes through `escape_text` first, unless it is a table's cell. JSON keeps
-its values: it is written as it is to a file or a pipe, and with JSON's own escapes to a terminal.
+Escaping keeps control sequences in event data from acting on the user's terminal. Commands get it automatically,
+whether they use `click.echo`, `logging` or a console of this module. Only line feeds pass, so a value that may contain
+one goes through `escape_text` first, unless it is a table's cell. JSON keeps its values: it is written as it is to a
+file or a pipe, and with JSON's own escapes to a terminal.
 """
 
 import io

@@ -17,21 +17,21 @@ _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 def parse_time(given: str) -> datetime:
     """Return the time that a text names, to the microsecond. Raises `InvalidArgument`."""
     if not ISO_TIME.fullmatch(given):
-        raise _no_time(given)
-    time = _read(given)
+        raise _invalid_time(given)
+    time = _from_iso(given)
     return time if time.tzinfo else time.replace(tzinfo=UTC)
 
 
 def time_text(given: object) -> str:
     """Return a time as it is stored: unchanged if it has an offset, else in ISO with `Z`. Raises `InvalidArgument`."""
     if not isinstance(given, str):
-        raise _no_time(given)
-    time = _read(given)
+        raise _invalid_time(given)
+    time = _from_iso(given)
     if time.tzinfo is not None:
         return given
     found = ISO_TIME.fullmatch(given)
     if not found:
-        raise _no_time(given)
+        raise _invalid_time(given)
     digits = (found["below_microseconds"] or "").rstrip("0")
     return f"{time.isoformat(timespec='microseconds' if digits else 'auto')}{digits}Z"
 
@@ -39,7 +39,7 @@ def time_text(given: object) -> str:
 def is_stored_unchanged(value: object) -> bool:
     """Return whether a value is a well-formed time that `time_text` returns as it is."""
     try:
-        return isinstance(value, str) and bool(ISO_TIME.fullmatch(value)) and _read(value).tzinfo is not None
+        return isinstance(value, str) and bool(ISO_TIME.fullmatch(value)) and _from_iso(value).tzinfo is not None
     except InvalidArgument:
         return False
 
@@ -49,14 +49,14 @@ def cut_to_microseconds(text: str) -> str:
     return _BELOW_MICROSECONDS.sub(r"\1Z", text)
 
 
-def _read(given: str) -> datetime:
+def _from_iso(given: str) -> datetime:
     try:
         return datetime.fromisoformat(given)
     except ValueError:
-        raise _no_time(given) from None
+        raise _invalid_time(given) from None
 
 
-def _no_time(given: object) -> InvalidArgument:
+def _invalid_time(given: object) -> InvalidArgument:
     return InvalidArgument(
         f"its time {shown(given)} is no ISO time such as 2024-05-01T12:00:00+02:00; convert it, or move it into "
         "the metadata, where any value is kept"

@@ -1,7 +1,9 @@
 """Rewind as the store of the library `eventsourcing`: set `PERSISTENCE_MODULE=rewind.eventsourcing`.
 
-An application is an ordered context, an aggregate a stream, a notification's ID an event's position, and what a
-follower has processed a mark. It needs the extra `eventsourcing`. The guide is `client/EVENTSOURCING.md`.
+The library's concepts map to Rewind's as follows. An application is an ordered context. An aggregate is a stream. A
+notification ID is an event's position. A follower's tracking position is a mark.
+
+The module needs the extra `eventsourcing`. The guide is `client/EVENTSOURCING.md`.
 """
 
 from rewind.eventsourcing.datastore import RewindDatastore

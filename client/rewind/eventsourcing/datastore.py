@@ -1,7 +1,7 @@
 """A recorder's connection to its context, one per process, and the translation of errors to the library's."""
 
 import weakref
-from os import getpid  # noqa: TID251 - no part of the core
+from os import getpid  # noqa: TID251 - this is outside the I/O-free core
 
 from eventsourcing.persistence import (
     DataError,
@@ -33,7 +33,7 @@ def translated(error: errors.RewindError) -> PersistenceError:
 
 
 class RewindDatastore:
-    """A context. `with datastore as store:` gives this process's store, and raises its errors as the library's.
+    """One context. `with datastore as store:` gives this process's store, and translates errors to the library's.
 
     `create`: whether to create the context if it is missing.
     """
@@ -41,7 +41,8 @@ class RewindDatastore:
     def __init__(self, target: Target, *, ordered: bool, create: bool) -> None:
         self._target = target
         self._ordered = ordered
-        self._stores: dict[int, Store] = {}  # by process: servers fork workers after the application is made
+        # This is keyed by process ID, because servers fork their workers after the application is created.
+        self._stores: dict[int, Store] = {}
         # Close on garbage collection too, because the library never closes the factory of a view.
         self._close = weakref.finalize(self, _close_all, self._stores)
         self._close.atexit = False
@@ -88,7 +89,7 @@ class RewindDatastore:
 
 def _is_ordered(store: Store) -> bool:
     try:
-        store.read_all(reverse=True, limit=0)  # asks no node
+        store.read_all(reverse=True, limit=0)  # only an ordered context allows this; it sends no request
     except errors.InvalidArgument:
         return False
     return True

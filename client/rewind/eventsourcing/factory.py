@@ -48,17 +48,19 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
 
     def application_recorder(self) -> ApplicationRecorder:
         """Return the recorder of an application."""
-        return self._make(self._chosen(self.APPLICATION_RECORDER_TOPIC, RewindApplicationRecorder))
+        return self._make(self._recorder_class(self.APPLICATION_RECORDER_TOPIC, RewindApplicationRecorder))
 
     def tracking_recorder(
         self, tracking_recorder_class: type[RewindTrackingRecorder] | None = None
     ) -> RewindTrackingRecorder:
-        """Return a view, which is of a class derived from `RewindTrackingRecorder`."""
-        return self._make(self._chosen(self.TRACKING_RECORDER_TOPIC, RewindTrackingRecorder, tracking_recorder_class))
+        """Return the recorder of a materialised view: an instance of `RewindTrackingRecorder` or of a subclass."""
+        return self._make(
+            self._recorder_class(self.TRACKING_RECORDER_TOPIC, RewindTrackingRecorder, tracking_recorder_class)
+        )
 
     def process_recorder(self) -> ProcessRecorder:
         """Return the recorder of an application that follows others."""
-        return self._make(self._chosen(self.PROCESS_RECORDER_TOPIC, RewindProcessRecorder))
+        return self._make(self._recorder_class(self.PROCESS_RECORDER_TOPIC, RewindProcessRecorder))
 
     def close(self) -> None:
         """Close the connections of all recorders."""
@@ -74,7 +76,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         except (InvalidArgument, ValueError) as error:
             raise OSError(f"{' or '.join(self.env.create_keys(key))}: {error}") from None
 
-    def _chosen(self, key: str, base: type[R], given: type[R] | None = None) -> type[R]:
+    def _recorder_class(self, key: str, base: type[R], given: type[R] | None = None) -> type[R]:
         topic = self.env.get(key)
         chosen: type[R] = given or (resolve_topic(topic) if topic else base)
         if not issubclass(chosen, base):

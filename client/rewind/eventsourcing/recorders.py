@@ -1,4 +1,8 @@
-"""The library's recorders, on an ordered context. Each call records its data in one atomic append."""
+"""The library's recorders, on an ordered context. Each call records its data in one atomic append.
+
+A recorder is the `eventsourcing` library's interface to a database. A stream is *ahead* if its versions are one higher
+than its aggregate's, see `rewind.eventsourcing.versions`.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -26,9 +30,9 @@ from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
 
-AHEAD_MAX = 10_000  # streams cached as ahead, a megabyte; a miss costs a save two more round trips
-UUIDS_MAX = 1024  # cached parsed UUIDs: an aggregate's events tend to be adjacent
-SHORT_RANGE_MAX = 100  # notifications that cost less to fetch than it does to ask where the context ends
+AHEAD_MAX = 10_000  # this many cached stream names take a megabyte; a miss costs two extra round trips
+UUIDS_MAX = 1024  # parsed UUIDs are cached, because an aggregate's events tend to be adjacent
+SHORT_RANGE_MAX = 100  # fetching this many notifications costs less than asking where the context ends
 FILTER_SPEEDUP = 2  # a node skips events at least this many times as fast as the client fetches and skips them
 
 
@@ -45,7 +49,7 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
 
     def __init__(self, datastore: RewindDatastore, *, text_ids: bool = False) -> None:
         super().__init__(datastore, text_ids=text_ids)
-        self._ahead: set[str] = set()  # see `rewind.eventsourcing.versions`
+        self._ahead: set[str] = set()  # the streams that are known to be ahead
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
         """Record events, or raise `IntegrityError` if one does not follow the last of its aggregate."""
@@ -53,7 +57,7 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         return None
 
     def _insert(self, stored_events: Sequence[StoredEvent], tracking: Tracking | None) -> list[int]:
-        """Return the events' positions."""
+        """Append the events, together with the tracking position if there is one, and return their positions."""
         ahead: set[str] = set()
         with self.datastore as store:
             while True:
@@ -66,13 +70,13 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
                         raise
                     ahead.add(error.stream)
         for stream in ahead:
-            self._remember(stream)
+            self._remember_ahead(stream)
         positions: list[int] = []
         for (_, events, _), result in zip(parts, results, strict=True):
             positions += range(result.position - len(events) + 1, result.position + 1)
         return positions
 
-    def _remember(self, stream: str) -> None:
+    def _remember_ahead(self, stream: str) -> None:
         if len(self._ahead) >= AHEAD_MAX:
             self._ahead.clear()
         self._ahead.add(stream)
@@ -89,9 +93,9 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         """Return an aggregate's events with versions above `gt` and up to `lte`."""
         stream, after = str(originator_id), max(0, gt or 0)
         with self.datastore as store:
-            events = (_read_down if desc else _read_up)(store, stream, after, lte, limit)
+            events = (_read_backward if desc else _read_forward)(store, stream, after, lte, limit)
         if events and originator_version(events[0]) != events[0].version:
-            self._remember(stream)
+            self._remember_ahead(stream)
         return [
             StoredEvent(originator_id, version, event.type, event.data)
             for event, version in zip(events, map(originator_version, events), strict=True)
@@ -132,7 +136,7 @@ class RewindApplicationRecorder(RewindAggregateRecorder, ApplicationRecorder):
             return list(islice(_notifications(events, topics, text_ids=self.text_ids), limit))
 
     def _is_filter_cheaper(self, after: int, stop: int) -> bool:
-        """Return whether the node should filter a range. It knows no `stop`, so it may scan to the context's end."""
+        """Return whether the node should filter a range. It does not know `stop`, and may scan to the context's end."""
         count = stop - after
         return count > SHORT_RANGE_MAX and (self.max_notification_id() or 0) - after <= count * FILTER_SPEEDUP
 
@@ -171,7 +175,7 @@ class RewindTrackingRecorder(RewindRecorder, TrackingRecorder):
     def insert_tracking(self, tracking: Tracking, appends: Iterable[PartArgument] = ()) -> None:
         """Record a position, or raise `IntegrityError` if it is not beyond the last.
 
-        `appends`: what a view writes atomically with it, as `Store.append_many` takes it.
+        `appends`: events that a view writes atomically with it, in the form that `Store.append_many` takes.
         """
         with self.datastore as store:
             store.append_many(appends, marks=_marks(tracking))
@@ -198,7 +202,7 @@ def _append(store: Store, parts: list[Part], tracking: Tracking | None) -> list[
     if tracking is not None:
         return store.append_many(parts, marks=_marks(tracking))
     if len(parts) == 1:
-        return [store.append(*parts[0])]  # which costs less
+        return [store.append(*parts[0])]  # cheaper than `append_many`
     return store.append_many(parts) if parts else []
 
 
@@ -209,21 +213,21 @@ def _is_only_ahead(store: Store, error: WrongExpectedVersion) -> bool:
     return any(originator_version(first) == 0 for first in store.read(error.stream, limit=1))
 
 
-def _read_up(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
+def _read_forward(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
     """Return the events asked for and perhaps one more, since the stream may be one ahead."""
     if last is not None:
         limit = last - after if limit is None else min(limit, last - after)
     return list(store.read(stream, after=after, limit=None if limit is None else max(0, limit + 1)))
 
 
-def _read_down(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
-    """Return the same from the other end. The store reads in reverse only from a stream's newest event."""
+def _read_backward(store: Store, stream: str, after: int, last: int | None, limit: int | None) -> list[Event]:
+    """Like `_read_forward`, but newest first. The store reads in reverse only from a stream's newest event."""
     if last is None:
         return list(store.read(stream, after=after, limit=limit, reverse=True))
     if limit is not None:
         last = min(last, store.version(stream))
         after = max(after, last - limit)
-    return _read_up(store, stream, after, last, None)[::-1]
+    return _read_forward(store, stream, after, last, None)[::-1]
 
 
 def _types(topics: Sequence[str]) -> Sequence[str] | None:

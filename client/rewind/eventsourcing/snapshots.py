@@ -1,7 +1,7 @@
 """Snapshots: one stream per aggregate, in a separate context so that they use no notification IDs.
 
 Snapshot versions have gaps and can arrive in any order, so the version is stored in the event's metadata. A snapshot
-that is appended after one with a higher version is marked as late. A snapshot without that flag has a higher version
+that is appended after one with a higher version is marked as late. A snapshot that is not late has a higher version
 than all before it, so a backward search can stop there.
 """
 
@@ -21,7 +21,7 @@ LATE_KEY = "late"
 
 
 class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
-    """Keeps snapshots, and finds an aggregate's highest with one read unless a late one came after it."""
+    """Stores snapshots. Finding an aggregate's highest version takes one read, unless a late snapshot follows it."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
         """Record snapshots, or raise `IntegrityError` and record none if any of their versions already has one.
@@ -64,7 +64,7 @@ def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
     while True:
         try:
             store.append(*append)
-        except WrongExpectedVersion:  # another snapshot came between, perhaps of another version
+        except WrongExpectedVersion:  # another writer has appended a snapshot, perhaps of another version
             append = _prepare(store, append[0], snapshots)
         else:
             return
@@ -73,19 +73,19 @@ def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
 def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
     """Return the append of one aggregate's snapshots, or raise `IntegrityError`."""
     lowest = min(snapshot.originator_version for snapshot in snapshots)
-    expected, taken = NO_STREAM, set()
+    expected, used_versions = NO_STREAM, set()
     for event in _newest_first(store, stream):
         expected = max(expected, event.version)
-        taken.add(originator_version(event))
+        used_versions.add(originator_version(event))
         if originator_version(event) < lowest and not event.metadata[LATE_KEY]:
             break
     events = []
     for snapshot in snapshots:
         version = snapshot.originator_version
-        if version in taken:
+        if version in used_versions:
             raise IntegrityError(f"aggregate {stream!r} has a snapshot of version {version} already")
-        taken.add(version)
-        metadata = {VERSION_KEY: version, LATE_KEY: version < max(taken)}
+        used_versions.add(version)
+        metadata = {VERSION_KEY: version, LATE_KEY: version < max(used_versions)}
         events.append(NewEvent(snapshot.topic, snapshot.state, None, metadata))
     return stream, events, expected
 

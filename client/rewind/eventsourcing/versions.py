@@ -13,7 +13,7 @@ from rewind.events import Event, NewEvent
 
 VERSION_KEY = "originator_version"
 
-Part = tuple[str, list[NewEvent], int]  # as `append_many` takes it
+Part = tuple[str, list[NewEvent], int]  # stream, events and expected version, as for `append_many`
 
 
 def originator_version(event: Event) -> int:
@@ -32,11 +32,11 @@ def parts_of(stored_events: Iterable[StoredEvent], known: set[str], ahead: set[s
     """
     parts: list[Part] = []
     events: list[NewEvent] = []
-    following = None
+    expected_next = None
     is_ahead = False
     for stored in stored_events:
         version = stored.originator_version
-        if (stored.originator_id, version) != following:
+        if (stored.originator_id, version) != expected_next:
             stream = str(stored.originator_id)
             if version < 0:
                 raise DataError(f"aggregate {stream!r} has version {version}; let versions begin with 0 or 1")
@@ -46,5 +46,5 @@ def parts_of(stored_events: Iterable[StoredEvent], known: set[str], ahead: set[s
             events = []
             parts.append((stream, events, version if is_ahead else version - 1))
         events.append(NewEvent(stored.topic, stored.state, None, {VERSION_KEY: version} if is_ahead else None))
-        following = stored.originator_id, version + 1
+        expected_next = stored.originator_id, version + 1
     return parts

@@ -7,6 +7,7 @@ from histories.history import Outcome as Answer
 from simulator.clients.delivery_results import fate_of
 from simulator.clients.group_operations import GROUP_KINDS
 from simulator.clients.operations import BEGINNINGS, KINDS
+from simulator.clients.order_operations import ORDER_KINDS
 from simulator.flavours import FLAVOURS, draw_plan, flavour_of
 from simulator.plan import Operation
 from simulator.run import Outcome, run
@@ -59,7 +60,8 @@ def test_operations_go_on_during_the_faults_and_after_the_last(seed):
 def test_every_kind_of_operation_is_drawn():
     drawn = Counter(operation.kind for seed in range(10) for operation in draw_plan(seed).operations)
 
-    assert set(drawn) == {*KINDS, *GROUP_KINDS, "track", "mark", "delete", "idempotent", "create", "subscribe_stream"}
+    others = {"track", "mark", "delete", "idempotent", "create", "subscribe_stream"}
+    assert set(drawn) == {*KINDS, *GROUP_KINDS, *ORDER_KINDS, *others}
 
 
 def test_all_that_was_planned_is_done_and_recorded(outcome):

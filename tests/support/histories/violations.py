@@ -40,6 +40,9 @@ class Kind(StrEnum):
     EARLY = "early retry"  # a nacked event was redelivered before its delay was over
     MARK = "wrong mark"  # a tracking mark does not rise in the log, or a replica has another value than its log
     CONTEXT = "wrong context"  # a deleted context is still there, or one that was not deleted is gone
+    BROKEN_CUT = "event at or below a cut"  # it lies beyond the position of a row, and is not stamped above the row
+    ONE_ORDER = "not the one order"  # an ordered reader got other events than the merge of the logs
+    CAUSALITY = "effect below its cause"  # an event is not stamped above one that its writer had received
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from planted import (
     identities,
     indexes,
     marks,
+    ordering,
     places,
     reads,
 )
@@ -29,5 +30,6 @@ MODULES = (
     places,
     marks,
     health,
+    ordering,
 )
 PLANTS: dict[str, Plant] = {plant.name: plant for module in MODULES for plant in module.PLANTS}

@@ -6,6 +6,8 @@ from simulator.faults import outages
 from simulator.plan import Fault, Operation, Plan
 from simulator.two_leaders import two_leaders_plan
 
+from planted import order_plans
+
 
 def plan_of(*faults: Fault, **shape: int) -> Plan:
     """Return a plan with these faults alone, for four nodes and one partition that is appended to all the time."""
@@ -72,6 +74,7 @@ PLANS = {
     "two at once": plan_of(
         *(fault(3, "upgrade", host) for host in range(5)), nodes=3, late_nodes=2, partitions=2, old_level=1
     ),
+    **order_plans.PLANS,
 }
 SHOWN_BY = {
     "attempts forgotten on takeover": "waiting streams",
@@ -97,4 +100,5 @@ SHOWN_BY = {
     "silence not counted anew": "silent controller",
     "level raised over an old node": "half upgraded",
     "balance from reports": "two at once",
+    **order_plans.SHOWN_BY,
 }

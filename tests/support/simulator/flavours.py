@@ -12,8 +12,10 @@ from rewind_cluster import feature_levels
 from simulator import short_runs, small_runs
 from simulator.clients.group_operations import draw_group_operations
 from simulator.clients.operations import draw_commands, draw_mark_operations, draw_operations, draw_stream_subscriptions
+from simulator.clients.order_operations import ORDER_CHANCE, draw_order_operations
 from simulator.clients.tenants import draw_tenant_operations
 from simulator.faults import during_joint_consensus, elastic, outages
+from simulator.faults.clock_faults import draw_clock_faults
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
@@ -91,7 +93,7 @@ def draw_plan(seed: int) -> Plan:
         hurried = random.sample(range(len(faults)), int(len(faults) * flavour.early))
         faults = [replace(fault, at_us=early[i]) if i in hurried else fault for i, fault in enumerate(faults)]
         faults.sort(key=lambda fault: fault.at_us)
-    faults = sorted(_all_faults(seed, shape, faults), key=lambda fault: fault.at_us)
+    faults = _all_faults(seed, shape, faults)
     operations = draw_operations(source(seed, "operations"), shape)
     operations += draw_group_operations(source(seed, "groups"), shape, len(operations))
     drawn = draw_commands(source(seed, "commands"), shape)
@@ -99,6 +101,10 @@ def draw_plan(seed: int) -> Plan:
     if shape.elastic and shape.old_level != feature_levels.FIRST:
         drawn += draw_mark_operations(source(seed, "marks"), shape)
         drawn += draw_tenant_operations(source(seed, "tenants"), shape)
+    if shape.elastic and source(seed, "one order").random() < ORDER_CHANCE:
+        drawn += draw_order_operations(source(seed, "ordered readers"), shape)
+        faults += draw_clock_faults(source(seed, "clock faults"), shape)
+    faults.sort(key=lambda fault: fault.at_us)
     operations += [Operation(number, *each) for number, each in enumerate(drawn, len(operations) + 1)]
     operations.sort(key=lambda operation: operation.at_us)
     sender, receiver = random.sample(range(shape.nodes), 2)

@@ -138,6 +138,8 @@ class Host(Machine):
         except (NodeExit, StorageError, DamagedError) as error:
             self._end_by_itself(error)
             return
+        if self.level < feature_levels.V0_3:
+            self.node.state.stored_clock.require = lambda _: None  # older programs reply to heartbeats without waiting
         self.busy_us = self.watch.now_us
         self._transport.dial(self.node.state.peers.dialled)
         self.due(self.busy_us)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from histories.checker import check
 from histories.history import History
+from histories.ordering import check_order
 
 from simulator.clients.recording import Records
 from simulator.clients.workload import Workload
@@ -79,8 +80,10 @@ def _course(world: World, plan: Plan, workload: Workload, leaderships: Leadershi
     verdict = Verdict(world, plan, workload)
     verdict.reach()
     steady = all(fault.kind != "clock-fast" for fault in plan.faults)
-    timely = steady and all(fault.kind != "clock-jump" for fault in plan.faults)
-    violations = check(workload.history, verdict.logs(), steady=steady, timely=timely)
+    timely = steady and all(fault.kind not in ("clock-jump", "clock-set-back") for fault in plan.faults)
+    logs = verdict.logs()
+    violations = check(workload.history, logs, steady=steady, timely=timely)
+    violations += check_order(workload.history_of_cores, world.cuts, workload.records.ordered_scans, logs)
     return [*verdict.findings, *map(of_violation, violations)]
 
 

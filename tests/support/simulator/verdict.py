@@ -50,6 +50,7 @@ CONSUMERS_ARRIVE_US = 25_000_000
 # The lease of an owner that died last (5 s), by a slow clock, claims in flight (5 s), and an event that is
 # worked on for 6 s, twice where its owner was to give it up meanwhile.
 GROUPS_ARRIVE_US = 25_000_000
+ORDERED_DELIVERY_US = 1_000_000  # with all leaders present and no other writes
 MEMBERS_LEAVE_US = 10_000_000
 # Until the last election that the healing calls for: five of the longest waits of a follower without a leader.
 TERMS_SETTLE_US = 10_000_000
@@ -247,6 +248,8 @@ class Verdict:
             limit_s = CONSUMERS_ARRIVE_US // 1_000_000
             for text in workload.consumers_behind():
                 self._found(CONSUMER_BEHIND, f"{text}, {limit_s} s after all replicas had caught up")
+        elif workload.ordered_subscribers and not self._cut_pair:
+            self._check_ordered_delivery()
         if not world.run_while(lambda: next(workload.groups_behind(), None), world.now_us + GROUPS_ARRIVE_US):
             limit_s = GROUPS_ARRIVE_US // 1_000_000
             for text in workload.groups_behind():
@@ -255,6 +258,16 @@ class Verdict:
         if not world.run_while(lambda: next(workload.members_leaving(), None), world.now_us + MEMBERS_LEAVE_US):
             for text in workload.members_leaving():
                 self._found(CALL_NEVER_ENDS, f"{text} within {MEMBERS_LEAVE_US // 1_000_000} s")
+
+    def _check_ordered_delivery(self) -> None:
+        """Append to one partition: the idle ones must not keep its event from ordered subscriptions."""
+        world, workload = self._world, self._workload
+        subscribers = workload.ordered_subscribers
+        workload.probe(SERVES_US, [1])
+        world.run_while(lambda: workload.busy, world.now_us + 2 * SERVES_US)
+        world.run_while(lambda: next(workload.consumers_behind(subscribers), None), world.now_us + ORDERED_DELIVERY_US)
+        for text in workload.consumers_behind(subscribers):
+            self._found(CONSUMER_BEHIND, f"{text}, a second after the last append")
 
     # Its terms no longer rise.
 

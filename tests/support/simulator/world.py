@@ -21,6 +21,8 @@ from simulator.network import Network
 from simulator.randomness import source
 
 if TYPE_CHECKING:
+    from histories.ordering import CutDone
+
     from simulator.disk import FaultyEngine
     from simulator.plan import Shape
 
@@ -53,6 +55,7 @@ class World:
         self.turned: list[Callable[[Host], None]] = []  # called after each turn of a host
         self.triggered: Counter[str] = Counter()  # faults that waited for a trigger and fired, by kind
         self.tally: Counter[str] = Counter()  # other things that happened, for a campaign's totals
+        self.cuts: list[CutDone] = []  # that any client or fault has requested
         self.healings = 0  # how often all faults have been ended: what an earlier fault still planned is off
         self.network = Network(self, shape.network, source(seed, "network"))
         hosts = shape.nodes + shape.late_nodes + SPARES * shape.elastic

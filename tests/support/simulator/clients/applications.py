@@ -22,6 +22,7 @@ from simulator.clients.context_readers import ContextReader
 from simulator.clients.members import Worker
 from simulator.clients.operations import ORDERED_CONTEXT, TENANT
 from simulator.clients.operators import operate
+from simulator.clients.ordered_readers import OrderedReader, OrderedSubscriber
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Tag, new_events
@@ -357,13 +358,19 @@ class Application:
     def _pin(self, operation: Operation) -> None:
         self._pinned.read(operation, self.calls[operation.arguments["context"]])
 
+    def _cut(self, operation: Operation) -> None:
+        self._pinned.cut(operation, self.calls[operation.arguments["context"]])
+
     # ── consumers ───────────────────────────────────────────────────────────────────────────────────────────────────
 
     def _read_all(self, operation: Operation) -> None:
         ContextReader(self, operation).begin()
 
+    def _read_in_order(self, operation: Operation) -> None:
+        OrderedReader(self, operation).request_chunks()
+
     def _subscribe(self, operation: Operation) -> None:
-        subscriber = (Subscriber if operation.kind == "subscribe" else StreamSubscriber)(self, operation)
+        subscriber = _SUBSCRIBERS[operation.kind](self, operation)
         self.subscribers.append(subscriber)
         subscriber.begin()
 
@@ -379,6 +386,7 @@ class Application:
         self._tenant.delete(operation)
 
 
+_SUBSCRIBERS = {"subscribe": Subscriber, "subscribe_stream": StreamSubscriber, "ordered_subscribe": OrderedSubscriber}
 _DO: dict[str, Callable[[Application, Operation], None]] = {
     "append": Application._append,
     "batch": Application._append,
@@ -393,8 +401,9 @@ _DO: dict[str, Callable[[Application, Operation], None]] = {
     "version": Application._version,
     "pinned": Application._pin,
     "read_all": Application._read_all,
-    "subscribe": Application._subscribe,
-    "subscribe_stream": Application._subscribe,
+    "cut": Application._cut,
+    "ordered_read": Application._read_in_order,
+    **dict.fromkeys(_SUBSCRIBERS, Application._subscribe),
     "member": Application._member,
     "operate": Application._operate,
 }

@@ -38,7 +38,7 @@ class ClientMachine(Machine):
         self.core: Core
         self._programs = count(1)
         self.calls: Calls | None = None
-        self.overhear: Overhear | None = None  # what the core and nodes say to each other
+        self.listeners: list[Overhear] = []  # to what the core and nodes say to each other
         self._dials: dict[str, tuple[int, Dial]] = {}
         self._inbox: list[Call | Callable[[int], None]] = []
         self._in_flight: dict[Call, Done | None] = {}
@@ -153,8 +153,8 @@ class ClientMachine(Machine):
         for address, (_, dial) in self._dials.items():
             while dial.messages:
                 frames = dial.messages.popleft()
-                if self.overhear is not None:
-                    self.overhear(address, frames[0])
+                for listener in self.listeners:
+                    listener(address, frames[0])
                 core.received(address, frames, now_us)
             events, dial.events = dial.events, []
             for is_up in events:
@@ -177,8 +177,8 @@ class ClientMachine(Machine):
         connection = found[1].connection if found is not None else None
         if connection is not None:
             for frames in messages:
-                if self.overhear is not None:
-                    self.overhear(address, frames[0])
+                for listener in self.listeners:
+                    listener(address, frames[0])
                 self.world.network.send(connection, DIALLER, list(frames), self.world.now_us)
 
     def _complete(self, call: Call) -> None:

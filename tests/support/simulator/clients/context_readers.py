@@ -30,7 +30,7 @@ class ContextReader:
         after = None
         if arguments["after"] == "kept":
             after = application.everybody.kept(self._origin.context, arguments["choice"])
-        partitions = calls.subscribe(None, None, "", None).tail().positions  # whoever reads knows which there are
+        partitions = dict.fromkeys(calls.partitions, 0)
         self._after = dict(partitions) if after is None else read_checkpoint(after, self._origin, partitions)
         self._at_least = {each: application.at_least(operation, self._origin.context, each) for each in partitions}
         token = make_token(self._origin, self._at_least) if any(self._at_least.values()) else None

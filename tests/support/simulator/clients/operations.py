@@ -24,6 +24,7 @@ Kinds and their arguments:
 - `track`: an append, perhaps without events, that raises the tracking mark `mark` by `step` from the value that the
   client believes in. Clients share marks, so many are stale. `mark`: a read of one.
 - `delete` of the tenant's context (`simulator.clients.tenants`).
+- `cut`, `ordered_read`, `ordered_subscribe`: see `simulator.clients.order_operations`.
 - `pause` and `restart` of the client's machine.
 
 All but the last two name the context, which is "default", "ordered" or "tenant", and carry `timeout_ms`.
@@ -111,7 +112,7 @@ def draw_operations(random: Random, shape: Shape) -> list[Operation]:
         drawn.append((at_us, random.randrange(shape.clients), kind, _ARGUMENTS[kind](random)))
     for number in range(SUBSCRIBERS_MIN):
         everything = {"context": "default" if number else "ordered", "types": None, "prefix": "", "lives": [None]}
-        arguments = _subscribe(random) | everything
+        arguments = draw_subscription(random) | everything
         at_us = random.randint(FIRST_US, min(SUBSCRIBED_BY_US, end_us))
         drawn.append((at_us, random.randrange(shape.clients), "subscribe", arguments))
     drawn += [_follow(random, shape, *item) for item in drawn if _is_ahead(item[3]) and random.random() < 0.8]
@@ -157,7 +158,7 @@ def draw_stream_subscriptions(random: Random, shape: Shape) -> list[Drawn]:
     """Return a run's subscriptions to single streams."""
     drawn: list[Drawn] = []
     for _ in range(random.randint(*STREAM_SUBSCRIPTIONS)):
-        arguments = _subscribe(random)
+        arguments = draw_subscription(random)
         arguments["stream"] = random.choice(HOT_STREAMS[arguments["context"]])
         arguments["lives"] += random.choice(([], [None]))
         at_us = random.randint(FIRST_US, shape.duration_us)
@@ -266,7 +267,8 @@ def _read_all(random: Random) -> dict[str, Any]:
     }
 
 
-def _subscribe(random: Random) -> dict[str, Any]:
+def draw_subscription(random: Random) -> dict[str, Any]:
+    """Return the arguments of a subscription."""
     context = _context(random)
     after, choice = random.choice(BEGINNINGS), random.getrandbits(32)
     return {
@@ -303,7 +305,7 @@ _ARGUMENTS = {
     "version": _version,
     "pinned": _pinned,
     "read_all": _read_all,
-    "subscribe": _subscribe,
+    "subscribe": draw_subscription,
     "pause": _pause,
     "restart": _restart,
 }

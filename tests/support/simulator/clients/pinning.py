@@ -10,7 +10,9 @@ from typing import Any
 
 from rewind.engine.calls import Calls
 from rewind_cluster.client_messages import Failed
+from rewind_cluster.ranges import WHOLE_LOG
 from simulator.clients.client_machine import ClientMachine
+from simulator.clients.cuts import current_timestamp, knows_cuts, request_cut
 from simulator.clients.recording import Recorder
 from simulator.host import Host
 from simulator.leaderships import Leaderships
@@ -87,6 +89,25 @@ class PinnedReader:
         message = request.make(self._requests, host.monotonic_us + arguments["timeout_ms"] * 1000)
         self._world.note("pinned", operation=operation.number, host=host.name, partition=partition)
         self._machine.ask_node(host, message, answered)
+
+    def cut(self, operation: Operation, calls: Calls) -> None:
+        """Ask a node that may wrongly think it leads for a cut."""
+        arguments, tag = operation.arguments, self._recorder.begin_scan(operation)
+        host = self._host(arguments, arguments["partition"])
+
+        def done(has_rows: bool) -> None:
+            if tag not in self._recorder.open:
+                return  # the machine was restarted meanwhile
+            if has_rows:
+                self._recorder.end_scan(tag)
+            else:
+                self._recorder.fail_scan(tag, None)
+
+        if knows_cuts(host):
+            clock = 0 if arguments["ahead_ms"] is None else current_timestamp(host, arguments["ahead_ms"] * 1000)
+            request_cut(self._machine, host, WHOLE_LOG if arguments["whole_log"] else calls.origin.context, clock, done)
+        else:
+            done(has_rows=False)
 
     def _host(self, arguments: dict[str, Any], partition: int) -> Host:
         number: int | None = arguments.get("node")

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from histories.group_history import GroupRequestDone, MemberDone
 from histories.history import AppendDone, ContextDone, MarkDone, Outcome, Part, ReadDone, ScanDone, SeenEvent
+from histories.ordering import OrderedScanDone
 from histories.recording import append_done, part_of, seen_event
 
 from rewind.core.append import Append
@@ -85,6 +86,7 @@ class Records:
     appends: list[AppendDone] = field(default_factory=list)
     reads: list[ReadDone] = field(default_factory=list)
     scans: list[ScanDone] = field(default_factory=list)
+    ordered_scans: list[OrderedScanDone] = field(default_factory=list)
     members: list[MemberDone] = field(default_factory=list)
     said: list[GroupRequestDone] = field(default_factory=list)
     marks: list[MarkDone] = field(default_factory=list)
@@ -273,6 +275,11 @@ class Recorder:
         through = done.marks[-1].through if done.marks else done.newest
         who = {"client": done.client, "number": done.number, "partition": done.partition}
         self._world.note("scanned", **who, events=len(done.events), after=done.after, through=through)
+
+    def scanned_in_order(self, done: OrderedScanDone) -> None:
+        """Record the events that an ordered reader received from all partitions."""
+        self._records.ordered_scans.append(done)
+        self._records.counts["events read in order"] += len(done.events)
 
     def was_member(self, done: MemberDone) -> None:
         """Record a group member's deliveries in one partition."""

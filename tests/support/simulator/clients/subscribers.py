@@ -4,7 +4,7 @@ The application owns the checkpoint and saves it now and then. When the subscrip
 later events are forgotten and delivered again. Each life of a subscription, from start to close, is recorded
 separately.
 
-It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, `ReceiveBuffer`. Half of
+It goes through the shipped core as the stores do: `Calls.subscribe`, the feeds of the core, a receive buffer. Half of
 the consumers iterate, the others poll.
 """
 
@@ -18,10 +18,11 @@ from histories.history import Mark, ReadDone, ScanDone, ScannedEvent
 from histories.recording import scanned_event
 
 from rewind.core.feed import NOW, Batch, Now, StartPosition, SubscriptionState
-from rewind.core.receive_buffer import ReceiveBuffer
+from rewind.core.order.buffer import make_buffer
 from rewind.core.requests import Call
 from rewind.engine.calls import Calls
 from rewind.errors import RewindError
+from rewind.events import Event
 from rewind.tokens import read_checkpoint
 from simulator.clients.recording import Tag
 from simulator.plan import Operation
@@ -45,8 +46,8 @@ class Subscriber:
         self._beginning = False
         self._hurried = False
         context = application.calls[operation.arguments["context"]].origin.context
-        first = {"start": None, "now": NOW, "kept": application.everybody.kept(context, operation.arguments["choice"])}
-        self.kept: str | int | Now | None = first[operation.arguments["after"]]
+        first = {"now": NOW, "kept": application.everybody.kept(context, operation.arguments["choice"])}
+        self.kept: str | int | Now | None = first.get(operation.arguments["after"])
 
     @property
     def wanted(self) -> bool:
@@ -73,9 +74,7 @@ class Subscriber:
                 self._was_told(tag, begun_us, partition, call.result)
                 beginning.accept(partition, call.result)
             except RewindError as error:
-                self._beginning = False
-                application.recorder.fail_scan(tag, error)
-                application.later(AGAIN_US, self.begin)
+                self._failed_to_begin(tag, error)
                 return
             left.remove(partition)
             if not left:
@@ -96,13 +95,21 @@ class Subscriber:
         who = *tag, context, partition, begun_us, self._application.world.now_us
         self._application.recorder.scanned(ScanDone(*who, newest, newest=newest))
 
+    def _failed_to_begin(self, tag: Tag, error: RewindError | None) -> None:
+        self._beginning = False
+        self._application.recorder.fail_scan(tag, error)
+        self._application.later(AGAIN_US, self.begin)
+
+    def _new_life(self, tail: SubscriptionState, tag: Tag, begun_us: int) -> "Life":
+        return Life(self._application, self._operation, tail, tag, begun_us, self.kept, self._keep)
+
     def _open(self, beginning: StartPosition, tag: Tag, begun_us: int) -> None:
         application, arguments = self._application, self._operation.arguments
         self._beginning = False
         application.recorder.end_scan(tag)
         tail = beginning.subscription()
         tail.window = arguments["window_bytes"] or tail.window
-        self.life = Life(application, self._operation, tail, tag, begun_us, self.kept, self._keep)
+        self.life = self._new_life(tail, tag, begun_us)
         if self.kept is NOW:
             self._keep(self.life)
         open_ms = self._lives[0]
@@ -192,7 +199,7 @@ class Life:
         self._keep = keep
         self._feeds = application.machine.core.subscriptions
         self._tail = tail
-        self._inbox = ReceiveBuffer(tail.origin, tail.positions, self._spent)
+        self._inbox = make_buffer(tail, self._spent)
         begun = dict.fromkeys(tail.positions, 0)
         # Where it begins is what the application says, which need not be what the client library makes of it.
         self._after = read_checkpoint(after, tail.origin, begun) if isinstance(after, str) else begun
@@ -273,8 +280,7 @@ class Life:
         polls = self._operation.number % 2
         events = self._inbox.poll(self._gulp) if polls else list(islice(iter(self._inbox.pop, None), self._gulp))
         for event in events:
-            self._events[event.partition].append(scanned_event(event))
-            self.version = event.version
+            self._consume(event)
         if len(events) < self._gulp:
             self._wait()
         else:
@@ -283,6 +289,10 @@ class Life:
         self._mark()
         if self._visits % self._operation.arguments["keep_every"] == 0:
             self._keep(self)
+
+    def _consume(self, event: Event) -> None:
+        self._events[event.partition].append(scanned_event(event))
+        self.version = event.version
 
     def _wait(self) -> None:
         """Schedule another poll if the inbox can make progress without a new batch."""

@@ -1,6 +1,7 @@
 """The workload: runs the applications' operations when they are due, and holds their records."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import count
 from uuid import UUID
 
@@ -11,12 +12,15 @@ from rewind.events import ANY, NewEvent
 from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.applications import Application
 from simulator.clients.client_machine import ClientMachine
+from simulator.clients.cuts import CutRecorder
 from simulator.clients.group_operations import has_groups
 from simulator.clients.group_traffic import GroupTrafficRecorder
 from simulator.clients.operations import TENANT, streams_of
+from simulator.clients.ordered_readers import OrderedSubscriber
 from simulator.clients.pinning import PinnedReader
 from simulator.clients.progress import Progress
 from simulator.clients.recording import Recorder, Records
+from simulator.clients.subscribers import Subscriber
 from simulator.leaderships import Leaderships
 from simulator.plan import Operation, Plan
 from simulator.world import World
@@ -37,17 +41,19 @@ class Workload:
         self._operations = plan.operations
         self._everybody = everybody = Progress()
         self._audits = 0
+        self._probes = count(PROBES_FROM + 1)
         self._applications = []
         for number, machine in enumerate(world.clients):
             recorder = Recorder(world, number, self.records)
             pinned = PinnedReader(world, machine, recorder, leaderships)
+            machine.listeners.append(CutRecorder(machine).overhear)
             if has_groups(plan.operations):
                 self._overhear(machine, recorder)
             self._applications.append(Application(world, machine, recorder, pinned, everybody, plan.seed))
 
     def _overhear(self, machine: ClientMachine, recorder: Recorder) -> None:
         eavesdropper = GroupTrafficRecorder(self.records.said, lambda: self._world.now_us, lambda: recorder.client)
-        machine.overhear = eavesdropper.overhear
+        machine.listeners.append(eavesdropper.overhear)
 
     def begin(self) -> None:
         """Open the cluster in each application, and schedule the operations."""
@@ -73,16 +79,16 @@ class Workload:
         """Describe the operations in flight."""
         return [text for application in self._applications for text in application.left()]
 
-    def probe(self, timeout_us: int) -> set[int]:
-        """Append to a stream of each partition that no one has written to; return the numbers of these operations."""
+    def probe(self, timeout_us: int, partitions: Iterable[int] = ()) -> set[int]:
+        """Append to a new stream of these partitions, by default of all; return the numbers of these operations."""
         application = self._applications[0]
         numbers: set[int] = set()
         if not application.ready:
             return numbers
-        for partition in range(1, self._partitions + 1):
-            names = (f"probe-{number}" for number in count())
+        for partition in partitions or range(1, self._partitions + 1):
+            number = next(self._probes)
+            names = (f"probe-{number}-{suffix}" for suffix in count())
             stream = next(name for name in names if application.partition_of(name) == partition)
-            number = PROBES_FROM + partition
             arguments = {"context": "default", "parts": [[stream, 1, "none"]], "again": 0, "padding_bytes": 0}
             timeout = {"timeout_ms": timeout_us // 1000}
             application.do(Operation(number, self._world.now_us, 0, "append", arguments | timeout))
@@ -95,10 +101,17 @@ class Workload:
             for consumer in application.consumers:
                 consumer.hurry()
 
-    def consumers_behind(self) -> Iterator[str]:
-        """Describe the subscriptions that have not caught up with their partitions' leaders."""
-        subscribers = [each for application in self._applications for each in application.subscribers if each.wanted]
-        for subscriber in subscribers:
+    def _subscribers(self) -> list[Subscriber]:
+        return [each for application in self._applications for each in application.subscribers if each.wanted]
+
+    @property
+    def ordered_subscribers(self) -> list[Subscriber]:
+        """The ordered subscriptions that are open, or will be again."""
+        return [each for each in self._subscribers() if isinstance(each, OrderedSubscriber)]
+
+    def consumers_behind(self, subscribers: Iterable[Subscriber] = ()) -> Iterator[str]:
+        """Describe the subscriptions, by default of all, that have not caught up with their partitions' leaders."""
+        for subscriber in subscribers or self._subscribers():
             life = subscriber.life
             if life is None:
                 yield f"a subscription from {subscriber.kept} does not begin"
@@ -178,6 +191,13 @@ class Workload:
             appends.append(calls.append("probe", NewEvent("Probed", b"", UUID(int=number)), ANY, None))
             application.machine.start(appends[-1])
         return appends
+
+    @property
+    def history_of_cores(self) -> History:
+        """The history without the direct reads, whose answers no client core has seen."""
+        operations = self.records.operations
+        reads = [read for read in self.records.reads if operations[read.client, read.number].kind != "pinned"]
+        return replace(self.history, reads=reads)
 
     @property
     def history(self) -> History:

@@ -54,7 +54,7 @@ class FaultDuringMove:
         self._world.at(self._world.now_us + ORDER_US, self._provoke)
 
     def _look(self, host: Host) -> None:
-        move = None if self._over else next(filter(self._is_ripe, _moves(host)), None)
+        move = None if self._over else next(filter(self._is_ripe, moves_led_by(host)), None)
         if move is None:
             return
         it, world = self._it, self._world
@@ -77,7 +77,7 @@ def arm_fault(it: ActiveFault) -> None:
     FaultDuringMove(it).begin()
 
 
-def _moves(host: Host) -> Iterator[Move]:
+def moves_led_by(host: Host) -> Iterator[Move]:
     """Yield the replicas that are moving to running hosts, in the partitions that this host leads."""
     cluster_map = host.node.state.map if host.node is not None else None
     for partition in cluster_map.moving if cluster_map is not None else ():

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from simulator.faults import (
     after_move,
+    clock_faults,
     during_joint_consensus,
     during_move,
     elastic,
@@ -171,6 +172,7 @@ _DOINGS: Mapping[str, Callable[[ActiveFault], None]] = {
     "wipe": _wipe,
     "clock-fast": fault_actions.clock_fast,
     "clock-jump": fault_actions.clock_jump,
+    **clock_faults.CLOCK_FAULTS,
     "transfer": fault_actions.transfer,
     "membership": fault_actions.membership,
     "duel": fault_actions.duel,

@@ -2,6 +2,7 @@
 
     RewindError
     ├── InvalidArgument        outside the rules: nothing was sent, or a node rejected it permanently
+    │   ├── StaleCheckpoint    a checkpoint or token from before a restore or recovery may cover lost events
     │   └── DuplicateEventId   an idempotent append has an ID that the stream holds with other content
     ├── TooLarge               over a named limit
     ├── CrossPartition         the streams of one append live in several partitions; nothing was written
@@ -37,6 +38,20 @@ class RewindError(Exception):
 
 class InvalidArgument(RewindError):  # noqa: N818 - the contract's names, here and below
     """An argument is outside its rules. Nothing was written."""
+
+
+class StaleCheckpoint(InvalidArgument):
+    """A checkpoint or token is from before a restore or recovery, and may cover events that were lost.
+
+    `checkpoint` is the last valid one before it. Rebuild the read model, or resume there and accept repeats.
+    """
+
+    def __init__(self, text: str, checkpoint: str) -> None:
+        super().__init__(text, checkpoint)
+        self.checkpoint = checkpoint
+
+    def __str__(self) -> str:
+        return f"{self.args[0]} {self.checkpoint}"
 
 
 class DuplicateEventId(InvalidArgument):

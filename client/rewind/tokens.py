@@ -47,10 +47,10 @@ def has_reached(checkpoint: str | None, token: str | None) -> bool:
     ...     (rewind.has_reached(before, placed.token), rewind.has_reached(subscription.checkpoint, placed.token))
     (False, True)
     """
-    origin, seen = (None, {}) if checkpoint is None else _parse("checkpoint", checkpoint)
+    origin, seen = (None, {}) if checkpoint is None else parse_token("checkpoint", checkpoint)
     if token is None:
         return True
-    wanted = _parse("token", token)[1] if origin is None else _read("token", token, origin, "the checkpoint")
+    wanted = parse_token("token", token)[1] if origin is None else _read("token", token, origin, "the checkpoint")
     return all(seen.get(partition, 0) >= position for partition, position in wanted.items())
 
 
@@ -71,7 +71,7 @@ def read_checkpoint(checkpoint: str, origin: Origin, partitions: Collection[int]
 
 
 def _read(kind: str, text: object, origin: Origin, owner: str = "this") -> dict[int, int]:
-    found, positions = _parse(kind, text)
+    found, positions = parse_token(kind, text)
     if found.cluster_id != origin.cluster_id:
         other, own = f"cluster {shown(found.cluster_id)}", shown(origin.cluster_id)
     elif found.context != origin.context:
@@ -81,7 +81,8 @@ def _read(kind: str, text: object, origin: Origin, owner: str = "this") -> dict[
     raise InvalidArgument(f"{kind} {shown(text)} is one of {other}, and {owner} is of {own}")
 
 
-def _parse(kind: str, text: object) -> tuple[Origin, dict[int, int]]:
+def parse_token(kind: str, text: object) -> tuple[Origin, dict[int, int]]:
+    """Return the origin and the positions of a token or a checkpoint, or raise `InvalidArgument`."""
     if not isinstance(text, str):
         raise InvalidArgument(
             f"{kind} of type {type(text).__name__} is not a text; give a `.{kind}` as it was returned"

@@ -15,7 +15,7 @@ import msgspec
 from rewind_cluster.columns import Column
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.feature_levels import FIRST
-from rewind_cluster.wire import ENCODER, Codec, Frame, message
+from rewind_cluster.wire import ENCODER, Codec, Frame, Text, message
 
 CLIENT_CODEC = Codec()
 ANY_VERSION = -1  # `expected` of an append that takes any version
@@ -141,6 +141,7 @@ class MapIs:
     leaders: list[Any]  # [[partition, term, node ID or ""], …]
     replicas: list[Any]  # [[partition, [node ID, …]], …]
     level: int = FIRST  # the cluster's feature level
+    ancestors: tuple[Text, ...] = ()  # the IDs of the clusters that it was restored or recovered from
 
 
 @message(CLIENT_CODEC, 12)

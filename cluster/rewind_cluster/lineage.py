@@ -59,7 +59,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
 
     `time`: the timestamp above which the new cluster's clocks start. `last_context`: the highest context number in any
     log. `lost`: the names of the source cluster's nodes that a recovery went on without. `reported`: the `logs_digest`
-    of each of the bootstrap record's nodes.
+    of each of the bootstrap record's nodes. `created_us`: the first seed's wall clock at the bootstrap.
     """
 
     ancestors: Ancestors
@@ -68,6 +68,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     last_context: Number
     lost: tuple[Text, ...]
     reported: tuple[bytes, ...]
+    created_us: Number = 0
 
     @property
     def source(self) -> Ancestor:

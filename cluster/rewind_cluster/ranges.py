@@ -147,7 +147,10 @@ class PositionIs:
 
 @message(CLIENT_CODEC, 80)
 class FindTime:
-    """Asks for the position of a context's last event in one partition that is stamped `timestamp` or earlier."""
+    """Asks for the position of a context's last event in one partition that is stamped `timestamp` or earlier.
+
+    With `ancestor`, the ID of a cluster that this one descends from, that cluster's checkpoint limit is used instead.
+    """
 
     request: int
     partition: int
@@ -156,6 +159,7 @@ class FindTime:
     fresh: bool
     at_least: int
     deadline_us: int
+    ancestor: str = ""
 
 
 @message(CLIENT_CODEC, 81)

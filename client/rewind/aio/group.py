@@ -25,6 +25,7 @@ from rewind.core.groups.requests import PendingMember
 from rewind.core.receive_buffer import check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
+from rewind.engine.old_tokens import OldTokens
 
 YIELD_INTERVAL_US = 100_000  # the longest that a busy consumer runs before it yields to other tasks
 
@@ -137,7 +138,10 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     ('OrderPlaced', 1, True)
     """
 
-    def __init__(self, engine: LoopEngine, joining: PendingMember, timeout_us: int) -> None:
+    def __init__(
+        self, engine: LoopEngine, joining: PendingMember, timeout_us: int, old: OldTokens | None = None
+    ) -> None:
+        self._old = old
         self._engine = engine
         self._joining = joining
         self._timeout_us = timeout_us
@@ -188,6 +192,8 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
                 return
             engine, start_position = self._engine, self._joining.start_position
             engine.check_open()
+            if self._old:
+                self._old.verify(await engine.execute_all(self._old.requests()))
             for partition, newest in await engine.execute_all(start_position.requests()):
                 start_position.accept(partition, newest)
             engine.check_open()

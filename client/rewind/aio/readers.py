@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from rewind.core.order.read import OrderedRead
 from rewind.core.reads import ContextRead, StreamList, StreamRead
 from rewind.engine.loop import LoopEngine
+from rewind.engine.old_tokens import OldTokens
 from rewind.events import Event
 
 if TYPE_CHECKING:
@@ -16,16 +17,19 @@ if TYPE_CHECKING:
 class AsyncEventReader(AsyncIterator[Event]):
     """An async iterator over events. It prefetches the next chunk while one is consumed."""
 
-    def __init__(self, engine: LoopEngine, read: StreamRead) -> None:
+    def __init__(self, engine: LoopEngine, read: StreamRead, old: OldTokens) -> None:
+        self._old = old
         self._engine = engine
         self._read = read
         self._events: deque[Event] = deque()
         self._next: AsyncReply | None = None
-        self._prefetch()
+        if not old:
+            self._prefetch()
 
     @property
     def token(self) -> str:
         """A token for `at_least`: a read with it sees all that this one has seen."""
+        self._old.check_verified()
         return self._read.token
 
     def _prefetch(self) -> None:
@@ -34,6 +38,8 @@ class AsyncEventReader(AsyncIterator[Event]):
 
     async def __anext__(self) -> Event:
         while not self._events:
+            if self._old:
+                self._old.verify(await self._engine.execute_all(self._old.requests()))
             if self._next is None:
                 self._prefetch()
             if (reply := self._next) is None:
@@ -51,15 +57,18 @@ class AsyncEventReader(AsyncIterator[Event]):
 class AsyncContextReader(AsyncIterator[Event]):
     """An async iterator over a context's events. It prefetches a few chunks while one is consumed."""
 
-    def __init__(self, engine: LoopEngine, read: ContextRead | OrderedRead) -> None:
+    def __init__(self, engine: LoopEngine, read: ContextRead | OrderedRead, old: OldTokens) -> None:
+        self._old = old
         self._engine = engine
         self._read = read
         self._replies: deque[tuple[int, AsyncReply]] = deque()
-        self._prefetch()
+        if not old:
+            self._prefetch()
 
     @property
     def checkpoint(self) -> str:
         """The checkpoint after the event just yielded, as plain text; in reverse, that of the newest event."""
+        self._old.check_verified()
         return self._read.checkpoint
 
     def _prefetch(self) -> None:
@@ -73,6 +82,8 @@ class AsyncContextReader(AsyncIterator[Event]):
 
     async def __anext__(self) -> Event:
         while (event := self._read.pop()) is None:
+            if self._old:
+                self._old.verify(await self._engine.execute_all(self._old.requests()))
             self._prefetch()
             if not self._replies or self._read.full:
                 raise StopAsyncIteration

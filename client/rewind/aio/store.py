@@ -289,8 +289,9 @@ class AsyncStore:
         2
         """
         self._engine.check_open()
-        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
-        return self._ownership.share(AsyncEventReader(self._engine, read))
+        old = self._calls.old_tokens(timeout)
+        read = self._calls.read(stream, after, limit, reverse, consistency, old.convert("token", at_least), timeout)
+        return self._ownership.share(AsyncEventReader(self._engine, read, old))
 
     def read_all(
         self,
@@ -318,10 +319,12 @@ class AsyncStore:
         []
         """
         self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        after, at_least = old.convert("checkpoint", after), old.convert("token", at_least)
         read = self._calls.read_all(
             after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
         )
-        return self._ownership.share(AsyncContextReader(self._engine, read))
+        return self._ownership.share(AsyncContextReader(self._engine, read, old))
 
     def subscribe(
         self,
@@ -350,10 +353,11 @@ class AsyncStore:
         'OrderPaid'
         """
         self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
         start_position = self._calls.subscribe(
-            after, types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
+            old.convert("checkpoint", after), types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
         )
-        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us))
+        return self._ownership.adopt(AsyncSubscription(self._engine, start_position, self._calls.timeout_us, old))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -397,8 +401,9 @@ class AsyncStore:
         True
         """
         self._engine.check_open()
-        joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
-        return self._ownership.adopt(AsyncGroup(self._engine, joining, self._target.timeout_us))
+        old = self._calls.old_tokens(timeout)
+        joining = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        return self._ownership.adopt(AsyncGroup(self._engine, joining, self._target.timeout_us, old))
 
     async def version(
         self,
@@ -416,7 +421,11 @@ class AsyncStore:
         0
         """
         self._engine.check_open()
-        return await self._engine.start(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+        old = self._calls.old_tokens(timeout)
+        request = self._calls.version(stream, consistency, old.convert("token", at_least), timeout)
+        if old:
+            old.verify(await self._engine.execute_all(old.requests()))
+        return await self._engine.start(request)  # type: ignore[no-any-return]
 
     async def mark(self, name: str, *, timeout: float | None = None) -> int:
         """Return a mark's value as set by `append_many`, 0 if it was never set. Raises `DeadlineExceeded`.

@@ -13,6 +13,7 @@ from rewind.core.order.buffer import make_buffer
 from rewind.core.receive_buffer import BaseBuffer, check_poll
 from rewind.engine.clock import now_us, time_limit
 from rewind.engine.loop import LoopEngine
+from rewind.engine.old_tokens import OldTokens
 from rewind.errors import Closed, InvalidArgument, RewindError
 from rewind.events import Event
 
@@ -29,8 +30,11 @@ class AsyncSubscription(AsyncIterator[Event]):
     `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
-    def __init__(self, engine: LoopEngine, start_position: StartPosition, timeout_us: int) -> None:
+    def __init__(
+        self, engine: LoopEngine, start_position: StartPosition, timeout_us: int, old: OldTokens | None = None
+    ) -> None:
         self._timeout_us = timeout_us
+        self._old = old
         self._engine = engine
         self._start_position = start_position
         self._begun = asyncio.Lock()
@@ -70,6 +74,8 @@ class AsyncSubscription(AsyncIterator[Event]):
         async with self._begun:
             if self._buffer is None and not self._closed:
                 self._engine.check_open()
+                if self._old:
+                    self._old.verify(await self._engine.execute_all(self._old.requests()))
                 for partition, newest in await self._engine.execute_all(self._start_position.requests()):
                     self._start_position.accept(partition, newest)
                 self._start()

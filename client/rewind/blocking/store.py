@@ -18,6 +18,7 @@ from rewind.core.keychain import Keychain
 from rewind.engine.calls import After, Calls, EventsArgument, PartArgument
 from rewind.engine.deduplication import this_caller
 from rewind.engine.group_admin import Chosen, GroupAdmin, run
+from rewind.engine.old_tokens import OldTokens
 from rewind.engine.ownership import NOT_PICKLED, Ownership
 from rewind.engine.thread import PROGRAM, Engine, now_us
 from rewind.errors import RewindError
@@ -268,7 +269,9 @@ class Store:
         2
         """
         self._engine.check_open()
-        read = self._calls.read(stream, after, limit, reverse, consistency, at_least, timeout)
+        old = self._calls.old_tokens(timeout)
+        read = self._calls.read(stream, after, limit, reverse, consistency, old.convert("token", at_least), timeout)
+        self._verify(old)
         return self._ownership.share(EventReader(self._engine, read))
 
     def read_all(
@@ -311,9 +314,12 @@ class Store:
         ['OrderPlaced', 'Billed']
         """
         self._engine.check_open()
+        old = self._calls.old_tokens(timeout)
+        after, at_least = old.convert("checkpoint", after), old.convert("token", at_least)
         read = self._calls.read_all(
             after, limit, types, prefix, reverse, consistency, at_least, timeout, ordered, until
         )
+        self._verify(old)
         return self._ownership.share(ContextReader(self._engine, read))
 
     def subscribe(
@@ -351,9 +357,16 @@ class Store:
         'OrderPaid'
         """
         self._engine.check_open()
-        return self._subscribe(
-            self._calls.subscribe(after, types, prefix, timeout, from_leaders=from_leaders, ordered=ordered)
+        old = self._calls.old_tokens(timeout)
+        start_position = self._calls.subscribe(
+            old.convert("checkpoint", after), types, prefix, timeout, from_leaders=from_leaders, ordered=ordered
         )
+        self._verify(old)
+        return self._subscribe(start_position)
+
+    def _verify(self, old: OldTokens) -> None:
+        if old:
+            old.verify(self._engine.execute_all(old.requests()))
 
     def subscribe_stream(
         self, stream: str, after: int | Now = 0, *, from_leaders: bool = False, timeout: float | None = None
@@ -411,7 +424,9 @@ class Store:
         True
         """
         self._engine.check_open()
-        joining = self._calls.group(name, max_attempts, after, types, prefix, timeout)
+        old = self._calls.old_tokens(timeout)
+        joining = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        self._verify(old)
         for partition, newest in self._engine.execute_all(joining.start_position.requests()):
             joining.start_position.accept(partition, newest)
         group = Group(self._engine, joining.resolved_spec(), self._target.timeout_us, joining.start_position.timeout_us)
@@ -433,7 +448,10 @@ class Store:
         0
         """
         self._engine.check_open()
-        return self._engine.execute(self._calls.version(stream, consistency, at_least, timeout))  # type: ignore[no-any-return]
+        old = self._calls.old_tokens(timeout)
+        request = self._calls.version(stream, consistency, old.convert("token", at_least), timeout)
+        self._verify(old)
+        return self._engine.execute(request)  # type: ignore[no-any-return]
 
     def mark(self, name: str, *, timeout: float | None = None) -> int:
         """Return a mark's value as set by `append_many`, 0 if it was never set. Raises `DeadlineExceeded`.

@@ -45,6 +45,7 @@ class Routing:
     def __init__(self) -> None:
         self.index = -1
         self.level = feature_levels.FIRST  # the cluster's feature level
+        self.ancestors: tuple[str, ...] = ()  # the IDs of the clusters that it was restored or recovered from
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
         self.addresses: dict[str, str] = {}  # this and `names` are keyed by node ID
@@ -107,4 +108,5 @@ class Routing:
         self.names = {node_id: name for node_id, name, _ in nodes}
         self.replicas = {partition: tuple(node_ids) for partition, node_ids in replicas}
         self.level = message.level
+        self.ancestors = message.ancestors
         self.index = message.index

@@ -44,3 +44,14 @@ def seek_time(timestamp: int, origin: Origin, partition: int, consistency: ReadC
         partition=partition,
         level=feature_levels.MARKS,
     )
+
+
+def seek_checkpoint_limit(
+    ancestor: str, origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int
+) -> Request:
+    """Return a request for the last position up to which the checkpoints of an ancestor cluster are valid."""
+    request = seek_time(0, origin, partition, consistency, timeout_us)
+    request.make = lambda number, deadline_us: FindTime(
+        number, partition, origin.context, 0, consistency.confirmed, consistency.at_least, deadline_us, ancestor
+    )
+    return request

@@ -24,6 +24,7 @@ from rewind.core.routing import Routing
 from rewind.core.rows import Filter
 from rewind.core.seek import Seek, seek_position, seek_time
 from rewind.engine.deduplication import RetryDeduplicator, this_caller
+from rewind.engine.old_tokens import OldTokens
 from rewind.errors import (
     Closed,
     ContextNotFound,
@@ -202,6 +203,10 @@ class Calls:
         return next(iter(places.values()))
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def old_tokens(self, timeout: float | None) -> OldTokens:
+        """Return the converter for one call's tokens. Without it, those of an ancestor cluster are refused."""
+        return OldTokens(self.origin, self._routing.ancestors, self.partitions, self.timeout(timeout))
 
     def _view(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
         positions = {} if at_least is None else read_token(at_least, self.origin)

@@ -188,7 +188,10 @@ class GroupAdmin:
     def reset(self, name: str, after: After | Now) -> Steps[bool]:
         """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
         checked = arguments.check_group(name)
-        start_position = self._calls.subscribe(after, None, "", self._left_us / 1e6)
+        old = self._calls.old_tokens(self._left_us / 1e6)
+        start_position = self._calls.subscribe(old.convert("checkpoint", after), None, "", self._left_us / 1e6)
+        if old:
+            old.verify((yield dict(old.requests())).items())
         for partition, newest in (yield dict(start_position.requests())).items():
             start_position.accept(partition, newest)
         listings = yield from self._list(checked)

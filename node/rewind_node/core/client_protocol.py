@@ -217,6 +217,7 @@ class ClientProtocol:
                 *([partition, state.map.replica_nodes(partition)] for partition in state.map.partitions),
             ],
             state.map.level,
+            ancestors=tuple(ancestor.cluster_id for ancestor in state.map.bootstrap_record.ancestors),
         )
 
     # Handshake.

@@ -337,7 +337,7 @@ class Node:
             for line, is_mistake in blockers.items():
                 (state.log.warning if is_mistake else state.log.info)("waiting to bootstrap a cluster", reason=line)
         if not blockers and self._bootstrapper.can_bootstrap(own, seeds):
-            bootstrap_record = self._bootstrapper.create_record(seeds, self._new_id, state.clock.read(state.wall_us))
+            bootstrap_record = self._bootstrapper.create_record(seeds, self._new_id, state.clock.latest, state.wall_us)
             self.accept_bootstrap_record(bootstrap_record.pack())
 
     def answer(self) -> bool:

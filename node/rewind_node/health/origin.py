@@ -14,7 +14,7 @@ def origin(bootstrap_record: BootstrapRecord | None) -> OriginStatus | None:
     return {
         "kind": "recovery" if source.recovered else "restore",
         "source_cluster": source.cluster_id,
-        "time": shown_time(microseconds(lineage.time if source.recovered else source.until)),
+        "time": shown_time(lineage.created_us if source.recovered else microseconds(source.until)),
         "lost": list(lineage.lost),
         "ends": [
             {"partition": partition, "time": entry_time(fork.timestamp)}

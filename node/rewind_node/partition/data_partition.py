@@ -299,7 +299,7 @@ class DataPartition(Replica):
             position = self.index.position(message.context)
             self._outbox.send(client, PositionIs(message.request, position, self._clock.latest))
         elif isinstance(message, FindTime):
-            after = self._ranges.position_at(self.index, message.context, message.timestamp)
+            after = self._ranges.position_at(self.index, message.context, self._timestamp_of(message))
             position = self.index.position(message.context)
             self._outbox.send(client, TimeIs(message.request, after, position, self._clock.latest))
             self._outbox.charge(ENTRY_COST_BYTES * position.bit_length())
@@ -307,6 +307,13 @@ class DataPartition(Replica):
             self._serve_marks(client, message)
         else:
             self._serve_names(client, message)
+
+    def _timestamp_of(self, message: FindTime) -> int:
+        """Return the timestamp to search for. No checkpoint of a cluster that is no ancestor is valid."""
+        if not message.ancestor:
+            return message.timestamp
+        ancestors = self._map.bootstrap_record.ancestors
+        return next((each.limits[self.partition] for each in ancestors if each.cluster_id == message.ancestor), 0)
 
     def _serve_stream(self, client: Client, message: ReadStream) -> None:
         chunk = self.reader.chunk(

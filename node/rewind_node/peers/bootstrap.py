@@ -106,11 +106,13 @@ class Bootstrapper:
         """Return whether this node is the first seed and nothing blocks a bootstrap."""
         return self._plan.first_seed in own_addresses and not self.blockers(own_addresses, answers)
 
-    def create_record(self, answers: Mapping[str, Seed], new_id: Callable[[], str], clock: int = 0) -> BootstrapRecord:
+    def create_record(
+        self, answers: Mapping[str, Seed], new_id: Callable[[], str], clock: int = 0, wall_us: int = 0
+    ) -> BootstrapRecord:
         """Return the bootstrap record of a new cluster. It must be durable before it is sent.
 
         Every version takes the first nodes of the record as partition 0's voters, so the nodes are ordered such that
-        the first ones are in different failure domains. `clock`: the present timestamp, for a lineage.
+        the first ones are in different failure domains. `clock` and `wall_us` are needed only for a lineage.
         """
         nodes = {self._me.id: self._me} | {answer.node.id: answer.node for answer in answers.values()}
         by_name = sorted(nodes, key=lambda node: (nodes[node].name, node))
@@ -119,7 +121,7 @@ class Bootstrapper:
         ordered = tuple(nodes[node] for node in order)
         empty = BootstrapRecord.create(new_id(), self._plan.partitions, self._plan.replication_factor, ordered)
         seeds = self._prepared_seeds(answers)
-        return empty if seeds is None else seeds.with_lineage(empty, clock)
+        return empty if seeds is None else seeds.with_lineage(empty, clock, wall_us)
 
 
 def _difference(mine: Plan, theirs: Plan, *, inherits_logs: bool) -> str:

@@ -104,10 +104,10 @@ class Seeds:
             )
         return lines
 
-    def with_lineage(self, empty: BootstrapRecord, clock: int) -> BootstrapRecord:
+    def with_lineage(self, empty: BootstrapRecord, clock: int, wall_us: int) -> BootstrapRecord:
         """Return the record of an `empty` cluster of these seeds, changed to inherit their logs.
 
-        `clock`: a timestamp above the clocks of all seeds.
+        `clock`: the highest timestamp that any seed has sent. `wall_us`: the present time.
         """
         source, reports = self._source, self._reports.values()
         factor = source.replication_factor or empty.replication_factor
@@ -128,6 +128,7 @@ class Seeds:
             last_context=max(report.last_context for report in reports),
             lost=tuple(sorted({node.name for node in self._absent_nodes()})),
             reported=tuple(logs_digest(self._reports.get(node.id)) for node in empty.nodes),
+            created_us=wall_us,
         )
         return replace(empty, lineage=lineage)
 

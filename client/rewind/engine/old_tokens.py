@@ -1,0 +1,96 @@
+"""Old tokens and checkpoints: those of a cluster that this one was restored or recovered from.
+
+Positions are inherited unchanged, so an old token means the same events here, up to each partition's checkpoint limit.
+Beyond it the old cluster may have had events that were lost, and whose positions now belong to others.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple, TypeVar
+
+from rewind.core.request_types import ReadConsistency
+from rewind.core.requests import Request
+from rewind.core.seek import SeekResult, seek_checkpoint_limit
+from rewind.errors import InvalidArgument, StaleCheckpoint
+from rewind.tokens import Origin, make_token, parse_token
+from rewind_cluster.names import shown
+
+T = TypeVar("T")
+
+
+class _OldToken(NamedTuple):
+    kind: str
+    text: str
+    ancestor: str
+    positions: dict[int, int]
+
+
+class OldTokens:
+    """The old tokens among one call's arguments.
+
+    Build the call from what `convert` returns. Before it sends or reveals anything, pass the results of `requests` to
+    `verify`. The object is true until that has succeeded, and false from the start if there is no old token.
+    """
+
+    def __init__(
+        self, origin: Origin, ancestors: Collection[str], partitions: Collection[int], timeout_us: int
+    ) -> None:
+        self._origin = origin
+        self._ancestors = ancestors
+        self._partitions = partitions
+        self._timeout_us = timeout_us
+        self._tokens: list[_OldToken] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._tokens)
+
+    def convert(self, kind: str, given: T) -> T | str:
+        """Return an ancestor's token or checkpoint as one of this cluster, and any other argument unchanged."""
+        if not self._ancestors or not isinstance(given, str):
+            return given
+        origin, positions = parse_token(kind, given)
+        if origin.cluster_id not in self._ancestors:
+            return given
+        self._tokens.append(_OldToken(kind, given, origin.cluster_id, positions))
+        return make_token(Origin(self._origin.cluster_id, origin.context), positions)
+
+    def requests(self) -> list[tuple[int, Request]]:
+        """Return the numbered requests for the checkpoint limits that the tokens must be compared with."""
+        consistency = ReadConsistency(fresh=True, at_least=0)
+        return [
+            (number, seek_checkpoint_limit(ancestor, self._origin, partition, consistency, self._timeout_us))
+            for number, (ancestor, partition) in enumerate(self._limits_needed())
+        ]
+
+    def verify(self, results: Iterable[tuple[int, SeekResult]]) -> None:
+        """Compare the tokens with the limits. Raises `StaleCheckpoint`."""
+        if not self._tokens:
+            return  # another task has verified them meanwhile
+        needed = self._limits_needed()
+        limits = {needed[number]: result.after for number, result in results}
+        for token in self._tokens:
+            valid = {
+                partition: min(position, limits.get((token.ancestor, partition), 0))
+                for partition, position in token.positions.items()
+            }
+            if valid != token.positions:
+                text = (
+                    f"{token.kind} {shown(token.text)} is from before this cluster was restored or recovered, and may "
+                    "cover events that were lost: rebuild what was derived from them, or accept repeats and go on from"
+                )
+                raise StaleCheckpoint(text, make_token(self._origin, valid))
+        self._tokens = []
+
+    def check_verified(self) -> None:
+        """Raise `InvalidArgument` until `verify` has succeeded, so that no stale position is saved under the new ID."""
+        if self._tokens:
+            raise InvalidArgument("the read does not know yet where it starts: ask it for an event first")
+
+    def _limits_needed(self) -> list[tuple[str, int]]:
+        return sorted(
+            {
+                (token.ancestor, partition)
+                for token in self._tokens
+                for partition, position in token.positions.items()
+                if position and partition in self._partitions
+            }
+        )

@@ -37,7 +37,7 @@ from rewind_cluster.terminal import escape_error
 DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"
 EXIT_ERROR = 1
-EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells have it
+EXIT_INTERRUPTED = 130  # 128 + SIGINT, the shells' convention
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
@@ -145,7 +145,7 @@ def _run(arguments: Sequence[str]) -> int:
         if _is_broken_pipe(error):
             _discard_output()
         else:
-            click.echo("rewind: " + escape_error(_explained(error)), err=True)
+            click.echo("rewind: " + escape_error(_describe_error(error)), err=True)
         return EXIT_ERROR
     return result if isinstance(result, int) else 0
 
@@ -160,7 +160,7 @@ def _is_broken_pipe(error: Exception) -> bool:
     return isinstance(error, BrokenPipeError) or (is_invalid_write and sys.platform == "win32")
 
 
-def _explained(error: RewindError | OSError) -> str:
+def _describe_error(error: RewindError | OSError) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else f"cannot write: {error.strerror}"
     return str(error)
@@ -177,5 +177,5 @@ def main() -> None:
     """Run the command and exit."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # for people whose terminal lacks a character; JSON is UTF-8
-    gc.freeze()  # else the exit searches all modules for garbage: an eighth of a short command's time
+    gc.freeze()  # otherwise the collection at exit takes an eighth of a short command's time
     sys.exit(run(sys.argv[1:]))

@@ -42,6 +42,7 @@ Frames = Sequence[Frame]
 class ReadConsistency(Struct, frozen=True):
     """The consistency of a read: linearizable or not, and the position that its partition must have reached.
 
+    `fresh`: the read is linearizable, so it goes to the leader. `at_least`: the position.
     `begun`: the first answer has arrived, and later ones need not be newer than it.
     """
 
@@ -56,7 +57,7 @@ class ReadConsistency(Struct, frozen=True):
 
     @property
     def confirmed(self) -> bool:
-        """Whether the leader has to make sure that it still leads before it answers."""
+        """Whether the leader must confirm its leadership before it answers (Raft's read index)."""
         return self.fresh and not self.begun
 
     def from_here(self, position: int) -> "ReadConsistency":
@@ -68,7 +69,7 @@ class ReadConsistency(Struct, frozen=True):
 
 
 class StreamChunk(Struct, frozen=True):
-    """The events of some whole appends in the order asked for, the context's newest position, and if there is more."""
+    """One page of a stream: the events of whole appends, the context's newest position, and whether more follow."""
 
     events: list[Event]
     position: int
@@ -77,7 +78,9 @@ class StreamChunk(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class ContextRange:
-    """The context's events beyond the lower of `after` and `through` up to the higher, and its newest position.
+    """One page of a context's events in a partition. `position`: the context's newest position there.
+
+    It covers the positions above `after` up to `through`. In a reverse read `through` is the lower, exclusive bound.
 
     `last_timestamp`: that of the event at which the range ends, filtered or not; 0 from a node before 0.3.0.
     """
@@ -91,14 +94,14 @@ class ContextRange:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """A run of the names of streams, and whether there are more."""
+    """One page of stream names, and whether more follow."""
 
     names: list[str]
     more: bool
 
 
 def get_map(timeout_us: int) -> Request:
-    """Return a request for the map. Its result is None: the core keeps the map."""
+    """Return a request for the cluster map. Its result is None: the core keeps the map."""
     return Request(
         "connecting to a cluster",
         timeout_us,
@@ -110,7 +113,7 @@ def get_map(timeout_us: int) -> Request:
 
 
 def get_status(timeout_us: int) -> Request:
-    """Return a request for what a node knows of the cluster, a dict as `/api/status` has it."""
+    """Return a request for a node's view of the cluster: the dict of `/api/status`."""
 
     def accept(message: StatusIs, _: Frames) -> dict[str, Any]:
         return message.status
@@ -131,7 +134,7 @@ def find_context(name: str, timeout_us: int) -> Request:
 
 
 def create_context(name: str, timeout_us: int, *, ordered: bool) -> Request:
-    """Return a request to create a context, or to find it where it is there and of the same kind."""
+    """Return a request to create a context, or to return the existing one if it is of the same kind."""
     return Request(
         f"creating context {name!r}",
         timeout_us,
@@ -194,7 +197,7 @@ def open_session(partition: int, context: int, timeout_us: int) -> Request:
     )
 
 
-def get_version(origin: Origin, partition: int, stream: str, view: ReadConsistency, timeout_us: int) -> Request:
+def get_version(origin: Origin, partition: int, stream: str, consistency: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for a stream's version, 0 where it does not exist."""
 
     def accept(message: VersionIs, _: Frames) -> int:
@@ -204,11 +207,11 @@ def get_version(origin: Origin, partition: int, stream: str, view: ReadConsisten
         f"asking for the version of stream {stream!r} (partition {partition})",
         timeout_us,
         lambda number, deadline_us: GetVersion(
-            number, partition, origin.context, stream, view.confirmed, view.at_least, deadline_us
+            number, partition, origin.context, stream, consistency.confirmed, consistency.at_least, deadline_us
         ),
         VersionIs,
         accept,
-        target=view.target,
+        target=consistency.target,
         partition=partition,
     )
 
@@ -217,7 +220,7 @@ def read_chunk(
     origin: Origin,
     partition: int,
     stream: str,
-    view: ReadConsistency,
+    consistency: ReadConsistency,
     timeout_us: int,
     *,
     after: int | None,
@@ -237,8 +240,8 @@ def read_chunk(
             count_max,
             bytes_max,
             reverse,
-            view.confirmed,
-            view.at_least,
+            consistency.confirmed,
+            consistency.at_least,
             deadline_us,
         )
 
@@ -251,7 +254,7 @@ def read_chunk(
         make,
         StreamIs,
         accept,
-        target=view.target,
+        target=consistency.target,
         partition=partition,
     )
 
@@ -260,7 +263,7 @@ def list_streams(
     origin: Origin,
     partition: int,
     prefix: str,
-    view: ReadConsistency,
+    consistency: ReadConsistency,
     timeout_us: int,
     *,
     after: str | None,
@@ -275,7 +278,15 @@ def list_streams(
 
     def make(number: int, deadline_us: int) -> ListStreams:
         return ListStreams(
-            number, partition, origin.context, prefix, after, count_max, view.confirmed, view.at_least, deadline_us
+            number,
+            partition,
+            origin.context,
+            prefix,
+            after,
+            count_max,
+            consistency.confirmed,
+            consistency.at_least,
+            deadline_us,
         )
 
     return Request(
@@ -284,7 +295,7 @@ def list_streams(
         make,
         StreamsAre,
         accept,
-        target=view.target,
+        target=consistency.target,
         partition=partition,
     )
 
@@ -292,7 +303,7 @@ def list_streams(
 def read_range(
     origin: Origin,
     partition: int,
-    view: ReadConsistency,
+    consistency: ReadConsistency,
     timeout_us: int,
     event_filter: Filter,
     *,
@@ -314,8 +325,8 @@ def read_range(
             event_filter.wire_types(),
             event_filter.prefix,
             reverse,
-            view.confirmed,
-            view.at_least,
+            consistency.confirmed,
+            consistency.at_least,
             deadline_us,
         )
 
@@ -331,13 +342,13 @@ def read_range(
         make,
         AllIs,
         accept,
-        target=view.target,
+        target=consistency.target,
         partition=partition,
         level=event_filter.level,
     )
 
 
-def get_position(origin: Origin, partition: int, view: ReadConsistency, timeout_us: int) -> Request:
+def get_position(origin: Origin, partition: int, consistency: ReadConsistency, timeout_us: int) -> Request:
     """Return a request for the context's newest position in one partition, 0 where it has no event there."""
 
     def accept(message: PositionIs, _: Frames) -> int:
@@ -347,11 +358,11 @@ def get_position(origin: Origin, partition: int, view: ReadConsistency, timeout_
         f"asking for the newest position (partition {partition})",
         timeout_us,
         lambda number, deadline_us: GetPosition(
-            number, partition, origin.context, view.confirmed, view.at_least, deadline_us
+            number, partition, origin.context, consistency.confirmed, consistency.at_least, deadline_us
         ),
         PositionIs,
         accept,
-        target=view.target,
+        target=consistency.target,
         partition=partition,
     )
 

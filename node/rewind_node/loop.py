@@ -107,7 +107,7 @@ def run(
             space = directory.reserve.measure()
             node.set_storage_full(space.is_breached, space.is_exhausted)
             node.state.free_bytes = space.usable_bytes
-            node.set_out_of_descriptors(descriptors.look(transport.admit_clients))
+            node.set_out_of_descriptors(descriptors.check(transport.admit_clients))
             space_us = now_us + SPACE_INTERVAL_US
         turn(node, transport, ready, directory.store, now_us, wall_us(), monotonic_us)
 

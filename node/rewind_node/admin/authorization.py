@@ -1,9 +1,13 @@
-"""HTTP authentication and authorization. Every route except the probes calls one of these checks first.
+"""HTTP authentication and authorization. Every route except the health probes calls one of these checks first.
 
                             status, page      metrics                      events
     open node               a known host      anybody                      a known host
     secure, on loopback     a known host      a known host, or open        a token that may read the context
     secure, beyond it       TLS and a token   TLS and a token, or open     TLS and such a token
+
+A node is *secure* if it requires client keys, and *open* otherwise. "Beyond it" means that HTTP listens on other
+addresses than loopback. "A known host" is a trusted `Host` header, see `is_known`. "Or open" refers to
+`--metrics-open`.
 
 A node with a certificate requires TLS in every row. The listen address decides, not the source of a request, because
 behind a local proxy all requests come from loopback. Tokens are looked up again for each request.
@@ -22,8 +26,9 @@ from starlette.requests import Request
 from rewind_cluster.access.users import Token, token_digest
 from rewind_node.config.options import HttpOptions
 
-ASK_BROWSER = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
-ASK_PAGE = 'Bearer realm="Rewind"'  # the browser does not prompt, so the page can ask for a better token
+BASIC_CHALLENGE = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
+# A browser does not prompt for this scheme, so the page itself can ask for a better token.
+BEARER_CHALLENGE = 'Bearer realm="Rewind"'
 UNKNOWN_NAME = (
     "this host name belongs to no node of the cluster: open the page by a node's own address, "
     "or through HTTPS, or give the name to a node as --http-advertise"
@@ -38,8 +43,9 @@ EVENTS_ARE_LOCAL = (
     "token, or put --http-listen on loopback"
 )
 
-IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # no host name ends in a number
-PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")  # not registrable
+IPV4 = re.compile(r"[\d.]+\Z", re.ASCII)  # No host name ends in a number.
+# Nobody can register these.
+PRIVATE_ENDINGS = (".localhost", ".local", ".internal", ".lan", ".home", ".corp", ".home.arpa")
 ADDRESSES = ("address", "peer_address", "http_address")
 
 
@@ -52,20 +58,20 @@ class HttpAuthorizer:
         self._options = options
         self._snapshot = snapshot
         self._log = log
-        self._is_closed = options.is_secure and options.beyond_loopback
+        self._requires_token = options.is_secure and options.beyond_loopback
 
     def trusts(self, request: Request) -> bool:
-        """Return whether a probe may see why the node is not ready: the reasons name nodes and addresses."""
-        if self._is_closed:
+        """Return whether a probe may see why the node is not ready. The reasons reveal node names and addresses."""
+        if self._requires_token:
             return _is_encrypted(request) and self._token(request) is not None
-        return not self._options.is_secure or self._is_our_name(request)
+        return not self._options.is_secure or self._has_trusted_host(request)
 
     def check_status(self, request: Request) -> None:
         """Authorize a request for the cluster's status."""
         self._check_encrypted(request)
-        if self._is_closed:
-            self._check_token(request, ASK_BROWSER, "rewind token add NAME")
-        elif not self._is_our_name(request) and self._token(request) is None:
+        if self._requires_token:
+            self._check_token(request, BASIC_CHALLENGE, "rewind token add NAME")
+        elif not self._has_trusted_host(request) and self._token(request) is None:
             self._refuse(request, HTTPStatus.MISDIRECTED_REQUEST, UNKNOWN_NAME)
 
     def check_page(self, request: Request) -> None:
@@ -78,10 +84,10 @@ class HttpAuthorizer:
             self.check_page(request)
 
     def check_reader(self, request: Request) -> Token | None:
-        """Authorize a reader in general. Return its token, or None if the node requires none."""
+        """Authorize a request to read data, whatever the context. Return its token, or None if none is required."""
         if self._options.is_secure:
             self._check_encrypted(request)
-            return self._check_token(request, ASK_PAGE, "rewind token add NAME --read CONTEXT")
+            return self._check_token(request, BEARER_CHALLENGE, "rewind token add NAME --read CONTEXT")
         self.check_status(request)
         if self._options.beyond_loopback and not self._options.clients_beyond_loopback:
             self._refuse(request, HTTPStatus.FORBIDDEN, EVENTS_ARE_LOCAL)
@@ -98,24 +104,24 @@ class HttpAuthorizer:
         self._log("a token reads a context", audit=True, name=token.name, context=context, address=_address(request))
 
     def _check_encrypted(self, request: Request) -> None:
-        if (self._is_closed or self._options.tls) and not _is_encrypted(request):
+        if (self._requires_token or self._options.tls) and not _is_encrypted(request):
             self._refuse(request, HTTPStatus.FORBIDDEN, NOT_ENCRYPTED if self._options.tls else NO_CERTIFICATE)
 
     def _check_token(self, request: Request, challenge: str, command: str) -> Token:
         snapshot = self._snapshot()
-        if snapshot is None:  # a 401 would make a browser forget a good token
+        if snapshot is None:  # A 401 would make a browser forget a valid token.
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "the node has not reported yet")
         token = self._token(request)
-        if token is None and _secret(request) and snapshot["tokens_behind"]:
+        if token is None and _token_text(request) and snapshot["tokens_behind"]:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
         if token is None:
-            why = "this node does not know the token" if _secret(request) else "this request needs a token"
-            text = f"{why}; an administrator makes one: {command}"
+            reason = "this node does not know the token" if _token_text(request) else "this request needs a token"
+            text = f"{reason}; an administrator makes one: {command}"
             self._refuse(request, HTTPStatus.UNAUTHORIZED, text, {"WWW-Authenticate": challenge})
         return token
 
     def _token(self, request: Request) -> Token | None:
-        snapshot, secret = self._snapshot(), _secret(request)
+        snapshot, secret = self._snapshot(), _token_text(request)
         if snapshot is not None and secret:
             given = token_digest(secret)
             for name, digest, contexts in snapshot["tokens"]:
@@ -123,7 +129,7 @@ class HttpAuthorizer:
                     return Token(name, digest, tuple(contexts))
         return None
 
-    def _is_our_name(self, request: Request) -> bool:
+    def _has_trusted_host(self, request: Request) -> bool:
         snapshot = self._snapshot()
         nodes = snapshot["status"].get("nodes", ()) if snapshot else ()
         return _is_encrypted(request) or is_known(request.headers, nodes)
@@ -141,7 +147,7 @@ def _address(request: Request) -> str:
     return request.client.host if request.client else ""
 
 
-def _secret(request: Request) -> str:
+def _token_text(request: Request) -> str:
     """Return the token in a request's `Authorization` header, or ""."""
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() != "basic":

@@ -22,10 +22,10 @@ from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stre
 from rewind_node.admin.lookup_client import LookupClient
 from rewind_node.admin.lookups import EventRow, FindContexts, FindEvents, FindStreams, FindVersions
 
-PAGE = 50  # streams or events per response
+PAGE = 50  # Streams or events per response.
 VERSION_DIGITS_MAX = 18
-DEPTH_MAX = 32  # of displayed metadata: msgpack can nest deeper than the JSON encoder
-EXACT_MAX = 2**53  # browsers round larger numbers
+DEPTH_MAX = 32  # Metadata is shown to this depth, because msgpack can nest deeper than the JSON encoder.
+EXACT_MAX = 2**53  # Browsers round larger numbers.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Query = Mapping[str, str]
@@ -56,14 +56,16 @@ async def streams(node: LookupClient, query: Query) -> dict[str, Any]:
             return []
 
     names = await asyncio.gather(*(rows(FindStreams, each, prefix, after, PAGE + 1) for each in range(first, last + 1)))
-    found = sorted((name, partition) for partition, those in enumerate(names, first) for name in those)
-    shown: dict[int, list[str]] = defaultdict(list)
+    found = sorted((name, partition) for partition, stream_names in enumerate(names, first) for name in stream_names)
+    page_by_partition: dict[int, list[str]] = defaultdict(list)
     for name, partition in found[:PAGE]:
-        shown[partition].append(name)
-    heads = await asyncio.gather(*(rows(FindVersions, partition, those) for partition, those in shown.items()))
+        page_by_partition[partition].append(name)
+    heads = await asyncio.gather(
+        *(rows(FindVersions, partition, stream_names) for partition, stream_names in page_by_partition.items())
+    )
     versions: dict[str, int] = {}
-    for those, theirs in zip(shown.values(), heads, strict=True):
-        versions.update(zip(those, theirs, strict=False))
+    for stream_names, stream_versions in zip(page_by_partition.values(), heads, strict=True):
+        versions.update(zip(stream_names, stream_versions, strict=False))
     return {
         "streams": [{"stream": name, "version": versions.get(name)} for name, _ in found[:PAGE]],
         "more": len(found) > PAGE,
@@ -111,7 +113,7 @@ def _version(query: Query) -> int | None:
 
 
 def _event(row: EventRow) -> dict[str, Any]:
-    try:  # truncated text can end in the middle of a character
+    try:  # Truncated text can end in the middle of a character.
         data = {"text": codecs.getincrementaldecoder("utf-8")().decode(row.data, final=len(row.data) == row.size)}
     except UnicodeDecodeError:
         data = {"base64": base64.b64encode(row.data).decode()}
@@ -127,14 +129,14 @@ def _event(row: EventRow) -> dict[str, Any]:
 
 
 def _metadata(packed: bytes | None) -> Any:
-    return _plain(wire.unpack(packed), DEPTH_MAX) if packed else {}
+    return _json_safe(wire.unpack(packed), DEPTH_MAX) if packed else {}
 
 
-def _plain(value: Any, depth: int) -> Any:
+def _json_safe(value: Any, depth: int) -> Any:
     """Convert a value to one that JSON and browsers preserve exactly; anything else becomes its `repr`."""
     if isinstance(value, dict):
-        return {_plain(key, 0): _plain(each, depth - 1) for key, each in value.items()} if depth else "…"
+        return {_json_safe(key, 0): _json_safe(each, depth - 1) for key, each in value.items()} if depth else "…"
     if isinstance(value, list):
-        return [_plain(each, depth - 1) for each in value] if depth else "…"
+        return [_json_safe(each, depth - 1) for each in value] if depth else "…"
     is_exact = isinstance(value, int | float) and abs(value) <= EXACT_MAX
     return value if value is None or is_exact or isinstance(value, str) else repr(value)

@@ -9,8 +9,9 @@ from contextlib import suppress
 from struct import Struct
 
 LENGTH = Struct(">I")
-RECEIVED_BYTES_MAX = 64 * 1024  # per read
-UNSENT_BYTES_MAX = 16 * 1024 * 1024  # more than one largest event for each concurrent request of the process
+RECEIVED_BYTES_MAX = 64 * 1024  # Bytes per read.
+# This has room for more than one event of the largest size for each concurrent request.
+UNSENT_BYTES_MAX = 16 * 1024 * 1024
 
 
 class Channel:

@@ -16,18 +16,19 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from rewind_node.keys.certificates import Certificate
 
-CONNECTIONS_MAX = 64  # active ones, and as many that have not sent a byte; beyond that the stalest is closed
-KEEP_ALIVE_S = 5  # from a response to the next request
-REQUEST_TIMEOUT_S = 5  # for the first byte and the handshake, and again for the first request
-RESPONSE_TIMEOUT_S = 30  # for producing a response, and again for the client to read it
-ACCEPT_RETRY_S = 0.1  # after `accept` fails for lack of file descriptors or memory
-TLS_HANDSHAKE = b"\x16"  # no HTTP method begins with this byte
+# The limit for active connections, and separately for those that have sent nothing. The stalest is closed beyond it.
+CONNECTIONS_MAX = 64
+KEEP_ALIVE_S = 5  # The time allowed from a response to the next request.
+REQUEST_TIMEOUT_S = 5  # The time allowed for the first byte and the handshake, and again for the first request.
+RESPONSE_TIMEOUT_S = 30  # The time allowed for producing a response, and again for the client to read it.
+ACCEPT_RETRY_S = 0.1  # The pause after `accept` fails for lack of file descriptors or memory.
+TLS_HANDSHAKE = b"\x16"  # TLS begins with this byte, and no HTTP method does.
 
 
 class Connection(H11Protocol):
     """An HTTP connection that has sent its first byte."""
 
-    answered_s = 0.0  # time of its last request or response, or of its start
+    last_active_s = 0.0  # The time of the last request or response, or of the connection's start.
     _timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
@@ -35,9 +36,9 @@ class Connection(H11Protocol):
         super().connection_made(transport)
         self._abort_after(REQUEST_TIMEOUT_S)
         if len(self.connections) > CONNECTIONS_MAX:
-            oldest = min(self.connections, key=lambda each: getattr(each, "answered_s", 0.0))
-            self.connections.discard(oldest)
-            oldest.transport.abort()
+            stalest = min(self.connections, key=lambda each: getattr(each, "last_active_s", 0.0))
+            self.connections.discard(stalest)
+            stalest.transport.abort()
 
     def handle_events(self) -> None:
         """Start the response timeout when a new request has arrived."""
@@ -60,7 +61,7 @@ class Connection(H11Protocol):
     def _abort_after(self, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self.answered_s = self.loop.time()
+        self.last_active_s = self.loop.time()
         self._timer = self.loop.call_later(seconds, self.transport.abort)
 
 
@@ -75,13 +76,14 @@ class Server(uvicorn.Server):
             log_config=None,
             access_log=False,
             server_header=False,
-            proxy_headers=False,  # a header must not override the scheme or the client's address
+            proxy_headers=False,  # A header must not override the scheme or the client's address.
             http=Connection,
             timeout_keep_alive=KEEP_ALIVE_S,
         )
         super().__init__(config)
         self._certificate = certificate
-        self._pending: dict[socket.socket, asyncio.Task[None]] = {}  # the oldest first
+        # Connections that are not set up yet, the oldest first.
+        self._pending: dict[socket.socket, asyncio.Task[None]] = {}
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -107,16 +109,17 @@ class Server(uvicorn.Server):
                 if len(self._pending) >= CONNECTIONS_MAX:
                     self._pending.pop(next(iter(self._pending))).cancel()
                 self._pending[accepted] = tasks.create_task(self._set_up(accepted))
-                await asyncio.sleep(0)  # let it proceed before a flood of later connections evicts it
+                await asyncio.sleep(0)  # Let this connection proceed before a flood of later ones evicts it.
 
     async def _set_up(self, accepted: socket.socket) -> None:
         try:
-            with suppress(OSError), ExitStack() as closing:  # it closed, timed out, or rejects the certificate
+            # `OSError` means that the client has closed, timed out, or rejected the certificate.
+            with suppress(OSError), ExitStack() as closing:
                 closing.enter_context(accepted)
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     is_tls = await _first_byte(accepted) == TLS_HANDSHAKE
                     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    closing.pop_all()  # the transport owns the socket from here on
+                    closing.pop_all()  # The transport owns the socket from here on.
                     await asyncio.get_running_loop().connect_accepted_socket(
                         lambda: Connection(self.config, self.server_state, {}),
                         accepted,

@@ -25,8 +25,9 @@ from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_li
 from rewind_node.config.options import HttpOptions
 from rewind_node.keys.certificates import Certificate
 
-MESSAGE_BYTES_MAX = 64 * 1024 * 1024  # far beyond the largest map; more means that the framing is broken
-UNSENT_BYTES_MAX = 1024 * 1024  # buffered for a node that does not read; further messages are dropped
+# This is far above the largest snapshot. A longer message means that the framing is broken.
+MESSAGE_BYTES_MAX = 64 * 1024 * 1024
+UNSENT_BYTES_MAX = 1024 * 1024  # If this much is buffered because the node does not read, further messages are dropped.
 
 
 async def read_messages(reader: asyncio.StreamReader, take: Callable[[bytes], None]) -> None:

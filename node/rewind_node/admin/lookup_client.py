@@ -1,4 +1,4 @@
-"""The HTTP process's end of its channel to the node: pending lookups, and log lines."""
+"""The HTTP process's end of its channel to the node. It sends `lookups` and log lines, and awaits replies."""
 
 import asyncio
 import itertools
@@ -14,10 +14,10 @@ from starlette.exceptions import HTTPException
 from rewind_cluster.errors import ProtocolError
 from rewind_node.admin.lookups import LOOKUP_CODEC, Found, LogLine, NotFound, StatusWanted
 
-IN_FLIGHT_MAX = 32  # lookups in flight; others wait here, where they cost the node nothing
-TIMEOUT_S = 10.0  # enough for the last lookup in the queue of a node under full load
-LOG_INTERVAL_S = 60.0  # an identical line is logged at most once per interval
-LOG_LINES_MAX = 100  # per message text and interval, because unauthenticated clients can cause log lines
+IN_FLIGHT_MAX = 32  # Further lookups wait in this process, where they cost the node nothing.
+TIMEOUT_S = 10.0  # This is enough for the last lookup in the queue of a node under full load.
+LOG_INTERVAL_S = 60.0  # An identical line is logged at most once per interval.
+LOG_LINES_MAX = 100  # Lines per message text and interval are limited, because unauthenticated clients can cause them.
 NO_REPLY = "the node that has these events does not answer: try again, or see which nodes are down"
 
 
@@ -27,24 +27,25 @@ class LookupClient:
     def __init__(self, send: Callable[[bytes], None], now: Callable[[], float] = time.monotonic) -> None:
         self._send = send
         self._now = now
-        self._numbers = itertools.count(secrets.randbits(62))  # replies to the previous process can still arrive
-        self._open: dict[int, asyncio.Future[Found | NotFound]] = {}
+        # The start is random, because replies to the previous process can still arrive.
+        self._numbers = itertools.count(secrets.randbits(62))
+        self._pending: dict[int, asyncio.Future[Found | NotFound]] = {}
         self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
-        self._logged: dict[str, dict[bytes, float]] = {}  # by message text: when each line was logged
+        self._logged: dict[str, dict[bytes, float]] = {}  # For each message text, when each of its lines was logged.
 
     async def ask(self, kind: type[Any], *fields: Any) -> list[Any]:
         """Return the rows that a lookup finds, or raise `HTTPException`."""
         async with self._slots:
             number = next(self._numbers)
-            self._open[number] = asyncio.get_running_loop().create_future()
+            self._pending[number] = asyncio.get_running_loop().create_future()
             try:
                 self._send(LOOKUP_CODEC.encode(kind(number, *fields)))
                 async with asyncio.timeout(TIMEOUT_S):
-                    answer = await self._open[number]
+                    answer = await self._pending[number]
             except TimeoutError:
                 raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, NO_REPLY) from None
             finally:
-                del self._open[number]
+                del self._pending[number]
         if isinstance(answer, NotFound):
             raise HTTPException(answer.status, answer.text)
         return answer.rows
@@ -53,9 +54,9 @@ class LookupClient:
         """Handle a reply, which can come from another node."""
         with suppress(ProtocolError):
             answer = LOOKUP_CODEC.decode(packed)
-            waiting = self._open.get(answer.request) if isinstance(answer, Found | NotFound) else None
-            if waiting is not None and not waiting.done():
-                waiting.set_result(answer)
+            future = self._pending.get(answer.request) if isinstance(answer, Found | NotFound) else None
+            if future is not None and not future.done():
+                future.set_result(answer)
 
     def request_status(self) -> None:
         """Ask the node to publish its status document."""

@@ -25,15 +25,16 @@ from rewind_node.admin.lookups import (
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 
-OPENED_BYTES_MAX = 128 * 1024  # of records per lookup, not counting the last: an eighth of a client read's limit
-PREVIEW_BYTES = 160  # of an event's data in a list: a line of a wide screen
+# A lookup stops after reading this many bytes of records: an eighth of a client read's limit.
+READ_BYTES_MAX = 128 * 1024
+PREVIEW_BYTES = 160  # A list shows this much of each event's data: one line of a wide screen.
 
 
 def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
     """Return contexts with their partitions."""
     if state.map is None or (lookup.name is not None and lookup.name not in state.map.context_numbers):
         return _no_context(state, lookup.request, lookup.name)
-    if state.me.id not in state.map.nodes:  # it is joining, and the list would lack contexts
+    if state.me.id not in state.map.nodes:  # This node is still joining, so the list would lack contexts.
         return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, NOT_CURRENT)
     names = state.map.context_numbers if lookup.name is None else [lookup.name]
     contexts = [_context(state.map, name) for name in names]
@@ -42,7 +43,7 @@ def find_contexts(state: State, lookup: FindContexts) -> Found | NotFound:
 
 
 def best_node(state: State, lookup: PartitionLookup) -> str:
-    """Return the ID of the node whose replica has applied the most; this node's where none is known to have more."""
+    """Return the ID of the node whose replica has applied the most. This node wins a tie."""
     if state.map is None or lookup.context not in state.map.context_numbers:
         return state.me.id
     number = _partition(state.map, lookup)
@@ -70,7 +71,7 @@ def find(state: State, lookup: PartitionLookup) -> Found | NotFound:
         rows: list[Any] = []
         if replica.guard(lambda: rows.extend(_read(replica, context, lookup))):
             return Found(lookup.request, rows)
-        state.touch(replica)  # it has found corruption
+        state.touch(replica)  # The read has found corruption, which the loop must now handle.
     text = f"no healthy replica of partition {partition} is reachable: see which nodes are down"
     return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, text)
 
@@ -112,17 +113,17 @@ def _events(replica: DataPartition, context: int, lookup: FindEvents, count: int
     head = replica.index.head(context, lookup.stream)
     newest = head if lookup.version is None else min(lookup.version, head)
     rows = []
-    for append in replica.reader.chunk(context, lookup.stream, newest, count, OPENED_BYTES_MAX, reverse=True).appends:
+    for append in replica.reader.chunk(context, lookup.stream, newest, count, READ_BYTES_MAX, reverse=True).appends:
         events = unpack_events(append.events)
         last_version = append.first_version + events.event_count - 1
         for version in range(min(newest, last_version), max(newest - count, append.first_version - 1), -1):
-            ahead = version - append.first_version
-            event_id, (event_type,), (data,), metadatas = events.slice(ahead, ahead + 1)
+            offset = version - append.first_version
+            event_id, (event_type,), (data,), metadatas = events.slice(offset, offset + 1)
             rows.append(
                 EventRow(
                     version,
-                    append.position + ahead,
-                    append.timestamp + ahead,
+                    append.position + offset,
+                    append.timestamp + offset,
                     event_id,
                     event_type,
                     len(data),

@@ -14,12 +14,13 @@ from rewind_node.admin.lookup_execution import best_node, find, find_contexts
 from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
 
-PAUSE_FACTOR = 19  # the pause is this many times as long as the work before it
-PAUSE_US_MAX = 2_000_000  # a longer pause would be due to a stopped process or a stalled disk, not to work
-POLL_INTERVAL_US = 10_000  # between polls, each of which is a system call
-ACTIVE_POLLING_US = 1_000_000  # how long the loop keeps waking to poll after a lookup: a page needs several in a row
+PAUSE_FACTOR = 19  # The pause is this many times as long as the work before it.
+PAUSE_US_MAX = 2_000_000  # A longer pause would be due to a stopped process or a stalled disk, not to work.
+POLL_INTERVAL_US = 10_000  # Polls are spaced out, because each is a system call.
+# After a lookup, the loop keeps waking to poll for this long, because a page needs several in a row.
+ACTIVE_POLLING_US = 1_000_000
 STATUS_WANTED = LOOKUP_CODEC.encode(StatusWanted())
-LOOKUP_BYTES_MAX = 64 * 1024  # the longest names of a page of streams
+LOOKUP_BYTES_MAX = 64 * 1024  # This has room for a page of streams with the longest names.
 
 
 class HttpChannel(Protocol):
@@ -43,7 +44,7 @@ class LookupScheduler:
         self._clock = clock
         self._due_us = 0
         self._polling_until_us = 0
-        self.is_status_wanted = False  # until the loop has published it
+        self.is_status_wanted = False  # The loop resets this when it has published the status.
 
     @property
     def deadline_us(self) -> int:
@@ -71,13 +72,14 @@ class LookupScheduler:
         while peers.lookup_answers:
             self._channel.send(peers.lookup_answers.popleft())
         if peers.lookups:
-            with suppress(ProtocolError):  # perhaps from a later version; the sender times out
+            with suppress(ProtocolError):  # The lookup may be from a later version. Its sender will time out.
                 self._handle(*peers.lookups.popleft())
         ended_us = self._clock()
         self._due_us = ended_us + min(PAUSE_FACTOR * (ended_us - began_us), PAUSE_US_MAX)
         self._polling_until_us = self._due_us + ACTIVE_POLLING_US
 
     def _handle(self, route: bytes | None, packed: bytes) -> None:
+        """Handle a lookup that a peer has forwarded over `route`, or that the HTTP process has sent if that is None."""
         state, lookup = self._state, LOOKUP_CODEC.decode(packed, LOOKUP_BYTES_MAX)
         if route is not None:
             if isinstance(lookup, PartitionLookup):

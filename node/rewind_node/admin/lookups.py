@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rewind_cluster.wire import Codec, message
 
 LOOKUP_CODEC = Codec()
-ROWS_MAX = 200  # streams or events of one lookup: more than a page of the dashboard
+ROWS_MAX = 200  # Streams or events per lookup: more than a page of the dashboard.
 
 
 @message(LOOKUP_CODEC, 1)
@@ -86,11 +86,11 @@ class LogLine:
 
 @message(LOOKUP_CODEC, 21)
 class StatusWanted:
-    """Asks for a snapshot with the status document, at once."""
+    """A request for an immediate snapshot that includes the status document."""
 
 
 class EventRow(NamedTuple):
-    """An event in `Found`. `size` is that of all its data."""
+    """An event in `Found`. `data` may be only a preview, and `size` is the full size of the data."""
 
     version: int
     position: int

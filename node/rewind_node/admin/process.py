@@ -36,13 +36,13 @@ from rewind_node.keys.certificates import read_certificate
 from rewind_node.state import NOT_CURRENT, State, is_map_current
 from rewind_node.transport.listening import listen
 
-PIPE_BYTES = 1024 * 1024  # the most Linux allows without privileges; a snapshot of 1,024 partitions fits
-BACKLOG = 128  # connections that wait while the process starts again
-RESTART_INTERVAL_S = 5.0  # limits the loop time that a crash loop can waste
-STOP_TIMEOUT_S = 1.0  # it has nothing to save, so it is killed if it does not end at once
-BIND_TIMEOUT_S = 3.0  # the HTTP process of a node that was just killed takes a moment to release the port
+PIPE_BYTES = 1024 * 1024  # The most that Linux allows without privileges. A snapshot of 1,024 partitions fits.
+BACKLOG = 128  # This many connections can wait while the process restarts.
+RESTART_INTERVAL_S = 5.0  # This limits the loop time that a crash loop can waste.
+STOP_TIMEOUT_S = 1.0  # The process has nothing to save, so it is killed if it does not exit at once.
+BIND_TIMEOUT_S = 3.0  # The HTTP process of a node that was just killed takes a moment to release the port.
 BIND_RETRY_S = 0.05
-# The module keeps this name, because a running node starts it again after another version was installed over its own.
+# The module must keep its name, because a running node may restart it after another version has been installed.
 PROGRAM = (sys.executable, "-P", "-m", "rewind_node.admin.http")
 
 log = structlog.get_logger()
@@ -50,18 +50,18 @@ log = structlog.get_logger()
 
 def bind(address: str, timeout_s: float = BIND_TIMEOUT_S) -> socket.socket:
     """Return a socket listening on `host:port`, or raise `AddressUnavailableError` or `UsageError`."""
-    give_up = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             return listen("--http-listen", address, BACKLOG)
         except AddressUnavailableError:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 raise
         time.sleep(BIND_RETRY_S)
 
 
 class AdminProcess:
-    """Admin HTTP at `host:port`. `publish` is for the loop; `now` is a monotonic clock in seconds."""
+    """The admin HTTP process at `host:port`. The loop calls `publish`. `now` is a monotonic clock in seconds."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class AdminProcess:
         self._socket = bind(join(host, port), bind_timeout_s)
         self._process: subprocess.Popen[bytes] | None = None
         self._started_at = 0.0
-        self._unsent = memoryview(b"")  # the rest of a partly written snapshot
+        self._unsent = memoryview(b"")  # The rest of a partly written snapshot.
         self.channel = Channel()
         self._start()
 
@@ -107,7 +107,7 @@ class AdminProcess:
     def close(self) -> None:
         """Stop the process and release the address."""
         if self._process:
-            self._end(self._process)
+            self._stop(self._process)
             self._process = None
         self.channel.close()
         self._socket.close()
@@ -122,7 +122,7 @@ class AdminProcess:
         """Return whether there is a process to write to. Restart a dead one if the restart interval has passed."""
         if self._process and (code := self._process.poll()) is not None:
             log.warning("the admin process ended, HTTP is not answered until it is back", exit_code=code)
-            self._end(self._process)
+            self._stop(self._process)
             self._process = None
         if self._process is None and self._now() - self._started_at >= RESTART_INTERVAL_S:
             self._start()
@@ -147,24 +147,24 @@ class AdminProcess:
         assert self._process.stdin is not None
         pipe = self._process.stdin.fileno()
         fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_NONBLOCK)
-        with suppress(OSError):  # beyond the user's pipe memory limit it stays at 64 KiB, and needs more writes
+        with suppress(OSError):  # Over the user's pipe memory limit, the pipe stays at 64 KiB and needs more writes.
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def _flush(self) -> bool:
-        """Write what is unsent; return whether all of it went out."""
+        """Write the rest of the last snapshot, and return whether all of it was written."""
         assert self._process is not None
         assert self._process.stdin is not None
         try:
             while self._unsent:
                 written = self._process.stdin.write(self._unsent)
-                if not written:  # None: the pipe is full
+                if not written:  # The pipe is full.
                     return False
                 self._unsent = self._unsent[written:]
-        except OSError:  # it died just now, which the next `publish` notices
+        except OSError:  # The process has just died. The next `publish` notices that.
             return False
         return True
 
-    def _end(self, process: subprocess.Popen[bytes]) -> None:
+    def _stop(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdin is not None
         with suppress(OSError):
             process.stdin.close()
@@ -178,7 +178,8 @@ class AdminProcess:
 def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
     """Return the state that the HTTP process serves without lookups.
 
-    `appended`: by node ID, how many events it has committed as a leader, and when, by the monotonic clock here.
+    `appended` has, by node ID, how many events that node has committed as a leader, and when it reported that, by this
+    node's monotonic clock. `tokens_behind` is the error text for unknown tokens while the map may be outdated.
 
     Most snapshots have no status document, because building it twice a second would be a third of an idle node's work,
     and more with many partitions. The HTTP process asks for one when a request needs it.

@@ -12,17 +12,17 @@ from rewind_node.base.metrics import DEFINITIONS, PREFIX, Definition
 
 
 class SnapshotCollector(Collector):
-    """Yields what `read()` returns: the last snapshot, None before the first, and its age in seconds."""
+    """A Prometheus collector. `read` returns the last snapshot (None before the first) and its age in seconds."""
 
     def __init__(self, read: Callable[[], tuple[dict[str, Any] | None, float]]) -> None:
         self._read = read
 
     def describe(self) -> list[Metric]:
-        """Name nothing in advance, so that registering does not collect."""
+        """Return no metrics, so that registering this collector does not call `collect`."""
         return []
 
     def collect(self) -> Iterator[Metric]:
-        """Yield every metric of the snapshot, and how fresh it is."""
+        """Yield the snapshot's age and all its metrics."""
         snapshot, age_s = self._read()
         age = "Seconds since the node's loop reported; below two while the loop runs."
         yield GaugeMetricFamily(PREFIX + "snapshot_age_seconds", age, age_s)
@@ -42,7 +42,7 @@ class SnapshotCollector(Collector):
 
 
 def _definition(kind: str, name: str) -> Definition:
-    # While a node is upgraded in place, the process that serves it may know fewer metrics than the loop.
+    # During an in-place upgrade, this process may be of another version than the node, and know fewer metrics.
     return DEFINITIONS.get(name, Definition(kind, name, ""))
 
 

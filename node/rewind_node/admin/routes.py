@@ -42,10 +42,10 @@ DASHBOARD_FOLDER = Path(__file__).with_name("dashboard")
 SCRIPTS = ("elements.js", "chart.js", "cluster.js", "data.js", "events.js", "start.js")
 NOTHING_ALLOWED = "default-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-SNAPSHOT_AGE_MAX_S = 5.0  # the loop publishes about once a second; after this it counts as hung
-STATUS_WAIT_S = 1.0  # for a status document that was asked for; an idle loop takes 0.1 s to notice
-BROWSING_MAX = 8  # concurrent requests for streams and events: more would only queue, as lookups are throttled
-BROWSING_S = 25.0  # the timeout of one such request, shorter than its connection's
+SNAPSHOT_AGE_MAX_S = 5.0  # The loop publishes about once a second. After this long it counts as hung.
+STATUS_WAIT_S = 1.0  # The wait for a requested status document. An idle loop takes 0.1 s to notice the request.
+BROWSING_MAX = 8  # Concurrent requests for streams and events. More would only queue, because lookups are throttled.
+BROWSING_S = 25.0  # The timeout of one such request, which is shorter than its connection's.
 BUSY = "too many concurrent requests for events on this node: try again in a moment"
 HEADERS = {
     "Cache-Control": "no-store",
@@ -87,21 +87,21 @@ def _digest(text: str) -> str:
 
 
 class State:
-    """The node's last snapshot and when it came, by this process's monotonic clock, in seconds."""
+    """The node's last snapshot and when it arrived. `now` is this process's monotonic clock, in seconds."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._taken_at = self._status_at = now()
-        self._has_status = asyncio.Event()  # set while the last snapshot came with a status document
+        self._received_at = self._status_at = now()
+        self._has_status = asyncio.Event()  # This is set while the last snapshot includes a status document.
         self.snapshot: dict[str, Any] | None = None
         self.has_had_status = False
         self.throughput = Throughput()
 
     def take(self, snapshot: dict[str, Any]) -> None:
         """Store a new snapshot."""
-        self._taken_at = self._now()
+        self._received_at = self._now()
         if "status" in snapshot:
-            self.snapshot, self._status_at = snapshot, self._taken_at
+            self.snapshot, self._status_at = snapshot, self._received_at
             self.has_had_status = True
             self._has_status.set()
         else:
@@ -111,7 +111,7 @@ class State:
 
     async def refresh_status(self, request: Callable[[], None]) -> None:
         """Request the status document and wait for it, unless the last snapshot had it or the node hangs."""
-        if not self._has_status.is_set() and not self.complaint:
+        if not self._has_status.is_set() and not self.liveness_error:
             request()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_status.wait(), STATUS_WAIT_S)
@@ -124,10 +124,10 @@ class State:
     @property
     def age_s(self) -> float:
         """Seconds since the last snapshot or, before the first, since the start."""
-        return self._now() - self._taken_at
+        return self._now() - self._received_at
 
     @property
-    def complaint(self) -> str:
+    def liveness_error(self) -> str:
         """Why the node does not count as alive; empty if it does."""
         if self.snapshot is None:
             return "the node has not reported yet"
@@ -174,12 +174,12 @@ class Application:
         await self._routing(scope, receive, send_with_headers)
 
     async def _livez(self, request: Request) -> Response:
-        return self._probe(request, [self._state.complaint] if self._state.complaint else [], "not alive")
+        return self._probe(request, [self._state.liveness_error] if self._state.liveness_error else [], "not alive")
 
     async def _readyz(self, request: Request) -> Response:
         snapshot, reasons = self._state.snapshot, []
-        if self._state.complaint or snapshot is None:
-            reasons = [self._state.complaint]
+        if self._state.liveness_error or snapshot is None:
+            reasons = [self._state.liveness_error]
         elif not snapshot["ready"]:
             reasons = [str(reason) for reason in snapshot["reasons"]] or ["not ready"]
         return self._probe(request, reasons, "not ready")
@@ -204,8 +204,10 @@ class Application:
         body = {**document, "age_ms": int(state.status_age_s * 1000)}
         is_old = state.status_age_s > SNAPSHOT_AGE_MAX_S or not state.has_had_status
         # A stale status is still returned, but not with a 200, so that nobody mistakes it for the current one.
-        if complaint := state.complaint or ("the node's loop has not reported its status in time" if is_old else ""):
-            return JSONResponse({**body, "error": complaint}, HTTPStatus.SERVICE_UNAVAILABLE)
+        if liveness_error := state.liveness_error or (
+            "the node's loop has not reported its status in time" if is_old else ""
+        ):
+            return JSONResponse({**body, "error": liveness_error}, HTTPStatus.SERVICE_UNAVAILABLE)
         return JSONResponse(body)
 
     async def _throughput(self, request: Request) -> Response:
@@ -228,8 +230,8 @@ class Application:
 
     @asynccontextmanager
     async def _browsing_slot(self) -> AsyncIterator[None]:
-        if self._state.complaint:
-            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.complaint)
+        if self._state.liveness_error:
+            raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, self._state.liveness_error)
         if self._browsing.locked():
             raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, BUSY, {"Retry-After": "1"})
         try:

@@ -9,16 +9,16 @@ from collections.abc import Mapping, Sequence
 STEP_S = 5
 STEP_US = STEP_S * 1_000_000
 STEPS = 3600 // STEP_S
-SETTLED_US = 1_500_000  # a step is shown once all nodes have had time to report on its end
+REPORT_DELAY_US = 1_500_000  # A step is shown only after this delay, when all nodes have had time to report on it.
 
 
 class Throughput:
-    """Events by step of time. Times are those of the node's monotonic clock."""
+    """Event counts in steps of `STEP_S`. Times are those of the node's monotonic clock."""
 
     def __init__(self) -> None:
-        self._counts: dict[str, Sequence[int]] = {}  # by node: events, and when
-        self._events: dict[int, float] = {}  # by step
-        self._first_step: int | None = None  # the first one that was observed from its beginning
+        self._counts: dict[str, Sequence[int]] = {}  # The last (event count, time) that each node has reported.
+        self._events: dict[int, float] = {}  # Events by step number.
+        self._first_step: int | None = None  # The first step that was observed from its beginning.
         self._now_us = 0
 
     def take(self, counts: Mapping[str, Sequence[int]]) -> None:
@@ -27,7 +27,8 @@ class Throughput:
             self._now_us = max(self._now_us, at_us)
             before, before_us = self._counts.get(node, (count, at_us))
             if at_us > before_us:
-                self._spread(count - before if count >= before else count, before_us, at_us)  # fewer: it has restarted
+                # A lower count means that the node has restarted.
+                self._spread(count - before if count >= before else count, before_us, at_us)
         if self._first_step is None and counts:
             self._first_step = self._now_us // STEP_US + 1
         oldest = self._end - STEPS
@@ -41,7 +42,7 @@ class Throughput:
 
     @property
     def _end(self) -> int:
-        return (self._now_us - SETTLED_US) // STEP_US
+        return (self._now_us - REPORT_DELAY_US) // STEP_US
 
     def _spread(self, events: int, from_us: int, to_us: int) -> None:
         for step in range(max(from_us // STEP_US, self._end - STEPS), to_us // STEP_US + 1):

@@ -16,8 +16,8 @@ from rewind_node.connections.frames import GENERATED_ROUTE_PREFIX, Caller, Frame
 from rewind_node.keys.keyring import Keyring
 
 ZAP_ADDRESS = "inproc://zeromq.zap.01"
-CLIENTS, PEERS = b"clients", b"peers"  # the two ports, as domains of ZAP
-CURVE_HANDSHAKE_MS = 3000  # limits how long a silent, unauthenticated peer holds a descriptor
+CLIENTS, PEERS = b"clients", b"peers"  # The ZAP domains of the two ports.
+CURVE_HANDSHAKE_MS = 3000  # This limits how long a silent, unauthenticated peer holds a descriptor.
 ROUTE_BYTES = 16
 FAILURES = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 REASONS: dict[int, str] = {
@@ -34,12 +34,12 @@ class Authenticator:
         self._context = context
         self._keyring = keyring
         self._audit = Audit(structlog.get_logger())
-        self.questions = context.socket(zmq.ROUTER)
-        self.questions.bind(ZAP_ADDRESS)
-        self.monitors: dict[zmq.Socket[bytes], bytes] = {}  # each with its port
-        self._locked: list[zmq.Socket[bytes]] = []
+        self.zap_socket = context.socket(zmq.ROUTER)
+        self.zap_socket.bind(ZAP_ADDRESS)
+        self.monitors: dict[zmq.Socket[bytes], bytes] = {}  # The port of each monitor.
+        self._encrypted_ports: list[zmq.Socket[bytes]] = []
 
-    def lock(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
+    def require_encryption(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
         """Require encryption on a port if the keyring says so. Call it before binding the port."""
         key = self._keyring.listening
         if key is None or not (self._keyring.locks_clients if port == CLIENTS else self._keyring.locks_peers):
@@ -47,27 +47,28 @@ class Authenticator:
         socket.set(zmq.CURVE_SERVER, 1)
         socket.set(zmq.CURVE_SECRETKEY, bytes.fromhex((key.clients_port if port == CLIENTS else key.peers_port).secret))
         socket.set(zmq.ZAP_DOMAIN, port)
-        socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # else everybody gets in where nobody answers: zeromq/libzmq#2711
+        # Otherwise everybody is admitted if no ZAP handler answers: zeromq/libzmq#2711.
+        socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
         socket.set(zmq.HANDSHAKE_IVL, CURVE_HANDSHAKE_MS)
         address = f"inproc://failures.{port.decode()}"
         socket.monitor(address, FAILURES)
         monitor = self._context.socket(zmq.PAIR)
-        monitor.set(zmq.RCVHWM, 0)  # ZeroMQ's thread would wait for room here, and all connections with it
+        monitor.set(zmq.RCVHWM, 0)  # With a limit, a full queue would block ZeroMQ's thread and all its connections.
         monitor.connect(address)
         self.monitors[monitor] = port
-        self._locked.append(socket)
+        self._encrypted_ports.append(socket)
 
     def close(self) -> None:
-        """Close the ports before what serves them: ZeroMQ's thread would wait for ever for a monitor that is gone."""
-        while self._locked:
-            socket = self._locked.pop()
+        """Close the ports before their monitors, because ZeroMQ's thread would wait forever for a closed monitor."""
+        while self._encrypted_ports:
+            socket = self._encrypted_ports.pop()
             socket.disable_monitor()
             socket.close(0)
 
-    def answer(self, question: Frames) -> Frames:
+    def answer(self, request: Frames) -> Frames:
         """Return the reply to a ZAP request. The handshake has already proved possession of the secret key."""
-        asker, _, version, number, port, host, _, _, public = question
-        head = [asker, b"", version, number]
+        requester, _, version, number, port, host, _, _, public = request
+        head = [requester, b"", version, number]
         if not self._admits(port, public.hex()):
             self._refused(port, "its key is not known", host=host.decode())
             return [*head, b"400", b"unknown key", b"", b""]
@@ -100,5 +101,5 @@ class Authenticator:
 def _property(frame: zmq.Frame, name: str) -> str:
     try:
         return str(frame.get(name))
-    except (zmq.ZMQError, UnicodeError):  # the connection had ended before ZeroMQ asked for its address
+    except (zmq.ZMQError, UnicodeError):  # The connection closed before ZeroMQ asked for its address.
         return ""

@@ -1,12 +1,10 @@
-"""The file descriptors that clients may not use.
+"""The descriptor reserve: file descriptors that client connections may not use.
 
-ZeroMQ accepts connections for as long as there are descriptors. Other nodes, the admin process and the store can need
-some at any time, so the last ones are kept from clients in two steps:
+ZeroMQ accepts connections for as long as there are descriptors. But connections to other nodes, the admin process and
+the store can need some at any time. So the highest descriptors are reserved, in two steps:
 
-    0 … ─── for all ─── … soft limit ─── the reserve ─── … all that this process may have
-
-Normally the process's soft limit ends before the reserve, so that no burst of connections can use it. When that limit
-is near, new clients are blocked first, and only then is the limit raised.
+1. Normally the process's soft limit (`RLIMIT_NOFILE`) excludes the reserve, so that no burst of connections can use it.
+2. When that limit is nearly reached, new clients are blocked, and only then is the limit raised to include the reserve.
 """
 
 import fcntl
@@ -17,11 +15,12 @@ from collections.abc import Callable
 from rewind_node.exits import UsageError
 from rewind_node.transport.listening import QUEUE_MAX
 
-DESCRIPTORS_WANTED = 8192  # twice the maximum of clients, which can reconnect before their old connections close
-RESERVE_MAX = 256  # a cluster of nine takes 40 for its links, the admin process a handful; and see `queue_max`
-RESERVE_SHARE = 4  # of a process that may have few: a quarter
-NEAR = 8  # so few are left when clients are kept out
-DESCRIPTORS_MIN = 64  # a node alone takes 21, and five more for each other one
+# Twice the maximum number of clients, because they can reconnect before their old connections close.
+DESCRIPTORS_WANTED = 8192
+RESERVE_MAX = 256  # A cluster of nine needs 40 for its links, and the admin process a handful. See also `queue_max`.
+RESERVE_SHARE = 4  # If the process may have only few descriptors, a quarter of them are reserved.
+FREE_MIN = 8  # New clients are blocked when fewer descriptors than this are free.
+DESCRIPTORS_MIN = 64  # A single node needs 21, and five more for each other node.
 
 
 class DescriptorReserve:
@@ -33,20 +32,20 @@ class DescriptorReserve:
     def __init__(self) -> None:
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._wanted = max(soft, DESCRIPTORS_WANTED)
-        self.is_open = False
-        if self._all < DESCRIPTORS_MIN:
-            raise UsageError(f"{self._all} file descriptors are too few for a node; raise LimitNOFILE, or ulimit -n")
+        self.is_in_use = False
+        if self._total < DESCRIPTORS_MIN:
+            raise UsageError(f"{self._total} file descriptors are too few for a node; raise LimitNOFILE, or ulimit -n")
         self._set_limit()
 
     @property
-    def _all(self) -> int:
+    def _total(self) -> int:
         """How many descriptors this process may have."""
         return min(self._wanted, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
 
     @property
     def size(self) -> int:
-        """How many of them clients may not use."""
-        return min(RESERVE_MAX, self._all // RESERVE_SHARE)
+        """The number of reserved descriptors."""
+        return min(RESERVE_MAX, self._total // RESERVE_SHARE)
 
     @property
     def queue_max(self) -> int:
@@ -57,31 +56,31 @@ class DescriptorReserve:
         """
         return min(QUEUE_MAX, self.size // 3)
 
-    def look(self, admit_clients: Callable[[bool], None]) -> bool:
+    def check(self, admit_clients: Callable[[bool], None]) -> bool:
         """Check the free descriptors, block or admit new clients, and return whether they are blocked."""
-        if not self.is_open and not self._has_free(NEAR):
+        if not self.is_in_use and not self._has_free(FREE_MIN):
             admit_clients(False)
-            self.is_open = True
+            self.is_in_use = True
             self._set_limit()
-        elif self.is_open and self._has_free(self.size // 2):
-            self.is_open = False
+        elif self.is_in_use and self._has_free(self.size // 2):
+            self.is_in_use = False
             self._set_limit()
             admit_clients(True)
-        return self.is_open
+        return self.is_in_use
 
     def _set_limit(self) -> None:
-        """Let this process have all of its descriptors, or all but the reserve."""
+        """Set the soft limit: with the reserve while it is in use, otherwise without."""
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (self._all if self.is_open else self._all - self.size, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (self._total if self.is_in_use else self._total - self.size, hard))
 
     def _has_free(self, count: int) -> bool:
-        """Return whether so many descriptors below the reserve are free. To list all that are open takes far longer."""
-        end = self._all - self.size
+        """Return whether `count` descriptors below the reserve are free. Listing the open ones would be far slower."""
+        end = self._total - self.size
         lowest = 0
         for _ in range(count):
             try:
                 free = fcntl.fcntl(0, fcntl.F_DUPFD_CLOEXEC, lowest)
-            except OSError:  # none is free from `lowest` on
+            except OSError:  # No descriptor is free from `lowest` on.
                 return False
             os.close(free)
             if free >= end:

@@ -1,9 +1,11 @@
-"""Outgoing connections (links): one DEALER each, with a monitor that reports connects and disconnects.
+"""Outgoing connections (links) to other nodes: one DEALER each, with a monitor that reports its connection state.
 
 A DEALER lives as long as its first connection. When that drops, it is closed with its unsent messages, and a new one
-dials. The core gives messages to a link only while it is up, so nothing stale is sent after a network partition.
+dials. The node's core gives messages to a link only while it is up, so nothing stale is sent after a network partition.
 ZeroMQ's `IMMEDIATE` promises the same and must not be used: with it, a socket that learns of a dropped connection
 between two frames of a message aborts the process (libzmq 4.3.5, `Assertion failed: !_more (src/fq.cpp)`).
+
+A *bulk link* is a second connection to a node, for large messages. Its address ends with `BULK_SUFFIX`.
 """
 
 import errno
@@ -31,13 +33,13 @@ RECONNECT_IVL_MAX_MS = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Dialled:
+class Link:
     """One outgoing connection."""
 
     address: str
     socket: zmq.Socket[bytes]
     monitor: zmq.Socket[bytes]
-    endpoint: str  # the IP address and port behind the address
+    endpoint: str  # The IP address and port that the address has resolved to.
 
 
 class Links:
@@ -48,58 +50,61 @@ class Links:
         self._poller = poller
         self._keyring = keyring
         self._resolver = EndpointPicker()
-        self._approaches: dict[str, ConnectionAttempts] = {}
-        self._ways_by = keyring.keys, keyring.stage
-        self._dialled: dict[str, Dialled] = {}
-        self._reached: set[Dialled] = set()  # those that have had their connection
+        self._attempts: dict[str, ConnectionAttempts] = {}
+        self._keyring_state = keyring.keys, keyring.stage
+        self._by_address: dict[str, Link] = {}
+        self._connected: set[Link] = set()  # The links whose handshake has succeeded.
         self._undiallable: set[str] = set()
 
     def dial(self, wanted: set[str]) -> None:
         """Connect to these addresses and to no others."""
         self._undiallable &= wanted
-        if len(self._dialled) > len(self._reached):
+        if len(self._by_address) > len(self._connected):
             self._end_stalled_handshakes()
-            self._follow_names()
-        if wanted == self._dialled.keys() and len(wanted) == len(self._approaches):
+            self._close_links_to_outdated_addresses()
+        if wanted == self._by_address.keys() and len(wanted) == len(self._attempts):
             return
-        self._approaches = {address: each for address, each in self._approaches.items() if address in wanted}
-        self._resolver.keep(set(map(_place, wanted)))
-        for address in wanted - self._dialled.keys() - self._undiallable:
-            if address not in self._approaches:  # no wake-up needed: the loop runs at least ten times a second
-                self._approaches[address] = ConnectionAttempts(_place(address), self._keyring.mechanisms, lambda: None)
-            endpoint = self._resolver.endpoint(_place(address))
-            if endpoint is None or not self._approaches[address].is_due():
+        self._attempts = {address: each for address, each in self._attempts.items() if address in wanted}
+        self._resolver.keep(set(map(_host_and_port, wanted)))
+        for address in wanted - self._by_address.keys() - self._undiallable:
+            # No wake-up is needed, because the loop runs at least ten times a second.
+            if address not in self._attempts:
+                self._attempts[address] = ConnectionAttempts(
+                    _host_and_port(address), self._keyring.mechanisms, lambda: None
+                )
+            endpoint = self._resolver.endpoint(_host_and_port(address))
+            if endpoint is None or not self._attempts[address].is_due():
                 continue
             try:
-                self._dialled[address] = self._connect(address, endpoint)
-            except zmq.ZMQError as error:  # another node's bad address is not fatal, and is logged once
+                self._by_address[address] = self._connect(address, endpoint)
+            except zmq.ZMQError as error:  # Another node's bad address is not fatal, and is logged once.
                 if error.errno in (errno.EMFILE, errno.ENFILE):
-                    break  # no fault of the address: the next turn tries again
+                    break  # We are out of descriptors, and the next iteration tries again.
                 self._undiallable.add(address)
                 structlog.get_logger().warning("cannot dial an address", address=address, reason=str(error))
-        for address in self._dialled.keys() - wanted:
-            self._disconnect(self._dialled.pop(address))
+        for address in self._by_address.keys() - wanted:
+            self._disconnect(self._by_address.pop(address))
         self._publish_handshake_failures()
 
     def _end_stalled_handshakes(self) -> None:
-        for address in [address for address in self._dialled if self._approaches[address].is_foreign_server()]:
-            self._approaches[address].failed(denied=False)
-            self._disconnect(self._dialled.pop(address))
+        for address in [address for address in self._by_address if self._attempts[address].is_foreign_server()]:
+            self._attempts[address].failed(denied=False)
+            self._disconnect(self._by_address.pop(address))
 
-    def _follow_names(self) -> None:
+    def _close_links_to_outdated_addresses(self) -> None:
         """Close the links that have not connected and whose host name now resolves to another address."""
-        for dialled in set(self._dialled.values()) - self._reached:
-            if self._poller.has_news(dialled.monitor):
-                continue  # it may just have been reached
-            if self._resolver.endpoint(_place(dialled.address)) != dialled.endpoint:
-                self._disconnect(self._dialled.pop(dialled.address))
+        for link in set(self._by_address.values()) - self._connected:
+            if self._poller.has_message(link.monitor):
+                continue  # The link may just have connected.
+            if self._resolver.endpoint(_host_and_port(link.address)) != link.endpoint:
+                self._disconnect(self._by_address.pop(link.address))
 
     def _publish_handshake_failures(self) -> None:
         self._keyring.handshake_failures = {
-            address: each.handshake_failure for address, each in self._approaches.items() if each.handshake_failure
+            address: each.handshake_failure for address, each in self._attempts.items() if each.handshake_failure
         }
 
-    def _connect(self, address: str, endpoint: str) -> Dialled:
+    def _connect(self, address: str, endpoint: str) -> Link:
         socket = self._context.socket(zmq.DEALER)
         for option, value in (
             (zmq.LINGER, 0),
@@ -114,7 +119,7 @@ class Links:
             (zmq.IPV6, 1 if endpoint.startswith("[") else 0),
         ):
             socket.set(option, value)
-        self._approaches[address].prepare(socket)
+        self._attempts[address].prepare(socket)
         monitor: zmq.Socket[bytes] | None = None
         try:
             monitor = socket.get_monitor_socket(HANDSHAKE_EVENTS)
@@ -127,13 +132,13 @@ class Links:
             raise
         self._poller.watch(socket)
         self._poller.watch(monitor)
-        return Dialled(address, socket, monitor, endpoint)
+        return Link(address, socket, monitor, endpoint)
 
-    def _disconnect(self, dialled: Dialled) -> None:
-        self._reached.discard(dialled)
-        dialled.socket.disable_monitor()
-        self._poller.close(dialled.monitor)
-        self._poller.close(dialled.socket)
+    def _disconnect(self, link: Link) -> None:
+        self._connected.discard(link)
+        link.socket.disable_monitor()
+        self._poller.close(link.monitor)
+        self._poller.close(link.socket)
 
     def receive(
         self,
@@ -143,62 +148,62 @@ class Links:
         on_message: Callable[[str, Frames], None],
     ) -> None:
         """Call back with each link's events, in order: up, received messages, down."""
-        for dialled in list(self._dialled.values()):
-            dropped = dialled.monitor in ready and self._has_dropped(dialled, on_up)
-            if dropped or dialled.socket in ready:
-                for frames in self._poller.messages(dialled.socket):
-                    on_message(dialled.address, frames)
+        for link in list(self._by_address.values()):
+            dropped = link.monitor in ready and self._has_dropped(link, on_up)
+            if dropped or link.socket in ready:
+                for frames in self._poller.messages(link.socket):
+                    on_message(link.address, frames)
             if dropped:
-                self._drop(dialled, on_down)
+                self._drop(link, on_down)
 
-    def _drop(self, dialled: Dialled, on_down: Callable[[str], None]) -> None:
-        was_up = dialled in self._reached
-        self._disconnect(self._dialled.pop(dialled.address))  # `dial` makes another
+    def _drop(self, link: Link, on_down: Callable[[str], None]) -> None:
+        was_up = link in self._connected
+        self._disconnect(self._by_address.pop(link.address))  # The next `dial` creates a new link.
         if was_up:
-            on_down(dialled.address)
+            on_down(link.address)
 
     def follow_keys(self, on_down: Callable[[str], None]) -> None:
         """Close the links whose key, or lack of one, the keyring no longer allows."""
         keyring = self._keyring
-        if self._ways_by != (keyring.keys, keyring.stage):
-            self._ways_by = keyring.keys, keyring.stage
-            for dialled in list(self._dialled.values()):
-                if self._approaches[dialled.address].mechanism not in keyring.mechanisms():
-                    self._drop(dialled, on_down)
+        if self._keyring_state != (keyring.keys, keyring.stage):
+            self._keyring_state = keyring.keys, keyring.stage
+            for link in list(self._by_address.values()):
+                if self._attempts[link.address].mechanism not in keyring.mechanisms():
+                    self._drop(link, on_down)
 
-    def _has_dropped(self, dialled: Dialled, on_up: Callable[[str], None]) -> bool:
+    def _has_dropped(self, link: Link, on_up: Callable[[str], None]) -> bool:
         """Handle a monitor's events; return whether the connection has dropped."""
-        approach = self._approaches[dialled.address]
-        for frames in self._poller.messages(dialled.monitor):
+        attempts = self._attempts[link.address]
+        for frames in self._poller.messages(link.monitor):
             event = parse_monitor_message(frames)["event"]
             if event == zmq.EVENT_CONNECTED:
-                approach.connected()
+                attempts.connected()
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                approach.succeeded()
+                attempts.succeeded()
                 self._publish_handshake_failures()
-                self._reached.add(dialled)
-                self._resolver.reached(_place(dialled.address))
-                on_up(dialled.address)
+                self._connected.add(link)
+                self._resolver.reached(_host_and_port(link.address))
+                on_up(link.address)
             else:
-                if dialled not in self._reached:
-                    approach.failed(denied=False)
+                if link not in self._connected:
+                    attempts.failed(denied=False)
                 return True
         return False
 
     def send(self, messages: Iterable[tuple[str, Frames]]) -> None:
-        """Send by address. What cannot be sent now is dropped: consensus sends it again."""
+        """Send messages by address. Those that cannot be sent now are dropped, because Raft resends them."""
         for address, frames in messages:
-            dialled = self._dialled.get(address)
-            if dialled is not None:
-                self._poller.try_send(dialled.socket, frames)
+            link = self._by_address.get(address)
+            if link is not None:
+                self._poller.try_send(link.socket, frames)
 
     def close(self) -> None:
         """Close all links."""
-        for dialled in self._dialled.values():
-            self._disconnect(dialled)
-        self._dialled.clear()
+        for link in self._by_address.values():
+            self._disconnect(link)
+        self._by_address.clear()
 
 
-def _place(address: str) -> str:
+def _host_and_port(address: str) -> str:
     """Return the `HOST:PORT` of a link, which may be a bulk link."""
     return address.removesuffix(BULK_SUFFIX)

@@ -10,9 +10,9 @@ import socket
 
 from rewind_node.exits import AddressUnavailableError, UsageError
 
-QUEUE_MAX = 100  # connections that wait to be accepted
-PERMANENT_ERRORS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # a port for root alone, a kernel without IPv6
-IP_MINTTL, IPV6_MINHOPCOUNT = 21, 73  # from Linux's in.h and in6.h
+QUEUE_MAX = 100  # The listen backlog: connections that wait to be accepted.
+PERMANENT_ERRORS = frozenset({errno.EACCES, errno.EAFNOSUPPORT})  # A privileged port, or a kernel without IPv6.
+IP_MINTTL, IPV6_MINHOPCOUNT = 21, 73  # From Linux's in.h and in6.h.
 TTL_MAX = 255
 
 

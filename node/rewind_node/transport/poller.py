@@ -13,49 +13,52 @@ import zmq
 
 from rewind_node.connections.frames import Frames
 
-DRAIN_MESSAGES_MAX = 256  # taken from one socket in one turn: what arrives meanwhile forms the next
-NOBLOCK, NOBLOCK_MORE, POLLIN = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.POLLIN)  # enums are slow
-SEND = zmq.backend.Socket.send  # that of `zmq.Socket` has options that are not used here, and takes twice as long
+DRAIN_MESSAGES_MAX = 256  # Messages read from one socket per loop iteration. The rest wait for the next.
+# Plain integers are faster.
+NOBLOCK, NOBLOCK_MORE, POLLIN = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.POLLIN)
+SEND = zmq.backend.Socket.send  # `zmq.Socket.send` has options that are not used here, and takes twice as long.
 
 
 class Poller:
     """The sockets that a node polls. All operations on them must go through here, or a signal can be missed."""
 
     def __init__(self) -> None:
-        self._signals = select.poll()
-        self._signalled: dict[int, zmq.Socket[bytes]] = {}  # by descriptor
-        self._unheard: set[zmq.Socket[bytes]] = set()  # may have messages that their descriptor will not signal
+        self._poll = select.poll()
+        self._sockets: dict[int, zmq.Socket[bytes]] = {}  # The sockets by descriptor.
+        # These may have messages that their descriptor will not signal.
+        self._to_recheck: set[zmq.Socket[bytes]] = set()
 
     def watch(self, socket: "zmq.Socket[bytes]") -> None:
-        """Wait for a socket, too."""
+        """Add a socket to those that `poll` waits for."""
         descriptor = socket.fileno()
-        self._signals.register(descriptor, select.POLLIN)
-        self._signalled[descriptor] = socket
-        self._unheard.add(socket)
+        self._poll.register(descriptor, select.POLLIN)
+        self._sockets[descriptor] = socket
+        self._to_recheck.add(socket)
 
     def close(self, socket: "zmq.Socket[bytes]") -> None:
-        """Close a socket, with what it has still to send."""
+        """Close a socket and drop its unsent messages."""
         descriptor = socket.fileno()
-        self._signals.unregister(descriptor)
-        del self._signalled[descriptor]
-        self._unheard.discard(socket)
+        self._poll.unregister(descriptor)
+        del self._sockets[descriptor]
+        self._to_recheck.discard(socket)
         socket.close(0)
 
     def poll(self, timeout_us: int) -> set[object]:
-        """Wait until something arrives, at most `timeout_us`; return the sockets that may have something."""
+        """Wait up to `timeout_us` for input, and return the sockets that may have messages."""
         ready: set[Any] = set()
-        if self._unheard:
-            for socket, _ in zmq.zmq_poll([(socket, POLLIN) for socket in self._unheard], 0):
+        if self._to_recheck:
+            for socket, _ in zmq.zmq_poll([(socket, POLLIN) for socket in self._to_recheck], 0):
                 ready.add(socket)
-        # Rounded up: rounding down would spin through the last millisecond before every deadline.
-        for descriptor, _ in self._signals.poll(0 if ready else -(-max(0, timeout_us) // 1000)):
-            ready.add(self._signalled[descriptor])  # unchecked, because a signal nearly always means a message
-        self._unheard = ready
+        # The timeout is rounded up, because rounding down would spin through the last millisecond before every
+        # deadline.
+        for descriptor, _ in self._poll.poll(0 if ready else -(-max(0, timeout_us) // 1000)):
+            ready.add(self._sockets[descriptor])  # This is not checked, because a signal nearly always means a message.
+        self._to_recheck = ready
         return set(ready)
 
-    def has_news(self, socket: "zmq.Socket[bytes]") -> bool:
+    def has_message(self, socket: "zmq.Socket[bytes]") -> bool:
         """Return whether a message waits at a socket."""
-        self._unheard.add(socket)  # polling consumes the socket's signals
+        self._to_recheck.add(socket)  # Polling consumes the socket's signals.
         return bool(socket.poll(0))
 
     def messages(self, socket: "zmq.Socket[bytes]") -> Iterator[Frames]:
@@ -73,17 +76,17 @@ class Poller:
             while frame.more:
                 frame = socket.recv(NOBLOCK, copy=False)
                 frames.append(frame.bytes)
-            self.last_frame: zmq.Frame = frame  # it knows its connection
+            self.last_frame: zmq.Frame = frame  # The caller can get the connection's properties from it.
             yield frames
             if not zmq.zmq_poll([(socket, POLLIN)], 0):
                 break
         else:
             return
-        self._unheard.discard(socket)
+        self._to_recheck.discard(socket)
 
     def try_send(self, socket: "zmq.Socket[bytes]", frames: Frames) -> int:
-        """Return 0 if the message was taken, EAGAIN if the queue is full, EHOSTUNREACH if nobody is there any more."""
-        self._unheard.add(socket)  # sending consumes the socket's signals too
+        """Return 0 if the message was queued, EAGAIN if the queue is full, or EHOSTUNREACH if the peer is gone."""
+        self._to_recheck.add(socket)  # Sending consumes the socket's signals too.
         try:
             for frame in frames[:-1]:
                 SEND(socket, frame, NOBLOCK_MORE)

@@ -1,4 +1,4 @@
-"""The choice of the IP address at which a node dials another: the addresses of a name are tried in turn."""
+"""The choice of the IP address at which a node dials another: a host name's addresses are tried in rotation."""
 
 import time
 from dataclasses import dataclass
@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from rewind_cluster.resolver import Resolver
 from rewind_node.config import addresses
 
-AGAIN_S = 0.5  # between lookups of a name that is not reached: a container comes back under another address
-TURN_S = 2.0  # for one of a name's addresses to be reached, before the next is tried
+# An unreached name is looked up this often, because a container may come back under another address.
+LOOKUP_INTERVAL_S = 0.5
+ATTEMPT_S = 2.0  # Each of a name's addresses is tried for this long.
 
 
 @dataclass(slots=True)
-class _Turn:
+class _Rotation:
     number: int = 0
     ends_s: float | None = None
 
@@ -20,36 +21,36 @@ class EndpointPicker:
     """The endpoints of the addresses that a node dials."""
 
     def __init__(self) -> None:
-        self._resolver = Resolver(AGAIN_S)
-        self._turns: dict[str, _Turn] = {}
+        self._resolver = Resolver(LOOKUP_INTERVAL_S)
+        self._rotations: dict[str, _Rotation] = {}
 
     def endpoint(self, address: str) -> str | None:
-        """Return at once what to dial for an address, None while nothing is known. Ask until it is reached."""
-        if not _is_named(address):
+        """Return the endpoint to dial, or None until the name is resolved. Call it repeatedly until `reached`."""
+        if not _has_host_name(address):
             return address
         endpoints = self._resolver.resolve(address).endpoints
-        turn = self._turns.setdefault(address, _Turn())
+        rotation = self._rotations.setdefault(address, _Rotation())
         now_s = time.monotonic()
-        if turn.ends_s is None or not endpoints:
-            turn.ends_s = now_s + TURN_S
-        elif now_s >= turn.ends_s:
-            turn.number, turn.ends_s = turn.number + 1, now_s + TURN_S
-        return endpoints[turn.number % len(endpoints)] if endpoints else None
+        if rotation.ends_s is None or not endpoints:
+            rotation.ends_s = now_s + ATTEMPT_S
+        elif now_s >= rotation.ends_s:
+            rotation.number, rotation.ends_s = rotation.number + 1, now_s + ATTEMPT_S
+        return endpoints[rotation.number % len(endpoints)] if endpoints else None
 
     def reached(self, address: str) -> None:
         """Record that a name's current endpoint has answered, so that it is not rotated out."""
-        if address in self._turns:
-            self._turns[address].ends_s = None
+        if address in self._rotations:
+            self._rotations[address].ends_s = None
 
     def keep(self, wanted: set[str]) -> None:
-        """Forget all other addresses."""
-        for address in self._turns.keys() - wanted:
-            del self._turns[address]
+        """Forget all addresses except `wanted`."""
+        for address in self._rotations.keys() - wanted:
+            del self._rotations[address]
             self._resolver.forget(address)
 
 
-def _is_named(address: str) -> bool:
-    """Return whether an address is well formed and has a host's name in it."""
+def _has_host_name(address: str) -> bool:
+    """Return whether an address is well formed and has a host name, not an IP address."""
     try:
         host, _ = addresses.split(addresses.dialled(address))
     except ValueError:

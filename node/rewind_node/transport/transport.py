@@ -23,18 +23,20 @@ from rewind_node.transport.links import PEER_QUEUE_MESSAGES, Links
 from rewind_node.transport.listening import QUEUE_MAX, admit, listen
 from rewind_node.transport.poller import Poller
 
-CLIENT_QUEUE_MESSAGES = 16  # queued in ZeroMQ per client: 16 MiB with the largest replies
-CLIENT_BACKLOG_BYTES = 8 * 1024 * 1024  # kept here for a client that reads slowly; past it the client is forgotten
+CLIENT_QUEUE_MESSAGES = 16  # ZeroMQ queues this many per client: 16 MiB with the largest replies.
+# This much more is buffered here for a slow client. Beyond it, the client is forgotten.
+CLIENT_BACKLOG_BYTES = 8 * 1024 * 1024
 BACKLOG_POLL_US = 5000
-RECEIVE_QUEUE_MESSAGES = 1000  # from one client or node: beyond it TCP holds the sender back
-FIRST_THREAD, SECOND_THREAD = 1, 2  # of ZeroMQ's, as bits: a flood of clients' handshakes does not hold Raft up
-HANDSHAKE_MS = 10_000  # a few bytes each way; limits how long a silent connection holds a descriptor
-VANISHED_S = 20  # a machine that has acknowledged nothing for so long is gone: TCP by itself waits for hours
+RECEIVE_QUEUE_MESSAGES = 1000  # Per client or node. Beyond it, TCP applies backpressure to the sender.
+# Affinity bits of ZeroMQ's I/O threads. With two, a flood of client handshakes cannot delay Raft.
+FIRST_THREAD, SECOND_THREAD = 1, 2
+HANDSHAKE_MS = 10_000  # A handshake is only a few bytes. This limits how long a silent connection holds a descriptor.
+DEAD_PEER_S = 20  # A machine that has acknowledged nothing for this long is dead. By default, TCP waits for hours.
 TCP_OPTIONS = (
     (zmq.TCP_KEEPALIVE, 1),
-    (zmq.TCP_KEEPALIVE_IDLE, VANISHED_S // 2),
-    (zmq.TCP_KEEPALIVE_INTVL, VANISHED_S // 4),
-    (zmq.TCP_MAXRT, VANISHED_S * 1000),
+    (zmq.TCP_KEEPALIVE_IDLE, DEAD_PEER_S // 2),
+    (zmq.TCP_KEEPALIVE_INTVL, DEAD_PEER_S // 4),
+    (zmq.TCP_MAXRT, DEAD_PEER_S * 1000),
 )
 
 
@@ -52,8 +54,8 @@ class Backlog:
         self.messages.append(frames)
         self.bytes += sum(map(len, frames))
 
-    def take(self) -> None:
-        """Take the first message off: it has been sent."""
+    def pop(self) -> None:
+        """Remove the first message, which has been sent."""
         self.bytes -= sum(map(len, self.messages.popleft()))
 
 
@@ -66,16 +68,16 @@ class Transport:
         self._keyring = keyring = keyring or Keyring()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=2 if keyring.locks_clients else 1)
         self._context.setsockopt(zmq.AFFINITY, FIRST_THREAD)
-        self._gate = Authenticator(self._context, keyring) if keyring.keys else None
+        self._authenticator = Authenticator(self._context, keyring) if keyring.keys else None
         for option, value in TCP_OPTIONS:
-            self._context.setsockopt(option, value)  # of all sockets made from here on
+            self._context.setsockopt(option, value)  # This applies to all sockets created from here on.
         self._poller = Poller()
         self._links = Links(self._context, self._poller, keyring)
-        self.backlogs: dict[bytes, Backlog] = {}  # by client
+        self.backlogs: dict[bytes, Backlog] = {}  # By the client's routing ID.
         self._clients = self._bind(CLIENTS, "--listen", listen, CLIENT_QUEUE_MESSAGES, client_queue_max)
         self._peers = self._bind(PEERS, "--peer-listen", peer_listen, PEER_QUEUE_MESSAGES, QUEUE_MAX)
-        if self._gate is not None:
-            for socket in (self._gate.questions, *self._gate.monitors):
+        if self._authenticator is not None:
+            for socket in (self._authenticator.zap_socket, *self._authenticator.monitors):
                 self._poller.watch(socket)
 
     def _bind(self, port: bytes, flag: str, address: str, send_messages: int, queue_max: int) -> "zmq.Socket[bytes]":
@@ -94,8 +96,8 @@ class Transport:
                 socket.set(option, value)
             if port == CLIENTS and self._keyring.locks_clients:
                 socket.set(zmq.AFFINITY, SECOND_THREAD)
-            if self._gate is not None:
-                self._gate.lock(socket, port)
+            if self._authenticator is not None:
+                self._authenticator.require_encryption(socket, port)
             socket.bind(f"tcp://{address}")
         except zmq.ZMQError as error:
             self.close()
@@ -103,7 +105,7 @@ class Transport:
         except NodeExit:
             self.close()
             raise
-        listening.detach()  # it is ZeroMQ's, which closes it
+        listening.detach()  # ZeroMQ now owns the descriptor, and closes it.
         self._poller.watch(socket)
         return socket
 
@@ -112,17 +114,17 @@ class Transport:
         return [each.get_string(zmq.LAST_ENDPOINT).removeprefix("tcp://") for each in (self._clients, self._peers)]
 
     def admit_clients(self, admitted: bool) -> None:
-        """Let new clients connect, or keep them out; those that are connected are served all the same."""
+        """Allow or block new client connections. Connected clients are still served."""
         admit(int(self._clients.get(zmq.USE_FD)), admitted=admitted)
 
-    # A turn.
+    # The steps of one loop iteration.
 
     def dial(self, wanted: set[str]) -> None:
         """Connect to these addresses and to no others."""
         self._links.dial(wanted)
 
     def poll(self, timeout_us: int) -> set[object]:
-        """Wait until something arrives, at most `timeout_us`; return the sockets that may have something."""
+        """Wait up to `timeout_us` for input, and return the sockets that may have messages."""
         if self.backlogs:
             timeout_us = min(timeout_us, BACKLOG_POLL_US)
         return self._poller.poll(timeout_us)
@@ -135,31 +137,31 @@ class Transport:
         on_message: Callable[[str, Frames], None],
     ) -> None:
         """Call back with the events of outgoing connections, in order: up, received messages, down."""
-        if self._gate is not None:
-            self._authenticate(self._gate, ready)
+        if self._authenticator is not None:
+            self._authenticate(self._authenticator, ready)
             self._links.follow_keys(on_down)
         self._links.receive(ready, on_up, on_down, on_message)
 
-    def _authenticate(self, gate: Authenticator, ready: set[object]) -> None:
-        """Answer handshakes, and take note of those that failed."""
-        if gate.questions in ready:
-            for question in self._poller.messages(gate.questions):
-                self._poller.try_send(gate.questions, gate.answer(question))
-        for monitor, port in gate.monitors.items():
+    def _authenticate(self, authenticator: Authenticator, ready: set[object]) -> None:
+        """Answer ZAP requests, and log failed handshakes."""
+        if authenticator.zap_socket in ready:
+            for request in self._poller.messages(authenticator.zap_socket):
+                self._poller.try_send(authenticator.zap_socket, authenticator.answer(request))
+        for monitor, port in authenticator.monitors.items():
             if monitor in ready:
                 for event in self._poller.messages(monitor):
-                    gate.failed(port, event)
+                    authenticator.failed(port, event)
 
     def receive(self, ready: set[object], on_peer: OnMessage, on_client: OnClientMessage) -> None:
-        """Hand over messages of nodes that dialled this one, then those of clients."""
+        """Call back with the messages of nodes that dialled this one, then with those of clients."""
         if self._peers in ready:
             for route, *frames in self._poller.messages(self._peers):
                 if frames:
                     on_peer(route, frames)
         if self._clients in ready:
             for route, *frames in self._poller.messages(self._clients):
-                if frames and self._gate is not None:
-                    on_client(route, frames, self._gate.caller(self._poller.last_frame))
+                if frames and self._authenticator is not None:
+                    on_client(route, frames, self._authenticator.caller(self._poller.last_frame))
                 elif frames:
                     on_client(route, frames)
 
@@ -178,11 +180,11 @@ class Transport:
             if route in self.backlogs:
                 self.backlogs[route].add(frames)
                 continue
-            sent = self._poller.try_send(self._clients, [route, *frames])
-            if sent == zmq.EAGAIN:
+            error_code = self._poller.try_send(self._clients, [route, *frames])
+            if error_code == zmq.EAGAIN:
                 self.backlogs[route] = Backlog()
                 self.backlogs[route].add(frames)
-            elif sent:
+            elif error_code:
                 on_gone(route)
         for route, backlog in list(self.backlogs.items()):
             if backlog.bytes > CLIENT_BACKLOG_BYTES:
@@ -197,18 +199,18 @@ class Transport:
     def _send_backlog(self, route: bytes, on_gone: Callable[[bytes], None]) -> None:
         backlog = self.backlogs[route]
         while backlog.messages:
-            sent = self._poller.try_send(self._clients, [route, *backlog.messages[0]])
-            if sent == zmq.EAGAIN:
+            error_code = self._poller.try_send(self._clients, [route, *backlog.messages[0]])
+            if error_code == zmq.EAGAIN:
                 return
-            if sent:
+            if error_code:
                 on_gone(route)
                 break
-            backlog.take()
+            backlog.pop()
         del self.backlogs[route]
 
     def close(self) -> None:
-        """Close everything; what is queued is dropped."""
+        """Close all sockets and drop their queued messages."""
         self._links.close()
-        if self._gate is not None:
-            self._gate.close()
+        if self._authenticator is not None:
+            self._authenticator.close()
         self._context.destroy(0)

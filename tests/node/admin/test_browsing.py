@@ -102,9 +102,9 @@ def test_streams_of_all_partitions_are_found_by_prefix_in_order_page_by_page(alo
     assert (first["more"], second["more"]) == (True, False)
 
 
-@pytest.mark.parametrize("opened_bytes", [1, lookup_execution.OPENED_BYTES_MAX])
+@pytest.mark.parametrize("opened_bytes", [1, lookup_execution.READ_BYTES_MAX])
 def test_a_stream_is_read_from_its_end_page_by_page(alone, named, monkeypatch, opened_bytes):
-    monkeypatch.setattr(lookup_execution, "OPENED_BYTES_MAX", opened_bytes)
+    monkeypatch.setattr(lookup_execution, "READ_BYTES_MAX", opened_bytes)
     client, stream = alone.cluster.client(), "../ü &?#+%2F"
     for first in range(1, 71, 7):
         client.append(stream, named(*map(str, range(first, first + 7))))

@@ -10,7 +10,7 @@ import pytest
 import zmq
 from structlog.testing import capture_logs
 
-from rewind_cluster.access.dialling import ConnectionAttempts, Curve, HandshakeFailure, Port, look
+from rewind_cluster.access.dialling import ConnectionAttempts, Curve, HandshakeFailure, Port, probe
 from rewind_cluster.access.keys import ClusterKey, KeyPair
 from rewind_cluster.access.users import Access
 from rewind_node.keys.keyring import Keyring, Stage
@@ -140,7 +140,7 @@ def test_an_unknown_key_is_refused_before_any_message_is_received(ports, port, w
 
 
 def test_no_connection_is_accepted_without_a_zap_handler(ports):
-    ports.transport._gate.questions.unbind("inproc://zeromq.zap.01")
+    ports.transport._authenticator.zap_socket.unbind("inproc://zeromq.zap.01")
 
     ports.until(ports.knock(ports.addresses[CLIENTS], AS_ADMINISTRATOR))
 
@@ -174,7 +174,7 @@ def test_no_replayed_changed_or_made_up_handshake_leads_in_or_floods_the_log(por
 def test_a_probe_detects_a_port_s_protocol(make_ports):
     half_open = make_ports(KEY, insecure=True, stage=Stage.SECURE)
 
-    assert list(map(look, half_open.addresses)) == [Port.PLAIN, Port.ENCRYPTED]
+    assert list(map(probe, half_open.addresses)) == [Port.PLAIN, Port.ENCRYPTED]
 
 
 def test_a_plain_link_ends_when_the_cluster_is_secure_and_is_not_dialled_again(ports, make_ports):

@@ -97,7 +97,7 @@ def test_a_connection_flood_takes_no_descriptor_of_the_reserve_and_ends_no_conne
 
         with crowd_at(door.address):
             eventually(nothing_can_be_opened)  # the node has not looked meanwhile
-            door.until(lambda: door.reserve.is_open)
+            door.until(lambda: door.reserve.is_in_use)
             with ExitStack() as files:
                 for _ in range(door.reserve.size - door.reserve.queue_max - 1):
                     files.callback(os.close, os.open(os.devnull, os.O_RDONLY))
@@ -105,8 +105,8 @@ def test_a_connection_flood_takes_no_descriptor_of_the_reserve_and_ends_no_conne
             door.until(lambda: door.heard[1:] == [b"still here"])
             late.connect(door.address)
             late.send(b"late")
-            assert door.reserve.is_open
-        door.until(lambda: not door.reserve.is_open)
+            assert door.reserve.is_in_use
+        door.until(lambda: not door.reserve.is_in_use)
 
         door.until(lambda: door.heard[2:] == [b"late"])
 

@@ -36,7 +36,7 @@ class NameServer:
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("rewind_node.transport.resolver.AGAIN_S", 0)
+    monkeypatch.setattr("rewind_node.transport.resolver.LOOKUP_INTERVAL_S", 0)
     server = NameServer()
     monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
     yield server
@@ -68,7 +68,7 @@ def test_the_last_answer_holds(server: NameServer, later: list[str] | int, endpo
 def test_each_address_of_a_name_has_its_turn_and_keeps_it_if_it_is_reached(
     server: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rewind_node.transport.resolver.TURN_S", 0)
+    monkeypatch.setattr("rewind_node.transport.resolver.ATTEMPT_S", 0)
     server.answer(["::1", "127.0.0.3", "127.0.0.2"])
 
     dialled = [server.resolver.endpoint(NAMED) for _ in range(3)]

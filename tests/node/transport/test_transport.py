@@ -77,7 +77,7 @@ def test_what_came_before_a_drop_is_handed_over_before_it(peer: RestartableRoute
 
     peer.router.send_multipart([route, b"last", b"words"])
     peer.router.close(TIMEOUT_MS)
-    monitor = linked.transport._links._dialled[peer.address].monitor
+    monitor = linked.transport._links._by_address[peer.address].monitor
     assert select.select([monitor], [], [], PATIENCE_S)[0], "both are there"
     linked.until(lambda: "down" in linked.told)
 
@@ -103,12 +103,12 @@ def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_o
         resource.setrlimit(resource.RLIMIT_NOFILE, (newest.fileno() + 1, limits[1]))
     try:
         transport.dial({peer.address})
-        missing = set(transport._links._dialled)
+        missing = set(transport._links._by_address)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
     transport.dial({peer.address})
-    dialled = set(transport._links._dialled)
+    dialled = set(transport._links._by_address)
 
     transport.close()
     assert (missing, dialled) == (set(), {peer.address})

@@ -274,9 +274,9 @@ BUGS = (
             10,
             (
                 Change(
-                    DescriptorReserve.look,
+                    DescriptorReserve.check,
                     """
-                    - if not self.is_open and not self._has_free(NEAR):
+                    - if not self.is_in_use and not self._has_free(FREE_MIN):
                     + if False:
                     """,
                 ),

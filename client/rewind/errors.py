@@ -36,7 +36,7 @@ class RewindError(Exception):
     retriable: ClassVar[bool] = False
 
 
-class InvalidArgument(RewindError):  # noqa: N818 - the contract's names, here and below
+class InvalidArgument(RewindError):  # noqa: N818 - public names have no "Error" suffix
     """An argument is outside its rules. Nothing was written."""
 
 
@@ -161,7 +161,7 @@ class OutcomeUnknown(RewindError):  # noqa: N818
 
     @property
     def parts(self) -> list[tuple[str, list[NewEvent], int]]:
-        """What was appended, as `append_many` takes it, with the IDs under which the events were sent.
+        """The append's parts in the form that `append_many` takes, with the IDs that its events were sent with.
 
         If each stream had an expected version, a retry is deduplicated at any time and from any process. With `ANY` it
         is deduplicated for a minute, in the same store. Empty if the error is not about an append.

@@ -2,9 +2,11 @@
 
     CLUSTER/CONTEXT/PARTITION:POSITION,PARTITION:POSITION,…
 
-with the cluster's ID and decimal numbers. Both hold for the context they were made in alone. A token names the
-partitions that a client has seen events of. A checkpoint names all of them: what it left out would be read again
-from the start, so a token is not taken for one. A checkpoint may be used as a token.
+CLUSTER is the cluster's ID, and the rest are decimal numbers. Such a text is valid only in the context that it names.
+
+A *token* is for read-your-writes consistency, and lists only the partitions in which a client has seen events. A
+*checkpoint* is where a read or subscription resumes, and lists all partitions. A token is refused as a checkpoint,
+because the partitions that it leaves out would be read again from the start. A checkpoint can be used as a token.
 """
 
 from collections.abc import Collection, Mapping
@@ -27,18 +29,19 @@ class Origin:
 
 def make_token(origin: Origin, positions: Mapping[int, int]) -> str:
     """Return the token for these positions."""
-    places = ",".join(f"{partition}:{position}" for partition, position in sorted(positions.items()))
-    return f"{origin.cluster_id}/{origin.context}/{places}"
+    pairs = ",".join(f"{partition}:{position}" for partition, position in sorted(positions.items()))
+    return f"{origin.cluster_id}/{origin.context}/{pairs}"
 
 
 def has_reached(checkpoint: str | None, token: str | None) -> bool:
     """Return whether a read model at `checkpoint` includes the write or the read that returned `token`.
 
-    `checkpoint`: of a subscription or of `read_all`; None is the start, as in `subscribe`. It moves past the events
-    that a filter leaves out, so their tokens are reached too. That of `subscribe_stream` covers only the stream's
-    partition. `token`: of an append or a read, or another checkpoint; None asks for nothing, as in `at_least`.
+    `checkpoint`: one from a subscription or `read_all`; None is the start, as in `subscribe`. It moves past the events
+    that a filter leaves out, so their tokens are reached too. A checkpoint of `subscribe_stream` covers only the
+    stream's partition. `token`: one from an append or a read, or another checkpoint; None is always reached, as in
+    `at_least`.
 
-    No node is asked. Raises `InvalidArgument` if one cannot be read, or if they are of different contexts or clusters.
+    It contacts no node. Raises `InvalidArgument` if either is malformed, or if their contexts or clusters differ.
 
     >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
     >>> with store.subscribe() as subscription:
@@ -50,12 +53,12 @@ def has_reached(checkpoint: str | None, token: str | None) -> bool:
     origin, seen = (None, {}) if checkpoint is None else parse_token("checkpoint", checkpoint)
     if token is None:
         return True
-    wanted = parse_token("token", token)[1] if origin is None else _read("token", token, origin, "the checkpoint")
-    return all(seen.get(partition, 0) >= position for partition, position in wanted.items())
+    required = parse_token("token", token)[1] if origin is None else _read("token", token, origin, "the checkpoint")
+    return all(seen.get(partition, 0) >= position for partition, position in required.items())
 
 
 def read_token(token: object, origin: Origin) -> dict[int, int]:
-    """Return a token's positions by partition, or raise `InvalidArgument` if it is none, or another context's."""
+    """Return a token's positions by partition. Raises `InvalidArgument` if it is malformed or another context's."""
     return _read("token", token, origin)
 
 
@@ -90,16 +93,16 @@ def parse_token(kind: str, text: object) -> tuple[Origin, dict[int, int]]:
     fields = text.rsplit("/", _FIELDS - 1)
     if len(fields) != _FIELDS or not _is_number(fields[1]):
         raise InvalidArgument(f"{kind} {shown(text)} cannot be read; give one as it was returned")
-    cluster_id, context, places = fields
-    return Origin(cluster_id, int(context)), dict(_read_place(kind, place) for place in places.split(",") if place)
+    cluster_id, context, pairs = fields
+    return Origin(cluster_id, int(context)), dict(_parse_pair(kind, pair) for pair in pairs.split(",") if pair)
 
 
-def _read_place(kind: str, place: str) -> tuple[int, int]:
-    partition, _, position = place.partition(":")
+def _parse_pair(kind: str, pair: str) -> tuple[int, int]:
+    partition, _, position = pair.partition(":")
     if not (_is_number(partition) and _is_number(position)):
-        raise InvalidArgument(f"the {kind} cannot be read: {shown(place)} is no PARTITION:POSITION")
+        raise InvalidArgument(f"the {kind} cannot be read: {shown(pair)} is no PARTITION:POSITION")
     if int(partition) > PARTITIONS_MAX or int(position) > UINT_MAX:
-        raise InvalidArgument(f"the {kind} cannot be read: {place!r} is out of range")
+        raise InvalidArgument(f"the {kind} cannot be read: {pair!r} is out of range")
     return int(partition), int(position)
 
 

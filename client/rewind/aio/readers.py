@@ -1,4 +1,7 @@
-"""The readers of the asyncio store: the async versions of `rewind.blocking.readers`."""
+"""The readers of the asyncio store: the async versions of `rewind.blocking.readers`.
+
+An error or a cancellation does not end a reader: the next call continues where it was.
+"""
 
 from collections import deque
 from collections.abc import AsyncIterator
@@ -48,7 +51,7 @@ class AsyncEventReader(AsyncIterator[Event]):
             try:
                 self._events.extend(self._read.accept(await reply.result()))
             finally:
-                if reply.done:  # else the caller has given up, and finds the chunk here when it comes back
+                if reply.done:  # otherwise the caller was cancelled, and its next call gets this chunk
                     self._next = None
             self._prefetch()
         return self._events.popleft()
@@ -72,8 +75,8 @@ class AsyncContextReader(AsyncIterator[Event]):
         return self._read.checkpoint
 
     def _prefetch(self) -> None:
-        while (wanted := self._read.next_request()) is not None:
-            partition, request = wanted
+        while (next_request := self._read.next_request()) is not None:
+            partition, request = next_request
             try:
                 self._replies.append((partition, self._engine.prefetch(request)))
             except BaseException:
@@ -97,7 +100,7 @@ class AsyncContextReader(AsyncIterator[Event]):
         try:
             self._read.accept(partition, await reply.result())
         except BaseException:
-            if reply.done:  # else the caller has given up, and the chunk is still on its way
+            if reply.done:  # otherwise the caller was cancelled, and the chunk is still in flight
                 self._replies.popleft()
                 self._read.put_back(partition)
             raise

@@ -42,7 +42,7 @@ def connect_async(
     """Connect to a cluster, as an async context manager or awaited.
 
     Arguments and errors are those of `rewind.connect`. The store belongs to the event loop that is running, which must
-    be able to watch sockets: `InvalidArgument` if it is not, as Windows' default is not.
+    be able to watch sockets: otherwise, as with the default loop on Windows, it raises `InvalidArgument`.
 
     >>> async with rewind.connect_async("rewind://127.0.0.1:7070/default?timeout=5") as store:
     ...     await store.version("order-that-is-not-there")
@@ -52,7 +52,7 @@ def connect_async(
 
 
 class Connecting:
-    """A connection to be made: await it, or enter it."""
+    """A pending connection. Await it, or use it in `async with`, to get the `AsyncStore`."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class AsyncStore:
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
     async def open_context(self, timeout_us: int | None = None) -> None:
-        """Find the cluster and the context; `connect_async` has done so."""
+        """Fetch the cluster map and look up the context. `connect_async` calls this."""
         left_us = timeout_us or self._target.timeout_us
         if self._ownership.owner is None:
             deadline_us = now_us() + left_us
@@ -252,7 +252,7 @@ class AsyncStore:
         return await self._append(self._calls.append_many(appends, timeout, marks))  # type: ignore[no-any-return]
 
     async def _append(self, append: Append) -> Any:
-        """Make an append and return its result."""
+        """Start an append, after waiting for the in-flight limit if necessary, and return its result."""
         engine = self._engine
         try:
             if not engine.in_flight_limit.enter(append):
@@ -402,8 +402,8 @@ class AsyncStore:
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        joining = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
-        return self._ownership.adopt(AsyncGroup(self._engine, joining, self._target.timeout_us, old))
+        pending_member = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        return self._ownership.adopt(AsyncGroup(self._engine, pending_member, self._target.timeout_us, old))
 
     async def version(
         self,

@@ -1,4 +1,8 @@
-"""The asyncio subscription: the one of `rewind.blocking.subscription`, awaited."""
+"""The asyncio subscription: the async version of `rewind.blocking.subscription`.
+
+The engine puts the events that arrive into a buffer, and the application's tasks take them out. Both run on the event
+loop, so no lock is needed.
+"""
 
 import asyncio
 import weakref
@@ -37,11 +41,11 @@ class AsyncSubscription(AsyncIterator[Event]):
         self._old = old
         self._engine = engine
         self._start_position = start_position
-        self._begun = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._state: SubscriptionState | None = None
         self._buffer: _AsyncBuffer | None = None
         self._closed = False
-        self._in_a_row = 0
+        self._event_count = 0
 
     @property
     def checkpoint(self) -> str:
@@ -71,7 +75,7 @@ class AsyncSubscription(AsyncIterator[Event]):
         await self.close()
 
     async def _begin(self) -> "_AsyncBuffer | None":
-        async with self._begun:
+        async with self._start_lock:
             if self._buffer is None and not self._closed:
                 self._engine.check_open()
                 if self._old:
@@ -95,15 +99,15 @@ class AsyncSubscription(AsyncIterator[Event]):
         self._state, self._buffer = state, buffer
         # Unsubscribe on garbage collection, because a caller that leaves its loop with `break` may never close it.
         leave = partial(subscriptions.remove, self._state)
-        self._buffer.holder = weakref.ref(self, lambda _: engine.run_in_core_soon(leave))
+        self._buffer.finalizer = weakref.ref(self, lambda _: engine.run_in_core_soon(leave))
 
     async def __anext__(self) -> Event:
         self._engine.check_loop()
         buffer = self._buffer or await self._begin()
         if buffer is None:
             raise StopAsyncIteration
-        self._in_a_row += 1
-        if self._in_a_row % EVENTS_IN_A_ROW == 0:
+        self._event_count += 1
+        if self._event_count % EVENTS_IN_A_ROW == 0:
             await asyncio.sleep(0)
         event = await buffer.take()
         if event is None:
@@ -148,11 +152,12 @@ class AsyncSubscription(AsyncIterator[Event]):
 
 
 class _AsyncBuffer:
-    """An inbox that the engine fills and tasks empty."""
+    """A receive buffer that tasks can wait on: the engine fills it, and tasks empty it."""
 
     def __init__(self, inner: BaseBuffer) -> None:
         self.inner = inner
-        self.holder: weakref.ref[AsyncSubscription] | None = None  # kept here: a finalizer would keep the whole store
+        # This weak reference's callback unsubscribes. `weakref.finalize` would keep the whole store alive.
+        self.finalizer: weakref.ref[AsyncSubscription] | None = None
         self._changed = asyncio.Event()
 
     def put(self, batch: Batch) -> None:
@@ -165,7 +170,7 @@ class _AsyncBuffer:
         self._changed.set()
 
     async def poll(self, max_events: int, deadline_us: int) -> list[Event]:
-        """Return the events at hand, after waiting for the first until the deadline at most."""
+        """Return the buffered events, waiting until the deadline at most for the first."""
         left_us = deadline_us - now_us()
         while not self.inner.ended:
             if events := self.inner.poll(max_events):
@@ -175,14 +180,14 @@ class _AsyncBuffer:
                 break
             wait_us = left_us if held_us is None else min(left_us, held_us)
             if not await self._wait(wait_us):
-                left_us -= wait_us  # also where a test has frozen the clock
+                left_us -= wait_us  # the wait counts even if a test has frozen the clock
             left_us = min(left_us, deadline_us - now_us())
         if self.inner.error is not None:
             raise self.inner.error
         return []
 
     async def _wait(self, wait_us: int | None) -> bool:
-        """Wait until the inbox changes, and return False if the time is over first."""
+        """Wait until the buffer changes, and return False on timeout."""
         self._changed.clear()
         if wait_us is None:
             return await self._changed.wait()

@@ -81,7 +81,7 @@ class Store:
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
     def open_context(self, timeout_us: int | None = None) -> None:
-        """Find the cluster and the context; `connect` has done so."""
+        """Fetch the cluster map and look up the context. `connect` calls this."""
         left_us = timeout_us or self._target.timeout_us
         if self._ownership.owner is None:
             deadline_us = now_us() + left_us
@@ -425,11 +425,16 @@ class Store:
         """
         self._engine.check_open()
         old = self._calls.old_tokens(timeout)
-        joining = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
+        pending_member = self._calls.group(name, max_attempts, old.convert("checkpoint", after), types, prefix, timeout)
         self._verify(old)
-        for partition, newest in self._engine.execute_all(joining.start_position.requests()):
-            joining.start_position.accept(partition, newest)
-        group = Group(self._engine, joining.resolved_spec(), self._target.timeout_us, joining.start_position.timeout_us)
+        for partition, newest in self._engine.execute_all(pending_member.start_position.requests()):
+            pending_member.start_position.accept(partition, newest)
+        group = Group(
+            self._engine,
+            pending_member.resolved_spec(),
+            self._target.timeout_us,
+            pending_member.start_position.timeout_us,
+        )
         return self._ownership.adopt(group)
 
     def version(

@@ -467,9 +467,8 @@ class Core:
             return min(soon_us, self._check_us or soon_us)
         if self._check_us:
             return self._check_us
-        awaited = [
-            each for each in self._connections if each.waiting_since_us
-        ]  # A pending ping counts too, because the next call may go to that node.
+        # A pending ping counts too, because the next call may go to that node.
+        awaited = [each for each in self._connections if each.waiting_since_us]
         unresponsive_us = max(
             (each.unresponsive_us(now_us) for each in (*awaited, *self._awaiting_answers())), default=0
         )

@@ -197,7 +197,7 @@ class Request(Call):
             return False  # the conflict may be with its own earlier attempt, which is not committed yet
         refusal = f"{self._text}: {failed.text or Code(failed.code).name.lower()}"
         if self.kind is RequestKind.WRITE and self.unanswered:
-            text = f"{refusal}; but an earlier copy got no answer and may have taken effect: look, then try again"
+            text = f"{refusal}; but an earlier attempt got no answer and may have taken effect: check, then try again"
             self.error = OutcomeUnknown(text)
         else:
             self.error = final(refusal)
@@ -232,6 +232,6 @@ class Request(Call):
         elif self.kind is RequestKind.CONNECT:
             self.error = Unavailable(f"{tried}; check the addresses, and that a majority of the nodes runs")
         elif self.unanswered:
-            self.error = OutcomeUnknown(f"{tried}; it may have taken effect: look, then try again")
+            self.error = OutcomeUnknown(f"{tried}; it may have taken effect: check, then try again")
         else:
             self.error = Unavailable(f"{tried}; nothing was changed: try again")

@@ -305,7 +305,7 @@ class Writer:
             self.refusal = code, text
             return Rejection(code)
         if append.open:
-            append.error = outcome_unknown(append, f"a copy was refused: {text}")
+            append.error = outcome_unknown(append, f"an attempt was refused: {text}")
         else:
             append.error = FINAL[code](f"{append.describe()}: {text}; nothing was written")
         return None

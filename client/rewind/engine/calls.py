@@ -1,6 +1,7 @@
 """Construction of calls from their arguments, with validation and packing, for the blocking and the asyncio store.
 
-Nothing here blocks. The cluster map is read without a lock, because it is only ever replaced as a whole.
+A *call* is an append, a request, a read or a subscription's start, ready to be handed to an engine. Nothing here
+blocks. The cluster map is read without a lock, because it is only ever replaced as a whole.
 """
 
 from bisect import bisect_right
@@ -49,8 +50,8 @@ from rewind_cluster import feature_levels
 from rewind_cluster.group_messages import LABEL_CHARACTERS_MAX, MEMBER_BYTES
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, shown, slot
 
-METADATA_ITEM_BYTES = 6  # what msgpack adds to a key and its value, both short
-MARK_BYTES = 12  # what it adds to a mark's name, the value included
+METADATA_ITEM_BYTES = 6  # msgpack's overhead for a short key and a short value
+MARK_BYTES = 12  # the size of a packed mark, without its name
 CLOCK_SKEW_MAX = timedelta(minutes=1)  # clock skew cannot explain a time that is further ahead
 CLOSED = "the store is closed; call with_context again"
 
@@ -69,19 +70,19 @@ class Calls:
         self.origin = Origin("", 0)
         self._routing = routing
         self._context: Context | None = None
-        self._own_partition: int | None = None  # an ordered context's
+        self._single_partition: int | None = None  # set for an ordered context, which has only one partition
         self._ids = RandomIds()
         self.deduplicator = RetryDeduplicator()
-        self.is_closed = False  # this store alone: its engine may serve others
+        self.is_closed = False  # only this store is closed; its engine may serve others
 
     def open_context(self, context: Context, cluster_id: str) -> None:
         """Bind the store to its context."""
         self._context = context
-        self._own_partition = context.partition
+        self._single_partition = context.partition
         self.origin = Origin(cluster_id, context.number)
 
     def timeout(self, timeout: float | None) -> int:
-        """Return a call's timeout in microseconds, the store's own where it has none."""
+        """Return a call's timeout in microseconds, by default the store's. Raises `Closed`."""
         if self.is_closed:
             raise Closed(CLOSED)
         return self.timeout_us if timeout is None else arguments.check_timeout(timeout)
@@ -92,8 +93,8 @@ class Calls:
         """Return the partition that a stream lives in."""
         if self.is_closed:
             raise Closed(CLOSED)
-        if self._own_partition is not None:
-            return self._own_partition
+        if self._single_partition is not None:
+            return self._single_partition
         slots = self._routing.slots
         assert slots is not None
         return slots.partitions[bisect_right(slots.firsts, slot(stream)) - 1]
@@ -174,33 +175,37 @@ class Calls:
         assert self._context is not None
         streams = [stream for stream, _, _ in append.parts]
         types = [kind for _, _, events in append.parts for kind in events.types]
-        told = {}
+        extra_arguments = {}
         if self._passes_brought:
-            told["brought"] = brought_by(
+            extra_arguments["brought"] = brought_by(
                 metadata for _, _, events in append.parts for metadata in events.metadatas or ()
             )
-        append.trace = tracing.begin(self._context.name, streams, types, **told)
-        more = append.trace.metadata
-        more_bytes = sum(len(key) + len(value) + METADATA_ITEM_BYTES for key, value in more.items())
-        size = append.size + len(types) * more_bytes
-        if more and size <= APPEND_BYTES_MAX:
+        append.trace = tracing.begin(self._context.name, streams, types, **extra_arguments)
+        trace_metadata = append.trace.metadata
+        added_bytes = sum(len(key) + len(value) + METADATA_ITEM_BYTES for key, value in trace_metadata.items())
+        size = append.size + len(types) * added_bytes
+        if trace_metadata and size <= APPEND_BYTES_MAX:
             append.size = size
             append.parts = tuple(
-                (stream, expected, with_metadata(events, more)) for stream, expected, events in append.parts
+                (stream, expected, with_metadata(events, trace_metadata)) for stream, expected, events in append.parts
             )
 
     def _common_partition(self, names: list[str]) -> int:
-        places = {name: self.partition_of(name) for name in names}
-        if len(set(places.values())) > 1:
-            examples = {partition: name for name, partition in reversed(places.items())}
+        partition_by_name = {name: self.partition_of(name) for name in names}
+        if len(set(partition_by_name.values())) > 1:
+            examples = {partition: name for name, partition in reversed(partition_by_name.items())}
             listed = first_few(
-                [f"{shown(name)} in {partition}" for name, partition in places.items() if examples[partition] == name]
+                [
+                    f"{shown(name)} in {partition}"
+                    for name, partition in partition_by_name.items()
+                    if examples[partition] == name
+                ]
             )
             raise CrossPartition(
                 f"streams or marks of one append live in several partitions ({listed}); nothing was written: give "
                 "their names a common {tag}, or use an ordered context"
             )
-        return next(iter(places.values()))
+        return next(iter(partition_by_name.values()))
 
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -208,7 +213,7 @@ class Calls:
         """Return the converter for one call's tokens. Without it, those of an ancestor cluster are refused."""
         return OldTokens(self.origin, self._routing.ancestors, self.partitions, self.timeout(timeout))
 
-    def _view(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
+    def _read_consistency(self, partition: int, consistency: str, at_least: str | None) -> ReadConsistency:
         positions = {} if at_least is None else read_token(at_least, self.origin)
         return ReadConsistency(arguments.check_fresh(consistency), positions.get(partition, 0))
 
@@ -229,7 +234,7 @@ class Calls:
             self.origin,
             partition,
             name,
-            self._view(partition, consistency, at_least),
+            self._read_consistency(partition, consistency, at_least),
             self.timeout(timeout),
             after=arguments.check_after(after),
             limit=arguments.check_limit(limit),
@@ -264,13 +269,15 @@ class Calls:
             return self._ordered_read(after, limit, types, prefix, reverse, at_least, timeout, until)
         seek = self._seek(after)
         positions = self._positions(None if seek else after)
-        views = {partition: self._view(partition, consistency, at_least) for partition in partitions}
+        consistencies = {
+            partition: self._read_consistency(partition, consistency, at_least) for partition in partitions
+        }
         return ContextRead(
             self.origin,
             positions,
             {
-                partition: ReadConsistency(view.fresh, max(view.at_least, positions[partition]))
-                for partition, view in views.items()
+                partition: ReadConsistency(required.fresh, max(required.at_least, positions[partition]))
+                for partition, required in consistencies.items()
             },
             self.timeout(timeout),
             event_filter=Filter(arguments.check_types(types), arguments.check_prefix(prefix)),
@@ -329,7 +336,7 @@ class Calls:
         """Return the start position of a subscription."""
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
         timeout_us = self.timeout(timeout)
-        leaders = arguments.check_flag("from_leaders", from_leaders)
+        prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         seek = self._seek(after)
         if isinstance(after, datetime) and after > datetime.now(UTC) + CLOCK_SKEW_MAX:
             raise InvalidArgument(f"after {after} is in the future; check its time zone, or give NOW")
@@ -340,11 +347,11 @@ class Calls:
                 positions,
                 event_filter,
                 timeout_us,
-                from_leaders=leaders,
+                from_leaders=prefers_leaders,
                 after=arguments.check_time(after) if isinstance(after, datetime) else None,
                 needs_cut=self._routing.level < feature_levels.V0_3,
             )
-        return StartPosition(self.origin, positions, event_filter, timeout_us, from_leaders=leaders, seek=seek)
+        return StartPosition(self.origin, positions, event_filter, timeout_us, from_leaders=prefers_leaders, seek=seek)
 
     def subscribe_stream(
         self, stream: str, after: int | Now, timeout: float | None, *, from_leaders: bool = False
@@ -352,10 +359,10 @@ class Calls:
         """Return the start position of a subscription to one stream."""
         name = arguments.check_stream(stream)
         version = None if after is NOW else arguments.check_after(after)
-        leaders = arguments.check_flag("from_leaders", from_leaders)
+        prefers_leaders = arguments.check_flag("from_leaders", from_leaders)
         timeout_us = self.timeout(timeout)
         return StreamStartPosition(
-            self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=leaders
+            self.origin, self.partition_of(name), name, version, timeout_us, from_leaders=prefers_leaders
         )
 
     def group(
@@ -371,7 +378,8 @@ class Calls:
         group = arguments.check_group(name)
         attempts = arguments.check_max_attempts(max_attempts)
         event_filter = Filter(arguments.check_types(types), arguments.check_prefix(prefix))
-        if type(after) is int:  # nodes keep no group beyond the newest event
+        # As a checkpoint, the position is checked to exist. A group cannot start beyond the newest event.
+        if type(after) is int:
             after = make_token(self.origin, self._positions(after))
         start_position = self.subscribe(after, types, prefix, timeout)
         coordinator = self.partition_of(group)
@@ -391,14 +399,14 @@ class Calls:
         if after is None:
             return dict.fromkeys(self.partitions, 0)
         if type(after) is int:
-            if self._own_partition is None:
+            if self._single_partition is None:
                 raise InvalidArgument(
                     f"after {shown(after)} is no checkpoint, and only an ordered context has one number for a "
                     "position; give a checkpoint's text, a time, or None for the start"
                 )
             if not 0 <= after <= arguments.VERSION_MAX:
                 raise InvalidArgument(f"after {shown(after)} is not a position: give 0 or more")
-            return {self._own_partition: after}
+            return {self._single_partition: after}
         if not isinstance(after, str):
             raise InvalidArgument(f"after {shown(after)} is no checkpoint; give its text, a datetime, or None")
         return read_checkpoint(after, self.origin, self.partitions)
@@ -406,15 +414,15 @@ class Calls:
     @property
     def partitions(self) -> tuple[int, ...]:
         """The partitions of the context, ascending."""
-        own = self._own_partition
+        own = self._single_partition
         return self._routing.partitions if own is None else (own,)
 
     def version(self, stream: str, consistency: str, at_least: str | None, timeout: float | None) -> Request:
         """Return a request for a stream's version."""
         name = arguments.check_stream(stream)
         partition = self.partition_of(name)
-        view = self._view(partition, consistency, at_least)
-        return request_types.get_version(self.origin, partition, name, view, self.timeout(timeout))
+        required = self._read_consistency(partition, consistency, at_least)
+        return request_types.get_version(self.origin, partition, name, required, self.timeout(timeout))
 
     def mark(self, name: str, timeout: float | None) -> Request:
         """Return a request for a mark."""
@@ -429,8 +437,8 @@ class Calls:
     def streams(self, prefix: str, timeout: float | None) -> StreamList:
         """Return a listing of the context's streams."""
         partitions = self.partitions
-        views = dict.fromkeys(partitions, ReadConsistency(fresh=True, at_least=0))
-        return StreamList(self.origin, partitions, arguments.check_prefix(prefix), views, self.timeout(timeout))
+        consistencies = dict.fromkeys(partitions, ReadConsistency(fresh=True, at_least=0))
+        return StreamList(self.origin, partitions, arguments.check_prefix(prefix), consistencies, self.timeout(timeout))
 
     # ── the cluster ─────────────────────────────────────────────────────────────────────────────────────────────────
 

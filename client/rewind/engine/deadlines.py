@@ -57,7 +57,7 @@ def _timeout_error(call: Call) -> RewindError:
         return OutcomeUnknown(f"{text}; it may have been written: append the same event objects again", call.parts)
     assert isinstance(call, Request)
     if call.kind is RequestKind.WRITE:
-        return OutcomeUnknown(f"{text}; it may have taken effect: look, then try again")
+        return OutcomeUnknown(f"{text}; it may have taken effect: check, then try again")
     return DeadlineExceeded(text) if call.kind is RequestKind.READ else Unavailable(text)
 
 
@@ -130,10 +130,8 @@ class CallFuture(Future[Any]):
     def _give_up(self, call: Call) -> None:
         submitter = None
         if isinstance(call, Append) and call.error is None:
-            submitter, call.submitter = (
-                call.submitter,
-                None,
-            )  # else the I/O thread would record this attempt a second time
+            # The submitter is cleared, or the I/O thread would record this attempt a second time.
+            submitter, call.submitter = call.submitter, None
         with suppress(InvalidStateError):  # the I/O thread has completed it after all
             try:
                 self.set_result(self.watchdog.give_up(call))

@@ -42,7 +42,7 @@ class Reply:
         if not self.done:
             left_s = max(0, self._deadline_us - now_us()) / 1e6
             if lock.acquire(True, left_s) or lock.acquire(True, watchdog.grace_s()):
-                lock.release()  # for another thread that waits
+                lock.release()  # another thread may be waiting too
             self.done = True
         return watchdog.give_up(self._request)
 

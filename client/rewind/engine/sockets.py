@@ -255,9 +255,8 @@ class Sockets:
 
     def poll(self, link: Link, now_us: int) -> bool:
         """Give the core a link's messages and one event of its monitor, and return whether there may be more."""
-        has_event = bool(
-            zmq.zmq_poll(link.events, _ZERO_TIMEOUT)
-        )  # polled first, so earlier messages are handled first
+        # The monitor is polled before receiving, so that messages which came before its event are handled first.
+        has_event = bool(zmq.zmq_poll(link.events, _ZERO_TIMEOUT))
         if self.receive(link, now_us):
             return True
         if has_event:

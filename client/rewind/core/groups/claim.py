@@ -38,7 +38,7 @@ LEASE_TRUST_US = GROUP_LEASE_US * 4 // 5  # an owner without a confirmation for 
 ISOLATION_US = 1_000_000
 UNPARKED_RETRY_US = 30_000_000  # retry interval for parking an event when the parked events are at their limit
 SLOW_US = 1_000_000  # a full window that settles fewer than `SLOW_EVENTS` in this time has its queues evicted
-SLOW_EVENTS = 100  # At a higher rate other streams soon get their turn, so evicting and rereading events would not pay.
+SLOW_EVENTS = 100  # above this rate other streams soon get their turn, so eviction would not pay
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -111,7 +111,7 @@ class PartitionClaim:
         self._isolated_until_us = NEVER_US
         self._batches: deque[Batch] = deque()
         self._current: Batch | None = None  # the range whose events are being begun
-        self._events_left = 0  # its events that are not begun yet
+        self._events_left = 0  # the events of `_current` that are not begun yet
         self._events: Iterator[Event] = iter(())
         self._scanned = granted.checkpoint  # all events up to here were begun or found settled
         self._ready: deque[HeldEvent] = deque()
@@ -202,7 +202,7 @@ class PartitionClaim:
         return bool(self._suspects)
 
     def is_isolating(self, now_us: int) -> bool:
-        """Return whether the member must hand out nothing but this claim's suspect."""
+        """Return whether the member must deliver nothing but this claim's suspect."""
         held = self._isolated
         if held is None or now_us >= self._isolated_until_us or self.lost:
             return False

@@ -58,9 +58,8 @@ class Deliveries:
         self.run_in_core = run_in_core
         self._check = check
         self._wait_until = wait_until
-        self.on_due_earlier: Callable[[int], None] = lambda _: (
-            None
-        )  # runs on the core's thread when a claim is due earlier
+        # The member sets this callback. It runs on the core's thread when a claim is due earlier than scheduled.
+        self.on_due_earlier: Callable[[int], None] = lambda _: None
         self._schedule: dict[PartitionClaim, None] = {}  # the claims that may have an event to deliver, round-robin
         self._isolating: PartitionClaim | None = None  # the claim that has isolated a suspect last
         self._delivery_count = 0
@@ -68,7 +67,7 @@ class Deliveries:
     # ── for the application ─────────────────────────────────────────────────────────────────────────────────────────
 
     def take(self, consumer_id: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
-        """Return the next event to hand out, or None while there is none. Call it with the lock held.
+        """Return the next event to deliver, or None while there is none. Call it with the lock held.
 
         `consumer_id`: the thread or task that gets it. `in_batch`: it would be added to a batch.
         """

@@ -89,7 +89,7 @@ class Reporting:
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 
     def attempted(self, attempt: Attempt, now_us: int, *, urgent: bool) -> None:
-        """Record that a position has failed, or that it is about to be handed out again."""
+        """Record that a position has failed, or that it is about to be redelivered."""
         self._attempts[attempt.position] = attempt
         self._due_by(now_us if urgent else now_us + SETTLE_DELAY_US)
 

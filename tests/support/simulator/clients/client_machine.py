@@ -51,9 +51,7 @@ class ClientMachine(Machine):
         client_id = f"{self.name}-{next(self._programs)}"
         self.core = Core(addresses, f"simulated {self.name}", client_id, self.random.random)
         if (self.world.seed + self.number) % 2:
-            self.core.subscriptions.dedicated_max = (
-                0  # subscriptions share feeds, as they do in a store that has hundreds
-            )
+            self.core.subscriptions.dedicated_max = 0  # subscriptions share feeds, as in a store that has hundreds
 
     def start_machine(self) -> None:
         """Start the program on this machine."""

@@ -36,7 +36,7 @@ LAYERS = {
     "rewind": (
         "__init__ __main__ bench",
         "cli eventsourcing",
-        "aio blocking",
+        "aio backup blocking",
         "engine",
         "core",
         "group_status otel packing",

@@ -66,7 +66,6 @@ def running_s3_server(directory: Path) -> Iterator[S3Server]:
         *(f"{flag}={port}" for flag, port in ports.items()),
     ]
     variables = {"HOME": str(directory), "TMPDIR": str(directory), "PATH": os.environ["PATH"]}
-    variables["WEED_MASTER_VOLUME_GROWTH_COPY_1"] = "1"  # writes would wait 15 s for six more volumes
     log = directory / "server.log"
     with (
         log.open("wb") as output,

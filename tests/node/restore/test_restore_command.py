@@ -1,0 +1,229 @@
+"""`rewind-node restore` with a real data directory and a repository in a directory: output and exit codes."""
+
+import json
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import structlog
+
+from rewind_cluster.access.users import AuditEntry, ClientFile, User, UserChange, UserKey
+from rewind_cluster.backups import extra
+from rewind_cluster.backups.keys import read_backup_keys
+from rewind_cluster.backups.urls import open_repository
+from rewind_cluster.control_records import FeatureLevelChange
+from rewind_cluster.formatting import shown_time
+from rewind_node import cli
+from rewind_node.keys import key_file
+from rewind_node.restore import command, output
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.disk_reserve import DiskReserve
+
+SEEDS = ("--seeds", "a:1,b:1,c:1,d:1")
+
+
+class Site:
+    """A backup with three recovery points, and a data directory."""
+
+    def __init__(self, history, home: Path, capsys):
+        self.home, self.data, self.url, self.history = home, home / "data", home / "repository", history
+        self._capsys = capsys
+        self.url.mkdir()
+        history.repository = open_repository(str(self.url))
+        self.chain = history.new_chain()
+        self.names = history.grow_backup(3, chain=self.chain)
+
+    def restore(self, *flags):
+        """Return the exit code, the standard output and the standard error."""
+        code = cli.execute(["restore", str(self.url), "--data-dir", str(self.data), *map(str, flags)])
+        return code, *self._capsys.readouterr()
+
+    def result(self, *flags):
+        code, out, err = self.restore("--json", *flags)
+        assert code == 0, err
+        return json.loads(out)
+
+    def error(self, *flags):
+        """Return the exit code and the one line that explains it."""
+        code, out, err = self.restore("--log-level", "error", *flags)
+        assert (out, err.count("\n")) == ("", 1), err
+        return code, err
+
+    def assert_restored(self, until_us, partitions=None):
+        with closing(DataDirectory.open(self.data)) as directory:
+            self.history.assert_restored(directory.store, until_us, partitions)
+
+
+@pytest.fixture
+def site(history, tmp_path, capsys):
+    yield Site(history, tmp_path, capsys)
+    structlog.reset_defaults()
+
+
+def test_the_result_has_the_documented_fields(site):
+    until_us = site.names[-1].time_us
+    entries = [entry for partition in range(4) for entry in site.history.log_until(partition, until_us)]
+
+    result = site.result()
+
+    assert result.pop("seconds") >= 0
+    assert result == {
+        "source_cluster": site.history.cluster_id,
+        "until": shown_time(until_us),
+        "partitions": 3,
+        "restored": [0, 1, 2, 3],
+        "events": sum(entry.event_count for entry in entries),
+        "bytes": sum(len(entry.data) for entry in entries),
+        "undone": {"users": [], "tokens": [], "deletions": 0},
+    }
+    site.assert_restored(until_us)
+
+
+def test_people_are_told_the_time_the_progress_and_the_revoked_users(site, monkeypatch):
+    monkeypatch.setattr(output, "PROGRESS_INTERVAL_S", 0)
+    audit, key = AuditEntry("", "", ""), UserKey(ClientFile("mailer", "key", (), False), 0)
+    site.history.change(UserChange(User("mailer", (key,), ()), audit))
+    until = shown_time(site.history.now_us)
+    site.history.change(UserChange(User("mailer", (), ()), audit))
+    site.history.back_up(site.chain)
+
+    code, out, err = site.restore("--until", until)
+
+    assert code == 0
+    assert f"until={until}" in err.splitlines()[0]
+    assert "restored 100 %" in err.splitlines()[-1]
+    assert f"up to {until}" in out
+    assert "revoked later: mailer." in out
+
+
+@pytest.mark.parametrize(
+    ("flags", "restored"),
+    [
+        (("--only", "3,1"), [0, 1, 3]),
+        (("--only", "0"), [0]),
+        ((*SEEDS, "--peer-advertise", "b:1"), [0, 1, 2]),
+        ((*SEEDS, "--peer-advertise", "b:1", "--replication-factor", "1", "--partitions", "9"), [0, 2]),
+        ((*SEEDS, "--peer-advertise", "e:1"), [0, 1, 2, 3]),
+    ],
+)
+def test_the_options_of_the_node_select_its_share(site, flags, restored):
+    assert site.result(*flags)["restored"] == restored
+    site.assert_restored(site.names[-1].time_us, restored)
+
+
+def test_a_finished_restore_is_repeated_without_the_repository_unless_more_is_wanted(site):
+    flags = ("--cluster", site.history.cluster_id, "--until", shown_time(site.names[1].time_us))
+    first = site.result(*flags, "--only", "1")
+    shutil.rmtree(site.url)
+
+    assert site.result(*flags, "--only", "1", "--backup-key", "absent") | {"seconds": 0} == first | {"seconds": 0}
+    assert site.error(*flags)[0] == 7
+
+
+def test_the_key_may_come_from_a_variable(site, monkeypatch):
+    key_file.make(key := site.home / "backup.key")
+    site.history.grow_backup(1, read_backup_keys(key)[0])
+    code, line = site.error()
+    assert (code, "give --backup-key" in line) == (2, True)
+    monkeypatch.setenv("REWIND_BACKUP_KEY", str(key))
+
+    assert site.result()["until"] == shown_time(site.history.now_us)
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (("--until", "noon"), "is no ISO time"),
+        (("--until", "2099-01-01"), "no backup covers"),
+        (("--until", "2001-01-01"), "began later"),
+        (("--until", "2099-01-01", "--follow"), "cannot be combined"),
+        (("--only", "1-3"), "no list of partitions"),
+        (("--only", "4"), "no partition 4"),
+        (("--cluster", "../other"), "no backup of cluster"),
+        (("--backup-key", "absent.key"), "cannot be read"),
+    ],
+)
+def test_a_mistake_exits_with_2(site, flags, text):
+    code, line = site.error(*flags)
+
+    assert (code, text in line) == (2, True), line
+
+
+def test_a_missing_extra_and_another_users_directory_exit_with_2(site, monkeypatch):
+    monkeypatch.setattr(extra, "find_spec", lambda _: None)
+    code, line = site.error()
+    assert (code, "rewind-eventstore[backup]" in line) == (2, True)
+
+    monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    code, line = site.error()
+    assert (code, "run this command as that user" in line) == (2, True)
+
+
+def test_a_directory_in_use_exits_with_4(site):
+    with closing(DataDirectory.open(site.data)):
+        assert site.error()[0] == 4
+
+
+def test_a_directory_with_something_else_exits_with_5(site):
+    events = site.result()["events"]
+
+    code, line = site.error("--cluster", "b" * 32)
+
+    assert (code, f"{site.history.cluster_id}, with {events} events" in line) == (5, True)
+
+
+def test_a_backup_of_a_newer_program_exits_with_6(site):
+    site.history.change(FeatureLevelChange(99))
+    site.history.back_up(site.chain)
+
+    assert site.error()[0] == 6
+
+
+def test_too_little_disk_space_exits_with_7(site, monkeypatch):
+    monkeypatch.setattr(DiskReserve, "free_bytes", lambda self: self.reserve_bytes() + 1000)
+
+    code, line = site.error()
+
+    assert (code, "enlarge it" in line) == (7, True)
+
+
+def test_damage_exits_with_7_and_no_node_starts_until_a_restore_has_finished(site, capsys):
+    path = site.url / site.names[-1].path
+    path.write_bytes(path.read_bytes()[:-4] + b"oops")
+    intact = shown_time(site.names[-2].time_us)
+
+    code, line = site.error()
+    assert (code, f"{site.names[-1].path} is corrupt" in line, f"restored is {intact}" in line) == (7, True, True)
+    assert cli.execute(["run", "--name", "n1", "--data-dir", str(site.data), "--seeds", "127.0.0.1:7071"]) == 2
+    assert "restore" in capsys.readouterr().err
+
+    site.result("--until", intact)
+    site.assert_restored(site.names[-2].time_us)
+
+
+def test_a_standby_outlasts_an_outage_a_pruned_chain_and_a_new_secret(site, monkeypatch):
+    key_file.make(key := site.home / "backup.key")
+    shutil.rmtree(site.url / site.history.cluster_id)
+    points = site.history.grow_backup(1, read_backup_keys(key)[0])
+
+    def replace_chain():
+        (site.home / "away").rename(site.url)
+        shutil.rmtree(site.url / site.history.cluster_id)
+        key_file.add(key)
+        points.extend(site.history.grow_backup(1, read_backup_keys(key)[1]))
+
+    steps = [lambda: site.url.rename(site.home / "away"), replace_chain, lambda: None, lambda: None]
+
+    def sleep(_):
+        if not steps:
+            raise KeyboardInterrupt
+        steps.pop(0)()
+
+    monkeypatch.setattr(command.time, "sleep", sleep)
+    _, out, err = site.restore("--follow", "--json", "--backup-key", key)
+
+    assert [json.loads(line)["until"] for line in out.splitlines()] == [shown_time(name.time_us) for name in points]
+    assert "not an existing directory" in err
+    site.assert_restored(points[-1].time_us)

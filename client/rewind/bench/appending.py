@@ -1,7 +1,7 @@
 """The append load of a client process: fixed-size events to new or existing streams, with reads in a mixed load.
 
 The blocking client appends sequentially, as a plain program does. It runs without an event loop, which would compete
-for the CPU, so `append_one_by_one` repeats the driver's timing, counting and stop conditions without futures.
+for the CPU, so `append_one_by_one` repeats the timing, counting and stop conditions of `driver.Driver` without futures.
 """
 
 import asyncio
@@ -24,27 +24,28 @@ from rewind.events import ANY, NO_STREAM, AppendResult, NewEvent
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-RECENT_MAX = 1024  # streams that a mixed load reads back: enough that reads rarely hit the same one
+RECENT_MAX = 1024  # A mixed load reads from this many recent streams, so that reads rarely hit the same one.
 EVENT_TYPE = "Happened"
 APPEND = "append"
 READ = "read"
-READ_EVENTS_MAX = 100  # a stream's newest events, as an application reads those after a snapshot
+READ_EVENTS_MAX = 100  # A read gets a stream's newest events, as an application reads those after a snapshot.
 
 
 class Appends:
-    """The choice of the next stream, and the positions of acknowledged appends."""
+    """The choice of the next stream, and `heads`: the highest acknowledged position of each partition."""
 
     def __init__(self, events: EventSpec, sightings: PositionTimes | None = None) -> None:
         self._events = events
         self._sightings = sightings
         # Random bytes, so that the data is no more compressible than real data.
         self.batch = [NewEvent(EVENT_TYPE, os.urandom(events.event_bytes)) for _ in range(events.events_per_append)]
+        # (stream, version) of the streams with no append in flight.
         self._idle = deque((f"{events.tag}-{number}", 0) for number in range(events.streams))
         self.heads: dict[int, int] = {}
         self.recent: deque[str] = deque(maxlen=RECENT_MAX)
 
     def next(self, number: int) -> tuple[str, int]:
-        """Return the stream of the append of this number, and the version that it expects."""
+        """Return the stream and the expected version for the append with this number."""
         match self._events.expected:
             case "none":
                 return f"{self._events.tag}-{number}", NO_STREAM
@@ -69,24 +70,26 @@ class Appends:
             self._idle.append((f"{stream}+", 0))
 
 
-class Submitting:
-    """Starts appends through the asyncio client. `noting`: record the result of each in `appends`.
+class OperationSource:
+    """A source of operations on the asyncio client. With `records_results`, it reports each result to `appends`.
 
     Recording is optional because at full load each microsecond per append costs a client a twentieth of its rate.
     """
 
-    def __init__(self, stores: Sequence[AsyncStore], in_flight: int, appends: Appends, *, noting: bool) -> None:
+    def __init__(
+        self, stores: Sequence[AsyncStore], in_flight: int, appends: Appends, *, records_results: bool
+    ) -> None:
         self._pool = ConnectionPool(stores, in_flight)
         self._submit = stores[0].submit if len(stores) == 1 else self._submit_pooled
         self._appends = appends
         self._batch = appends.batch
-        self._noting = noting
+        self._records_results = records_results
 
     def operation(self, number: int) -> Operation:
-        """Return the append of this number."""
+        """Return the append operation with this number."""
         stream, expected = self._appends.next(number)
         begin = self._submit(stream, self._batch, expected)
-        return APPEND, len(self._batch), self._note(stream, begin) if self._noting else begin
+        return APPEND, len(self._batch), self._start_and_record(stream, begin) if self._records_results else begin
 
     def _submit_pooled(
         self, stream: str, events: list[NewEvent], expected: int
@@ -97,14 +100,14 @@ class Submitting:
         """Return a read of a stream's newest events."""
         return READ, 1, self._pool.start(partial(_begin_read, stream=stream))
 
-    async def _note(
+    async def _start_and_record(
         self, stream: str, begin: "Awaitable[asyncio.Future[AppendResult]]"
     ) -> "asyncio.Future[AppendResult]":
         future = await begin
-        future.add_done_callback(partial(self._ended, stream))
+        future.add_done_callback(partial(self._on_done, stream))
         return future
 
-    def _ended(self, stream: str, future: "asyncio.Future[AppendResult]") -> None:
+    def _on_done(self, stream: str, future: "asyncio.Future[AppendResult]") -> None:
         if future.exception() is None:
             self._appends.acknowledged(stream, future.result())
         else:
@@ -115,22 +118,24 @@ async def append(stores: Sequence[AsyncStore], task: AppendTask) -> tuple[Accoun
     """Run an append task through the asyncio client."""
     sightings = PositionTimes()
     appends = Appends(task.events, sightings if task.sightings else None)
-    noting = task.sightings or task.events.expected == "exact"
-    account = await Driver(task.pace).run(Submitting(stores, task.pace.in_flight, appends, noting=noting).operation)
+    records_results = task.sightings or task.events.expected == "exact"
+    account = await Driver(task.pace).run(
+        OperationSource(stores, task.pace.in_flight, appends, records_results=records_results).operation
+    )
     return account, appends, sightings
 
 
 async def mix(stores: Sequence[AsyncStore], task: MixedTask) -> tuple[Account, Appends]:
     """Run a mixed task of appends and reads."""
     appends = Appends(task.events)
-    submitting = Submitting(stores, task.pace.in_flight, appends, noting=True)
+    source = OperationSource(stores, task.pace.in_flight, appends, records_results=True)
     random = Random(task.seed)  # noqa: S311 - which stream is read is no secret
     read_share = task.reads_percent / 100
 
     def operation(number: int) -> Operation:
         if not appends.recent or random.random() >= read_share:
-            return submitting.operation(number)
-        return submitting.read(random.choice(appends.recent))
+            return source.operation(number)
+        return source.read(random.choice(appends.recent))
 
     return await Driver(task.pace).run(operation), appends
 
@@ -158,7 +163,7 @@ def append_one_by_one(store: Store, task: AppendTask) -> tuple[Account, Appends]
             break
         _sleep_until(due_s)
         if pace.rate is not None and time.monotonic() >= until_s + LATE_MAX_S:
-            account.not_begun = account.left(number)
+            account.not_begun = account.remaining(number)
             break
         stream, expected = appends.next(number)
         try:

@@ -1,4 +1,4 @@
-"""The chart of findings: latencies by quantile, run by run and all together, and the runs' rates."""
+"""The chart of a benchmark's results: latency by quantile, for each run and for all, and each run's rates."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 SUFFIXES = (".png", ".svg")
 INCHES = (11.0, 4.5)
 DPI = 120
-NINES_MAX = 5.0  # 99.999 %
+NINES_MAX = 5.0  # Up to the quantile 99.999 %.
 POINTS = 200
-NAMED_MAX = 20  # runs that have room for their number below their bar
+LABELS_MAX = 20  # At most this many bars get their run's number as a label.
 TICKS = {0.0: "0 %", 1.0: "90 %", 2.0: "99 %", 3.0: "99.9 %", 4.0: "99.99 %", 5.0: "99.999 %"}
-RUNS_AND_SHARES = {"failover": ("round", "write gaps")}  # what a workload calls its runs, and what it times
+AXIS_WORDS = {"failover": ("round", "write gaps")}  # A workload's own axis words for "run" and "operations".
 COLOURS = ("#1f6f8b", "#c8553d", "#588157", "#7b5ea7", "#b08900")
 
 
 def check_path(path: Path) -> None:
-    """Raise `BenchError` if no chart can be written there, before anything is measured for it."""
+    """Raise `BenchError` if no chart can be written to `path`. It is checked before the benchmark starts."""
     if path.suffix.lower() not in SUFFIXES:
         raise BenchError(f"the chart {path} is neither a .png nor an .svg; give it one of these endings")
     if not path.absolute().parent.is_dir():
@@ -40,11 +40,11 @@ def draw(found: Findings, path: Path) -> None:
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
     timed = {kind: histogram for kind, histogram in found.latencies.items() if histogram.count}
-    run, timed_things = RUNS_AND_SHARES.get(found.workload, ("run", "operations"))
+    run, operations_word = AXIS_WORDS.get(found.workload, ("run", "operations"))
     left, right = figure.subplots(1, 2) if timed else (None, figure.subplots())
     if left is not None:
         _draw_latencies(left, timed, found.per_run)
-        left.set_xlabel(f"share of {timed_things}")
+        left.set_xlabel(f"share of {operations_word}")
     _draw_bars(right, _bars(found), run)
     figure.suptitle(f"rewind bench {found.workload}")
     settings = ", ".join(f"{name} {value}" for name, value in found.settings.items() if value is not None)
@@ -84,13 +84,13 @@ def _curve(histogram: Histogram) -> tuple[list[float], list[float]]:
 
 def _draw_bars(axes: "Axes", bars: dict[str, list[float]], run: str) -> None:
     width = 0.8 / len(bars)
-    for place, ((name, values), colour) in enumerate(zip(bars.items(), _colours(len(bars)), strict=True)):
-        at = [number + place * width for number in range(len(values))]
+    for column, ((name, values), colour) in enumerate(zip(bars.items(), _colours(len(bars)), strict=True)):
+        at = [number + column * width for number in range(len(values))]
         drawn = axes.bar(at, values, width * 0.95, color=colour, label=name)
         axes.bar_label(drawn, [f"{value:,.0f}" for value in values], padding=2, fontsize="small")
     runs = len(next(iter(bars.values())))
-    named = range(0, runs, -(-runs // NAMED_MAX))
-    axes.set_xticks([number + 0.4 - width / 2 for number in named], [f"{number + 1}" for number in named])
+    labelled = range(0, runs, -(-runs // LABELS_MAX))
+    axes.set_xticks([number + 0.4 - width / 2 for number in labelled], [f"{number + 1}" for number in labelled])
     axes.set_xlabel(run)
     axes.margins(y=0.15)
     axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1.0), ncols=len(bars), frameon=False)

@@ -23,7 +23,10 @@ FILL_IN_FLIGHT = 256
 
 
 class Streams(Protocol):
-    """A connection to a store. Versions rise within a stream and may have gaps; 0 is that of an empty stream."""
+    """A connection to Rewind or to a store that it is compared with.
+
+    Versions rise within a stream and may have gaps. An empty stream has version 0.
+    """
 
     async def read_after(self, stream: str, version: int) -> list[int]:
         """Read a stream's events above a version, and return their versions."""
@@ -56,7 +59,7 @@ class Commands:
     def __init__(self, connections: Sequence[Streams]) -> None:
         self._connections = connections
         self._data = b""
-        self._idle: deque[tuple[str, int]] = deque()  # each stream with the version before its newest 20 events
+        self._idle: deque[tuple[str, int]] = deque()  # Each stream, with the version before its newest 20 events.
 
     async def fill(self, events: EventSpec) -> None:
         """Create the streams."""
@@ -87,7 +90,7 @@ class Commands:
     async def _command(self, connection: Streams, stream: str, after: int) -> None:
         try:
             versions: list[int] = []
-            while len(versions) < EVENTS_READ:  # other stores may answer from a replica that lags
+            while len(versions) < EVENTS_READ:  # Other stores may answer from a replica that lags.
                 versions = await connection.read_after(stream, after)
             await connection.append_after(stream, versions[-1], self._data)
             after = versions[-EVENTS_READ]

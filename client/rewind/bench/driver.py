@@ -19,10 +19,12 @@ from rewind.bench.machine import anonymous_bytes
 from rewind.bench.tasks import Pace, TaskResult
 from rewind.errors import OutcomeUnknown, RewindError
 
-LATE_MAX_S = 1.0  # many times what a timer on a busy machine is late, and little beside any run
-GC_THRESHOLDS = (50_000, 20, 100)  # at the default of 700 the collector keeps scanning operations in flight
+# With a rate, operations may start this late: far more than timers lag on a busy machine, but little of a run.
+LATE_MAX_S = 1.0
+GC_THRESHOLDS = (50_000, 20, 100)  # At the default of 700, the collector keeps scanning the operations in flight.
 
-Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]  # its kind, its events, and what begins it
+# The kind, the number of events, and an awaitable that starts it and returns its future.
+Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]
 Connection = TypeVar("Connection")
 
 
@@ -46,7 +48,7 @@ class Account:
         self._pace = pace
         self._fatal: BaseException | None = None
         self.latencies: dict[str, Latencies] = defaultdict(Latencies)
-        self.done: dict[str, int] = defaultdict(int)  # a `Counter` takes three times as long to count
+        self.done: dict[str, int] = defaultdict(int)  # A `Counter` would be three times slower.
         self.events: dict[str, int] = defaultdict(int)
         self.failures: Counter[str] = Counter()
         self.not_begun = 0
@@ -63,14 +65,14 @@ class Account:
         if self._fatal is not None:
             raise self._fatal
 
-    def left(self, number: int) -> int:
-        """Return how many operations the rate asked for from this one on."""
+    def remaining(self, number: int) -> int:
+        """Return how many operations the rate calls for from operation `number` on."""
         if self._pace.rate is None:
             return 0
         return max(0, min(self._pace.operations, int(self._pace.seconds * self._pace.rate)) - number)
 
     def ended(self, kind: str, events: int, due_s: float, now_s: float) -> None:
-        """Count an operation that was acknowledged or answered now."""
+        """Count an operation that was due at `due_s` and has succeeded at `now_s`."""
         self.ended_s = now_s
         self.latencies[kind].add(now_s - due_s)
         self.done[kind] += 1
@@ -85,13 +87,13 @@ class Account:
 
     def outcome(self, cpu_before_s: float) -> TaskResult:
         """Return the result of the task. `cpu_before_s`: this process's CPU time when the task arrived."""
-        held = anonymous_bytes()
+        memory_bytes = anonymous_bytes()
         return TaskResult(
             began_s=self.began_s,
             ended_s=self.ended_s,
             cpu_s=time.process_time() - cpu_before_s,
-            early_bytes=held,
-            most_bytes=held,
+            early_bytes=memory_bytes,
+            most_bytes=memory_bytes,
             done=dict(self.done),
             events=dict(self.events),
             latencies={kind: latencies.histogram().encoded() for kind, latencies in self.latencies.items()},
@@ -105,10 +107,11 @@ class Driver:
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
-        self._loop = asyncio.get_running_loop()  # its clock is the machine's monotonic one
-        # With a rate, an operation due before the end can start a little after it: a late timer is no overload.
+        self._loop = asyncio.get_running_loop()  # Its clock is the machine's monotonic clock.
+        # With a rate, an operation that is due before the end may start a little after it, because a late timer does
+        # not mean overload.
         self._until_s = pace.begin_s + pace.seconds
-        self._last_s = self._until_s if pace.rate is None else self._until_s + LATE_MAX_S
+        self._last_start_s = self._until_s if pace.rate is None else self._until_s + LATE_MAX_S
         self._in_flight = 0
         self._slot_freed: asyncio.Future[None] | None = None
         self.account = Account(pace)
@@ -129,8 +132,8 @@ class Driver:
             while self._in_flight >= pace.in_flight:
                 await self._wait_for_one()
             now_s = self._loop.time()
-            if now_s >= self._last_s or account.is_over:
-                account.not_begun = account.left(number)
+            if now_s >= self._last_start_s or account.is_over:
+                account.not_begun = account.remaining(number)
                 break
             if due_times_s is None:
                 due_s = now_s

@@ -1,8 +1,8 @@
-"""Repeated leader loss: how long clients cannot write, by partition, and whether anything acknowledged is lost with it.
+"""Repeated leader failures: how long clients cannot write to each partition, and whether acknowledged events are lost.
 
 A round signals a leader node and measures, for every partition that it led, the longest time without an acknowledged
-append after the signal. A supervisor must restart a killed node (`rewind-node dev` and systemd do); a stopped node is
-always continued here. The next round begins when every replica has caught up.
+append after the signal. A supervisor must restart a killed node (`rewind-node dev` and systemd do). A node stopped with
+SIGSTOP is always resumed here. The next round begins when every replica has caught up.
 
 Each partition gets an append every partitions/rate seconds, so a gap of about that length is no outage.
 """
@@ -28,11 +28,12 @@ from rewind.bench.trickle import Trickle
 from rewind.bench.workloads import Bench
 from rewind.errors import RewindError
 
-SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}  # by name, because Windows lacks two
+# Signals are given by name, because Windows lacks two of them.
+SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}
 GAP = "write gap"
-AFTERMATH_S = 1.5  # keep watching, because another gap can follow the first successful append
-RECOVERY_TIMEOUT_S = 60.0  # for a node to restart, and for replicas to catch up
-LAG_MAX = 20  # entries that a caught-up replica can be behind, because appends continue
+WATCH_S = 1.5  # Watching goes on for a while, because another gap can follow the first successful append.
+RECOVERY_TIMEOUT_S = 60.0  # The time allowed for a node to restart, and for replicas to catch up.
+LAG_MAX = 20  # A replica counts as caught up within this many entries, because appends continue.
 POLL_S = 0.05
 
 
@@ -98,7 +99,7 @@ async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Tric
         running = asyncio.create_task(trickle.run())
         try:
             await _until_caught_up(store)
-            rounds = [await _strike(bench, store, trickle, plan, number) for number in range(1, plan.rounds + 1)]
+            rounds = [await _run_round(bench, store, trickle, plan, number) for number in range(1, plan.rounds + 1)]
         finally:
             running.cancel()
             with suppress(asyncio.CancelledError):
@@ -108,8 +109,8 @@ async def _failover(bench: Bench, plan: FailoverPlan) -> tuple[list[Round], Tric
         return rounds, trickle, {"lost": lost, "doubled": doubled}
 
 
-async def _strike(bench: Bench, store: AsyncStore, trickle: Trickle, plan: FailoverPlan, number: int) -> Round:
-    """Signal a leader, see it come back, and return the gaps of the partitions that it led."""
+async def _run_round(bench: Bench, store: AsyncStore, trickle: Trickle, plan: FailoverPlan, number: int) -> Round:
+    """Run one round: signal a leader, measure the write gaps of its partitions, and wait for it to recover."""
     status = await store.status()
     leaders = leaders_of(status)
     local = {node.name: node for node in local_nodes(status)}
@@ -118,11 +119,11 @@ async def _strike(bench: Bench, store: AsyncStore, trickle: Trickle, plan: Failo
         raise BenchError("no partition of the context is led by a node on this machine; see `rewind status`")
     victim = local[SystemRandom().choice(candidates)]
     led = [partition for partition in trickle.partitions if leaders[partition] == victim.name]
-    struck_s = time.monotonic()
+    signalled_s = time.monotonic()
     victim.send(signal.Signals[SIGNALS[plan.signal]])
     try:
-        await _until_writable(trickle, led, struck_s, f"{plan.signal} of {victim.name}")
-        gaps_s = {partition: gap_s for partition in led if (gap_s := trickle.gap_s(partition, struck_s)) is not None}
+        await _until_writable(trickle, led, signalled_s, f"{plan.signal} of {victim.name}")
+        gaps_s = {partition: gap_s for partition in led if (gap_s := trickle.gap_s(partition, signalled_s)) is not None}
     finally:
         if plan.signal == "sigstop":
             with suppress(psutil.Error):
@@ -133,14 +134,14 @@ async def _strike(bench: Bench, store: AsyncStore, trickle: Trickle, plan: Failo
     return Round(victim.name, gaps_s)
 
 
-async def _until_writable(trickle: Trickle, led: Sequence[int], struck_s: float, what: str) -> None:
+async def _until_writable(trickle: Trickle, led: Sequence[int], signalled_s: float, what: str) -> None:
     """Wait until every partition takes appends again, and a while longer."""
-    give_up = struck_s + RECOVERY_TIMEOUT_S
+    deadline_s = signalled_s + RECOVERY_TIMEOUT_S
     while (
-        any(trickle.gap_s(partition, struck_s) is None for partition in led)
-        or time.monotonic() < struck_s + 2 * AFTERMATH_S
+        any(trickle.gap_s(partition, signalled_s) is None for partition in led)
+        or time.monotonic() < signalled_s + 2 * WATCH_S
     ):
-        if time.monotonic() > give_up:
+        if time.monotonic() > deadline_s:
             raise BenchError(f"appends to partitions {led} do not go on {RECOVERY_TIMEOUT_S:.0f} s after {what}")
         await asyncio.sleep(POLL_S)
 
@@ -148,9 +149,9 @@ async def _until_writable(trickle: Trickle, led: Sequence[int], struck_s: float,
 async def _until_back(store: AsyncStore, victim: LocalNode, signal_name: str) -> None:
     """Wait until a node runs again, with a new process ID if it had exited, and all replicas have caught up."""
     if signal_name != "sigstop":
-        give_up = time.monotonic() + RECOVERY_TIMEOUT_S
+        deadline_s = time.monotonic() + RECOVERY_TIMEOUT_S
         while not await _has_restarted(store, victim):
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline_s:
                 raise BenchError(
                     f"node {victim.name} was not started again within {RECOVERY_TIMEOUT_S:.0f} s after {signal_name}; "
                     "run nodes under something that does, as `rewind-node dev` does after a kill"
@@ -169,9 +170,9 @@ async def _has_restarted(store: AsyncStore, victim: LocalNode) -> bool:
 
 async def _until_caught_up(store: AsyncStore) -> None:
     """Wait until every node is up, every partition has a leader, and every replica has caught up."""
-    give_up = time.monotonic() + RECOVERY_TIMEOUT_S
+    deadline_s = time.monotonic() + RECOVERY_TIMEOUT_S
     while not _is_caught_up(status := await store.status()):
-        if time.monotonic() > give_up:
+        if time.monotonic() > deadline_s:
             behind = [row["partition"] for row in status["partitions"] if not _is_row_caught_up(row)]
             down = [row["name"] for row in status["nodes"] if row["state"] != "up"]
             raise BenchError(

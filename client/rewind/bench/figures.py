@@ -17,8 +17,8 @@ from rewind.bench.tasks import TaskResult
 
 MIB = 1 << 20
 US = 1_000_000
-RATE = "a second"  # how the names of rates end
-UNSTABLE = 0.2  # runs that lie further apart than this share of their median are worth a warning
+RATE = "a second"  # The names of all rate figures end with this.
+SPREAD_MAX = 0.2  # A warning is given if the runs differ by more than this share of their median.
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class MeasuredRun:
 
     @property
     def seconds(self) -> float:
-        """From the first client's beginning to the last one's last answer."""
+        """The time from the first client's start to the last client's last answer."""
         return max(each.ended_s for each in self.outcomes) - min(each.began_s for each in self.outcomes)
 
     @property
@@ -48,7 +48,7 @@ class MeasuredRun:
 
     @property
     def events(self) -> Counter[str]:
-        """Their events, by kind."""
+        """The events of those operations, by kind."""
         return sum((Counter(each.events) for each in self.outcomes), Counter())
 
     @property
@@ -67,7 +67,7 @@ class MeasuredRun:
 
 
 def figures_of(run: MeasuredRun) -> dict[str, float]:
-    """Return the figures of one run, by name; what is not known is not in it."""
+    """Return the figures of one run, by name. Unknown figures are left out."""
     figures: dict[str, float] = {"seconds": run.seconds}
     for kind, count in run.done.items():
         figures[f"{kind}s {RATE}"] = count / run.seconds
@@ -98,13 +98,13 @@ def _costs(run: MeasuredRun) -> dict[str, float]:
 
 
 def _memory(run: MeasuredRun) -> dict[str, float]:
-    memory = {f"RssAnon of {name}, MiB": held / MIB for name, held in run.after.anonymous_bytes.items()}
-    early, most = (
-        max(held) for held in zip(*((each.early_bytes, each.most_bytes) for each in run.outcomes), strict=True)
+    memory = {f"RssAnon of {name}, MiB": size / MIB for name, size in run.after.anonymous_bytes.items()}
+    early, peak = (
+        max(size) for size in zip(*((each.early_bytes, each.most_bytes) for each in run.outcomes), strict=True)
     )
-    if early != most:
+    if early != peak:
         memory["RssAnon of a client, early, MiB"] = early / MIB
-    memory["RssAnon of a client, most, MiB"] = most / MIB
+    memory["RssAnon of a client, most, MiB"] = peak / MIB
     return memory
 
 
@@ -113,15 +113,15 @@ def _disk(run: MeasuredRun) -> dict[str, float]:
     if not written:
         return {}
     return {
-        f"disk of {name}, bytes per byte of events": (held - run.before.disk_bytes[name]) / written
-        for name, held in run.after.disk_bytes.items()
+        f"disk of {name}, bytes per byte of events": (size - run.before.disk_bytes[name]) / written
+        for name, size in run.after.disk_bytes.items()
         if name in run.before.disk_bytes
     }
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """A figure over several runs."""
+    """The median and range of one figure over several runs."""
 
     median: float
     lowest: float
@@ -130,7 +130,7 @@ class Spread:
     @property
     def is_wide(self) -> bool:
         """Whether the runs lie far apart."""
-        return self.highest - self.lowest > UNSTABLE * abs(self.median)
+        return self.highest - self.lowest > SPREAD_MAX * abs(self.median)
 
 
 def spreads_of(figures: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
@@ -160,19 +160,20 @@ class Findings:
     @property
     def is_clean(self) -> bool:
         """Whether nothing that was acknowledged is missing."""
-        return not any(name in self.failures for name in GRAVE)
+        return not any(name in self.failures for name in DATA_FAILURES)
 
 
-GRAVE = ("lost", "doubled", "never delivered", "events missing")  # failures that no run is allowed, whatever its speed
+# These failures mean wrong results, and fail the benchmark.
+DATA_FAILURES = ("lost", "doubled", "never delivered", "events missing")
 
 
 def findings_of(
     workload: str, settings: Mapping[str, Any], machine: str, warnings: Sequence[str], runs: Sequence[MeasuredRun]
 ) -> Findings:
-    """Return what runs found."""
+    """Combine the runs of a benchmark into its results."""
     failures = sum((run.failures for run in runs), Counter[str]())
     for run in runs:
-        failures.update({name: count for name, count in run.notes.items() if name in GRAVE and count})
+        failures.update({name: count for name, count in run.notes.items() if name in DATA_FAILURES and count})
     figures = [figures_of(run) for run in runs]
     spreads = spreads_of(figures)
     per_run = [run.latencies() for run in runs]

@@ -16,12 +16,12 @@ from rewind.bench.tasks import Task, TaskResult, task_line
 from rewind.errors import RewindError
 
 PROGRAM = (sys.executable, "-P", "-m", "rewind.bench.worker")
-LEAD_S = 0.2  # between giving tasks out and their beginning, so that every process has read its own by then
+LEAD_S = 0.2  # Tasks begin this long after they are sent, so that every process has read its own by then.
 EXIT_TIMEOUT_S = 5.0
 
 
 class BenchError(RewindError):
-    """A benchmark that could not be carried out, with what to do about it."""
+    """A benchmark could not be run. The message says what to do about it."""
 
 
 class ClientProcess:
@@ -34,14 +34,14 @@ class ClientProcess:
         self.send(greeting)
 
     def send(self, line: str) -> None:
-        """Send it a line; if it has ended, the next answer says so."""
+        """Send a line to the process. If it has exited, the next receive reports that."""
         assert self._process.stdin is not None
         with suppress(BrokenPipeError):
             self._process.stdin.write(line + "\n")
             self._process.stdin.flush()
 
     def give(self, task: Task) -> None:
-        """Send it a task. Read the outcome before sending the next."""
+        """Send a task. Its result must be read before the next is sent."""
         self.send(task_line(task))
 
     def stop_at(self, heads: Mapping[str, int]) -> None:
@@ -49,11 +49,11 @@ class ClientProcess:
         self.send(json.dumps(heads))
 
     def wait_ready(self) -> None:
-        """Wait until it says that it is ready."""
+        """Wait until the process reports that it is ready."""
         self._receive("said")
 
     def outcome(self) -> TaskResult:
-        """Wait for the outcome of its task."""
+        """Wait for the result of the process's task."""
         return TaskResult(**self._receive("outcome"))
 
     def _receive(self, what: str) -> Any:
@@ -124,7 +124,7 @@ class Fleet:
             process.wait_ready()
 
     def end(self, timeout_s: float) -> None:
-        """Stop all processes, giving each this long to close its stores."""
+        """Stop all processes, giving each `timeout_s` to close its stores."""
         for process in self.processes:
             process.dismiss()
         for process in self.processes:
@@ -132,5 +132,5 @@ class Fleet:
 
 
 def soon() -> float:
-    """Return when tasks that are given out now should begin."""
+    """Return the start time for tasks that are sent now."""
     return time.monotonic() + LEAD_S

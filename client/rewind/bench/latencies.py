@@ -1,4 +1,4 @@
-"""Latencies: counted as they come, kept as HDR histograms, merged over processes and runs.
+"""Latency histograms: recorded during a load, and merged over processes and runs.
 
 Quantiles are never averaged: histograms are added up, and quantiles read from the sum. A histogram (Gil Tene's
 HdrHistogram) keeps three significant digits, from a microsecond to ten minutes.
@@ -9,9 +9,9 @@ from typing import Any
 
 from hdrh.histogram import HdrHistogram
 
-HIGHEST_US = 600_000_000  # ten minutes: far beyond any timeout that somebody waits for
+HIGHEST_US = 600_000_000  # Ten minutes, far beyond any realistic timeout.
 FIGURES = 3
-KEPT_BITS = 11  # significant bits of a latency, as in the histogram, so that the counters fit into the CPU cache
+KEPT_BITS = 11  # Latencies are rounded to the histogram's precision, so that the counters fit into the CPU cache.
 QUANTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9, "max": 100.0}
 
 
@@ -35,25 +35,25 @@ class Histogram:
         return float(self._histogram.get_value_at_percentile(percent)) / 1000
 
     def quantiles_ms(self) -> dict[str, float]:
-        """Return the usual quantiles, none where nothing was counted."""
+        """Return the usual quantiles, or nothing if the histogram is empty."""
         return {name: self.quantile_ms(percent) for name, percent in QUANTILES.items()} if self.count else {}
 
     def encoded(self) -> str:
-        """Return it as text, in HdrHistogram's own format."""
+        """Return the histogram as text, in HdrHistogram's own format."""
         text: bytes = self._histogram.encode()
         return text.decode("ascii")
 
     def add_encoded(self, text: str) -> None:
-        """Add one that came as text."""
+        """Add a histogram that `encoded` has returned."""
         self._histogram.decode_and_add(text.encode("ascii"))
 
     def add(self, other: "Histogram") -> None:
-        """Add another one."""
+        """Add another histogram."""
         self._histogram.add(other._histogram)  # noqa: SLF001 - of the same class
 
 
 class Latencies:
-    """Counts latencies while a load runs. A histogram's own recording would cost the load several times as much."""
+    """A fast latency counter for use during a load. Recording into a `Histogram` costs several times as much."""
 
     __slots__ = ("_counts",)
 
@@ -61,14 +61,14 @@ class Latencies:
         self._counts: dict[int, int] = {}
 
     def add(self, seconds: float) -> None:
-        """Count one."""
+        """Count one latency."""
         us = int(seconds * 1e6)
         dropped = (us >> KEPT_BITS).bit_length()
         us = us >> dropped << dropped
         self._counts[us] = self._counts.get(us, 0) + 1
 
     def histogram(self) -> Histogram:
-        """Return what was counted."""
+        """Return the counts as a histogram."""
         histogram = Histogram()
         for us, count in self._counts.items():
             histogram.record(us, count)
@@ -76,7 +76,7 @@ class Latencies:
 
 
 def merged(encoded: Iterable[str]) -> Histogram:
-    """Return the sum of histograms that came as text."""
+    """Return the sum of encoded histograms."""
     histogram = Histogram()
     for text in encoded:
         histogram.add_encoded(text)

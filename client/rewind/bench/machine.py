@@ -1,6 +1,6 @@
 """The machine's load before a benchmark, and the CPU and memory usage of processes.
 
-Memory is RssAnon: mapped files, LMDB's pages above all, are the kernel's to keep or drop.
+Memory is measured as RssAnon. Mapped files, above all LMDB's pages, do not count, because the kernel can drop them.
 """
 
 import os
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import psutil
 
-SAMPLE_S = 1.0  # long enough to resolve one percent of a CPU
-BUSY_PERCENT = 5.0  # of one CPU: a process below this is not listed
-TROUBLE_PERCENT = 20.0  # of one CPU, for all other processes together: above this, figures are unreliable
+SAMPLE_S = 1.0  # This is long enough to resolve one percent of a CPU.
+BUSY_PERCENT = 5.0  # A process that uses less of one CPU is not listed.
+TROUBLE_PERCENT = 20.0  # If all other processes together use more of one CPU, the figures are unreliable.
 BUSIEST_MAX = 3
 NAME_CHARS_MAX = 60
 
@@ -57,7 +57,7 @@ class MachineLoad:
 
 
 def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
-    """Watch every process for a moment. This one, those to be measured, and the children of all do not count."""
+    """Sample the CPU usage of all processes, except this one, the `measured` ones, and their children."""
     before = _cpu_by_process()
     time.sleep(sample_s)
     ours = {process.pid for root in (psutil.Process(), *measured) for process in (root, *_children(root))}
@@ -88,7 +88,7 @@ def _cpu_by_process() -> dict[psutil.Process, float]:
         try:
             times = process.cpu_times()
         except psutil.Error:
-            continue  # it has exited, or access is denied
+            continue  # The process has exited, or access is denied.
         found[process] = times.user + times.system
     return found
 
@@ -103,9 +103,9 @@ def _name(process: psutil.Process) -> str:
 
 
 def anonymous_bytes(pid: int | None = None) -> int:
-    """Return the memory of a process, this one by default, that is no mapped file."""
+    """Return the memory of a process, by default this one, without mapped files."""
     memory = psutil.Process(pid).memory_info()
-    return int(memory.rss - getattr(memory, "shared", 0))  # only Linux counts mapped files apart
+    return int(memory.rss - getattr(memory, "shared", 0))  # Only Linux counts mapped files separately.
 
 
 def cpu_seconds(processes: Iterable[psutil.Process]) -> float:

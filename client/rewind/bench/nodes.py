@@ -16,7 +16,7 @@ import psutil
 from rewind.bench.machine import anonymous_bytes, cpu_seconds
 
 DATA_FILE = "data.mdb"
-BLOCK_BYTES = 512  # the unit of st_blocks, whatever the file system's is
+BLOCK_BYTES = 512  # The unit of `st_blocks`, whatever the file system's block size is.
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class LocalNode:
         return anonymous_bytes(self.process.pid)
 
     def disk_bytes(self) -> int | None:
-        """Return what its data takes on disk; None if that cannot be seen from here."""
+        """Return the size of the node's data file on disk, or None if this process cannot see it."""
         try:
             return self._data_file.stat().st_blocks * BLOCK_BYTES if self._data_file else None
         except OSError:
@@ -78,7 +78,7 @@ def _process(pid: object, address: str) -> psutil.Process | None:
             if connection.status == psutil.CONN_LISTEN
         }
     except (psutil.Error, OSError):
-        return None  # not here, or not ours to look at
+        return None  # The process is not on this machine, or belongs to another user.
     return process if port.isdigit() and int(port) in listening else None
 
 
@@ -91,7 +91,7 @@ def _data_file(process: psutil.Process) -> Path | None:
 
 
 def usage_of(nodes: Sequence[LocalNode]) -> Usage:
-    """Return what local nodes have used until now; one that has ended meanwhile is left out."""
+    """Return the resource usage of local nodes so far. A node that has exited is left out."""
     cpu_s: dict[str, float] = {}
     memory: dict[str, int] = {}
     disk: dict[str, int] = {}
@@ -101,9 +101,9 @@ def usage_of(nodes: Sequence[LocalNode]) -> Usage:
         except psutil.Error:
             continue
         cpu_s[node.name], memory[node.name] = used
-        held = node.disk_bytes()
-        if held is not None:
-            disk[node.name] = held
+        disk_bytes = node.disk_bytes()
+        if disk_bytes is not None:
+            disk[node.name] = disk_bytes
     return Usage(cpu_s, memory, disk)
 
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from rewind.bench.latencies import Latencies
 
-SIGHTINGS_MAX = 20_000_000  # 16 bytes each: more is a mistake in a measurement of latency
+SIGHTINGS_MAX = 20_000_000  # Each takes 16 bytes. A latency measurement that needs more is misconfigured.
 
 
 class PositionTimes:
@@ -23,14 +23,14 @@ class PositionTimes:
         self.count = 0
 
     def add(self, partition: int, position: int) -> None:
-        """Note that a position is seen now."""
+        """Record that a position is seen now."""
         self.count += 1
         if self.count <= SIGHTINGS_MAX:
             self._positions[partition].append(position)
             self._times_s[partition].append(time.monotonic())
 
     def encoded(self) -> dict[str, list[str]]:
-        """Return them for a line of JSON."""
+        """Return the positions and times in a form for JSON."""
         return {
             str(partition): [_text(positions), _text(self._times_s[partition])]
             for partition, positions in self._positions.items()
@@ -59,8 +59,8 @@ def delays(
     """
     latencies = Latencies()
     early = missing = 0
-    for place, acknowledged_s in acknowledged.items():
-        delivered_s = delivered.get(place)
+    for key, acknowledged_s in acknowledged.items():
+        delivered_s = delivered.get(key)
         if delivered_s is None:
             missing += 1
             continue

@@ -10,12 +10,12 @@ from rich.text import Text
 from rewind.bench.figures import Findings, Spread
 from rewind.cli.output import escape_text, result_table
 
-SMALL = 100  # below it a figure is shown with decimals
+SMALL = 100  # Smaller figures are shown with decimals.
 TINY = 1
 
 
 def as_json(found: Findings) -> dict[str, Any]:
-    """Return findings as JSON has them; histograms in HdrHistogram's own encoding, to be added to others."""
+    """Return the results for JSON. Histograms keep HdrHistogram's encoding, so that they can be merged later."""
     return {
         "workload": found.workload,
         "settings": dict(found.settings),
@@ -60,7 +60,7 @@ def _table(spreads: Mapping[str, Spread], runs: int, *, plain: bool) -> Table:
 
 
 def shown(value: float) -> str:
-    """Return a figure for people: as many decimals as mean something."""
+    """Format a figure with as many decimals as are meaningful."""
     if value == int(value) or abs(value) >= SMALL:
         return f"{value:,.0f}"
     return f"{value:.2f}" if abs(value) >= TINY else f"{value:.3f}"

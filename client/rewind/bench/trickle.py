@@ -14,7 +14,8 @@ from rewind.errors import RewindError
 from rewind.events import NewEvent
 
 STREAMS_PER_PARTITION = 8
-STREAM_NAMES_MAX = 100_000  # tried until every partition has its streams: for 1,024 partitions some 20,000
+# Names are tried until every partition has its streams, which takes some 20,000 for 1,024 partitions.
+STREAM_NAMES_MAX = 100_000
 EVENT_TYPE = "Happened"
 
 
@@ -45,7 +46,7 @@ class Trickle:
 
     @property
     def partitions(self) -> list[int]:
-        """The partitions that it appends to: in an ordered context there is one."""
+        """The partitions that get appends. An ordered context has only one."""
         return list(self._streams)
 
     @property
@@ -78,7 +79,7 @@ class Trickle:
         self._acknowledged[event_id] = (stream, result.version)
 
     def gap_s(self, partition: int, since_s: float) -> float | None:
-        """Return the longest time without an acknowledgement since then; None if there was no acknowledgement."""
+        """Return the longest time without an acknowledgement after `since_s`, or None if there has been none yet."""
         times_s = self._acknowledged_at_s[partition]
         times_s = times_s[bisect_right(times_s, since_s) :]
         if not times_s:
@@ -87,11 +88,11 @@ class Trickle:
 
     async def lost_and_doubled(self) -> tuple[int, int]:
         """Read everything back. Return the numbers of lost or misplaced acknowledged events, and of duplicates."""
-        places: dict[UUID, tuple[str, int]] = {}
+        locations: dict[UUID, tuple[str, int]] = {}
         doubled = 0
         for stream in (name for names in self._streams.values() for name in names):
             async for event in self._store.read(stream):
-                doubled += event.id in places
-                places[event.id] = (stream, event.version)
-        lost = sum(places.get(event_id) != place for event_id, place in self._acknowledged.items())
+                doubled += event.id in locations
+                locations[event.id] = (stream, event.version)
+        lost = sum(locations.get(event_id) != location for event_id, location in self._acknowledged.items())
         return lost, doubled

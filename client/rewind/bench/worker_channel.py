@@ -17,22 +17,22 @@ from dataclasses import asdict
 from rewind.bench.tasks import TaskResult
 from rewind.errors import RewindError
 
-EXIT_TIMEOUT_S = 3.0  # for closing a store; the parent waits a little longer
+EXIT_TIMEOUT_S = 3.0  # The time allowed for closing a store. The parent waits a little longer.
 EXIT_HELD_UP = 1
 Lines = asyncio.Queue[str]
 
 
 def first_line() -> str:
-    """Return the line that says what this process is for, before there is an event loop."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and then stops this process
+    """Read the first line, which configures this process, before there is an event loop."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and then stops this process.
     line = sys.stdin.readline()
     if not line:
-        sys.exit(0)  # the parent has exited already
+        sys.exit(0)  # The parent has exited already.
     return line
 
 
 async def serve(work: Callable[[Lines], Awaitable[None]]) -> None:
-    """Work on lines until there are no more."""
+    """Run `work` on a queue of the input lines, and cancel it when standard input closes."""
     lines: Lines = asyncio.Queue()
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -49,7 +49,8 @@ def _listen(loop: asyncio.AbstractEventLoop, lines: Lines, ended: asyncio.Event)
         loop.call_soon_threadsafe(lines.put_nowait, line)
     loop.call_soon_threadsafe(ended.set)
     time.sleep(EXIT_TIMEOUT_S)
-    os._exit(EXIT_HELD_UP)  # a call that blocks holds the event loop up, and nobody waits for its answer any more
+    # A blocking call is holding up the event loop, and the parent no longer waits for its result.
+    os._exit(EXIT_HELD_UP)
 
 
 async def _guarded(work: Callable[[Lines], Awaitable[None]], lines: Lines) -> None:

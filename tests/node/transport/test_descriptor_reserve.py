@@ -56,7 +56,7 @@ class Door:
         eventually(condition, self._turn)
 
     def _turn(self) -> None:
-        self.reserve.check_limits(self.transport.admit_clients)
+        self.reserve.check(self.transport.admit_clients)
         self.transport.receive(self.transport.poll(10_000), self._take, self._take)
 
     def _take(self, _route: bytes, frames: list[bytes]) -> None:

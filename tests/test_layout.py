@@ -56,7 +56,7 @@ LAYERS = {
         "columns peer_messages raft",
         "wire",
         "entry names settings",
-        "clock errors fast feature_levels formatting resolver status terminal __init__",
+        "clock errors fast feature_levels status util __init__",
     ),
 }
 SHARED = "rewind_cluster"  # the only package that the others may import

@@ -17,7 +17,7 @@ import structlog
 
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
-from rewind_cluster.terminal import escape_error, escape_json, escape_lines
+from rewind_cluster.util.terminal import escape_error, escape_json, escape_lines
 from rewind_node.base import logs
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.base.version import VERSION

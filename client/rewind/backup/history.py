@@ -21,7 +21,7 @@ from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import BackupFile, read_header
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 
 
 class RolledBackError(BackupError):

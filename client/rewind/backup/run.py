@@ -26,7 +26,7 @@ from rewind_cluster.backups.names import new_chain
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.backups.writer import ChainWriter
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 
 FULL_EVERY_DEFAULT_US = 14 * 86_400 * 1_000_000
 INTERIM_INTERVAL_US = 60 * 1_000_000  # between increments during a full backup or a verification

@@ -25,7 +25,7 @@ from rewind_cluster.access.keys import KeyPair, new_secret, write_secret_file
 from rewind_cluster.access.operations import KEYS_MAX
 from rewind_cluster.access.users import token_digest
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.formatting import format_age
+from rewind_cluster.util.formatting import format_age
 
 PREFIX = "rewind_"  # tokens begin with this, so that secret scanners recognise a leaked one
 TOKEN_BYTES = 32

@@ -27,8 +27,8 @@ from rewind.errors import RewindError
 from rewind_cluster.backups.errors import BackupError, NewerFormatError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.repository import Repository
-from rewind_cluster.formatting import format_bytes, shown_time
-from rewind_cluster.terminal import escape_text
+from rewind_cluster.util.formatting import format_bytes, shown_time
+from rewind_cluster.util.terminal import escape_text
 
 TERMINAL_PROGRESS_S = 0.5
 LOG_PROGRESS_S = 10.0  # between progress lines when stderr is not a terminal

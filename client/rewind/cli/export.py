@@ -18,8 +18,8 @@ from rewind.cli.times import parse_time
 from rewind.core.rows import Filter
 from rewind.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
 from rewind.events import Event
-from rewind_cluster.formatting import partition_list
-from rewind_cluster.terminal import escape_error
+from rewind_cluster.util.formatting import partition_list
+from rewind_cluster.util.terminal import escape_error
 
 TIMESTAMP_DIGITS = range(18, 21)  # of a timestamp since 1971; an ISO date without dashes has eight
 

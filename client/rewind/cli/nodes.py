@@ -13,7 +13,7 @@ from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
 from rewind_cluster import feature_levels
-from rewind_cluster.formatting import format_bytes
+from rewind_cluster.util.formatting import format_bytes
 
 COLUMNS = ("NODE", "STATE", "ZONE", "LEADS", "REPLICAS", "DATA", "ROOM", "VERSION")
 NUMBERS = ("LEADS", "REPLICAS", "DATA", "ROOM")

@@ -16,7 +16,7 @@ from rewind.cli.lines import data_fields, json_metadata, metadata_fields
 from rewind.cli.terminal import EscapingConsole, EscapingTable
 from rewind.errors import InvalidArgument
 from rewind.events import Event
-from rewind_cluster.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
+from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
 UNWRAPPED_WIDTH = 10_000  # wider than any line
 

@@ -9,8 +9,8 @@ from rewind.cli.nodes import is_quiet, node_name
 from rewind.cli.operations import operate, operation
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
-from rewind_cluster.formatting import format_bytes
 from rewind_cluster.status import PartitionStatus
+from rewind_cluster.util.formatting import format_bytes
 
 COLUMNS = ("PARTITION", "LEADER", "REPLICAS", "DATA", "WORK")
 NUMBERS = ("PARTITION", "DATA")

@@ -32,7 +32,7 @@ from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
 from rewind_cluster.names import shown
-from rewind_cluster.terminal import escape_error
+from rewind_cluster.util.terminal import escape_error
 
 DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"

@@ -23,8 +23,8 @@ from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S
-from rewind_cluster.formatting import format_age
 from rewind_cluster.names import CONTROL
+from rewind_cluster.util.formatting import format_age
 
 WATCH_S = 1.0
 WAIT_DEFAULT_S = 600.0  # long enough to refill a replaced disk of some tens of gigabytes

@@ -19,7 +19,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from rewind_cluster.terminal import escape_json, escape_lines, escape_text
+from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
 
 
 class _EscapingStream(io.TextIOBase):

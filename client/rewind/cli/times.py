@@ -8,8 +8,8 @@ import re
 from datetime import UTC, datetime
 
 from rewind.errors import InvalidArgument
-from rewind_cluster.formatting import ISO_TIME
 from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import ISO_TIME
 
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 

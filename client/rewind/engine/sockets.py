@@ -30,7 +30,7 @@ from rewind.core.keychain import Keychain
 from rewind.engine import traffic
 from rewind_cluster.access.dialling import ConnectionAttempts
 from rewind_cluster.names import MESSAGE_BYTES_MAX
-from rewind_cluster.resolver import Resolution, Resolver
+from rewind_cluster.util.resolver import Resolution, Resolver
 
 HEARTBEAT_INTERVAL_MS = 500
 HEARTBEAT_TIMEOUT_MS = 1500  # three heartbeats; then the connection is dead, whatever TCP's state

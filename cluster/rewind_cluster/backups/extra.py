@@ -3,7 +3,7 @@
 from importlib.util import find_spec
 
 from rewind_cluster.backups.errors import MissingExtraError
-from rewind_cluster.formatting import listed
+from rewind_cluster.util.formatting import listed
 
 LIBRARIES = ("cryptography", "obstore", "zstandard")
 

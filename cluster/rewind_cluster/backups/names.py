@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import NamedTuple
 
-from rewind_cluster.formatting import EPOCH, MICROSECOND, shown_time
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND, shown_time
 
 RandomBytes = Callable[[int], bytes]  # such as `os.urandom`
 

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
-from rewind_cluster.formatting import format_bytes, format_transfer_time, listed, partition_list
 from rewind_cluster.planning.balancing import nodes_short_of_space
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import obstacles_of
 from rewind_cluster.planning.planner import plan
 from rewind_cluster.raft.quorum import majority
+from rewind_cluster.util.formatting import format_bytes, format_transfer_time, listed, partition_list
 
 
 class ReplicaCopy(NamedTuple):

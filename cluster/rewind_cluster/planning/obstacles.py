@@ -3,9 +3,9 @@
 from rewind_cluster.bootstrap import odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import format_bytes, listed
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.raft.quorum import majority
+from rewind_cluster.util.formatting import format_bytes, listed
 
 LEVEL_HELD = "the cluster is held at its level, so that nodes can go back; to go on: rewind settings hold-level no"
 

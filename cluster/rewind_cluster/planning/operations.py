@@ -30,10 +30,10 @@ from rewind_cluster.control_records import (
     holds_level,
 )
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.formatting import format_bytes, listed
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
+from rewind_cluster.util.formatting import format_bytes, listed
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
 _SETTINGS_OF_V0_3 = ("clock-lead", "backup-max-age")

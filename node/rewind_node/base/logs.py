@@ -12,7 +12,7 @@ from typing import Any, TextIO, cast
 
 import structlog
 
-from rewind_cluster.terminal import escape_json, escape_lines, escape_text
+from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
 from rewind_node.base.log_writer import LogWriter, wrap_plain_lines
 
 AUDIT_QUIET_US = 60_000_000  # an identical line is written at most once in this interval

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from rewind_cluster.clock import CLOCK_MAX, microseconds
-from rewind_cluster.formatting import EPOCH, ISO_TIME, MICROSECOND
 from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import EPOCH, ISO_TIME, MICROSECOND
 from rewind_node.config.options import NodeOptions, given_values
 from rewind_node.exits import UsageError
 

@@ -18,10 +18,10 @@ from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import CONTROL_VOTERS_MAX, odd
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import format_age, listed, partition_list
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.quorum import majority
 from rewind_cluster.status import NodeStatus, PartitionStatus
+from rewind_cluster.util.formatting import format_age, listed, partition_list
 from rewind_node.peers.bootstrap import duplicate_address_message
 
 SAFE_REPLICAS = 3  # the fewest that survive the loss of one

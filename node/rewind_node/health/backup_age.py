@@ -1,8 +1,8 @@
 """The age of the last backup, in the status and as an attention line."""
 
 from rewind_cluster.clock import microseconds
-from rewind_cluster.formatting import format_age, shown_time
 from rewind_cluster.status import BackupStatus
+from rewind_cluster.util.formatting import format_age, shown_time
 from rewind_node.state import State
 
 

@@ -2,8 +2,8 @@
 
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import microseconds
-from rewind_cluster.formatting import shown_time
 from rewind_cluster.status import OriginStatus
+from rewind_cluster.util.formatting import shown_time
 
 
 def origin(bootstrap_record: BootstrapRecord | None) -> OriginStatus | None:

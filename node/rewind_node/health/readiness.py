@@ -6,10 +6,10 @@ bad news, and it does not fail because another node is down.
 """
 
 from rewind_cluster.control_records import NodeState
-from rewind_cluster.formatting import partition_list
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import US_PER_MS
 from rewind_cluster.raft.quorum import majority
+from rewind_cluster.util.formatting import partition_list
 from rewind_node.access.overview import handshake_failure_lines
 from rewind_node.connections.peers import REPORT_AGE_MAX_US
 from rewind_node.health.work import display_names

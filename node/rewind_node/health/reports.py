@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 from rewind_cluster.access.keys import without_secrets
 from rewind_cluster.clock import microseconds
-from rewind_cluster.formatting import format_age
 from rewind_cluster.names import CONTROL
 from rewind_cluster.peer_messages import PeerStatus, ReplicaReport
 from rewind_cluster.settings import Settings
+from rewind_cluster.util.formatting import format_age
 from rewind_node.connections.peers import REASONS_REPORTED_MAX, PeerReport
 from rewind_node.health.group_report import group_members, groups_led
 from rewind_node.health.readiness import confirmation_lifetime_us, reasons_not_ready, renew_without_quorum

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from rich.console import Console
 from rich.table import Table
 
-from rewind_cluster.terminal import escape_text
+from rewind_cluster.util.terminal import escape_text
 from rewind_node.base.log_writer import stream_to
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, interrupt_on_termination

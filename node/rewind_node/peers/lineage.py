@@ -13,9 +13,9 @@ from typing import NamedTuple
 from rewind_cluster.bootstrap import BootstrapRecord, NodeInfo
 from rewind_cluster.clock import microseconds
 from rewind_cluster.entry import NO_DIGEST
-from rewind_cluster.formatting import listed, partition_list, shown_time
 from rewind_cluster.lineage import ANCESTORS_MAX, Ancestor, ForkPoint, Lineage, LogEnd, LogReport, OldNode, logs_digest
 from rewind_cluster.names import CONTROL
+from rewind_cluster.util.formatting import listed, partition_list, shown_time
 
 NO_LOGS = "no seed has any log of cluster {}: add a surviving or a restored node to --seeds"
 

@@ -10,10 +10,10 @@ from typing import Any
 import click
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US, COUNTER_BITS
-from rewind_cluster.formatting import listed, partition_list, shown_time
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import CONTEXT_NAME, CONTROL, PARTITIONS_MAX, shown
-from rewind_cluster.terminal import escape_lines
+from rewind_cluster.util.formatting import listed, partition_list, shown_time
+from rewind_cluster.util.terminal import escape_lines
 from rewind_node.config.offline import check_owner, parse_time_us
 from rewind_node.config.options import NodeOptions
 from rewind_node.exits import UsageError

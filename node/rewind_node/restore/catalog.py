@@ -11,8 +11,8 @@ from rewind_cluster.backups.errors import DamagedFileError, NewerFormatError, Re
 from rewind_cluster.backups.names import FileName, split_path
 from rewind_cluster.backups.reader import read_header, renamed_files
 from rewind_cluster.backups.repository import Repository
-from rewind_cluster.formatting import listed, shown_time
 from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import listed, shown_time
 from rewind_node.exits import UsageError
 
 CLUSTERS_SHOWN_MAX = 8

@@ -8,8 +8,8 @@ import click
 import msgspec
 import structlog
 
-from rewind_cluster.formatting import format_age, format_bytes, listed, partition_list, ranges, shown_time
-from rewind_cluster.terminal import escape_lines
+from rewind_cluster.util.formatting import format_age, format_bytes, listed, partition_list, ranges, shown_time
+from rewind_cluster.util.terminal import escape_lines
 from rewind_node.restore.state import Restored
 
 PROGRESS_INTERVAL_S = 5.0

@@ -23,8 +23,8 @@ from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.control_records import FeatureLevelChange
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
-from rewind_cluster.formatting import format_bytes, shown_time
 from rewind_cluster.names import CONTROL
+from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_node.exits import UsageError
 from rewind_node.restore.catalog import Catalog
 from rewind_node.restore.logs import SLICE_BYTES, HistoryError, RestoredLogs, stored_entries

@@ -10,8 +10,8 @@ import msgspec
 from rewind_cluster.clock import COUNTER_BITS, microseconds
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.formatting import shown_time
 from rewind_cluster.lineage import decode
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError
 from rewind_node.storage import layout
 from rewind_node.storage.prepared import read_prepared, stored_ancestors, stored_bootstrap_record

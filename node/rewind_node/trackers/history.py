@@ -4,8 +4,8 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rewind_cluster.formatting import partition_list
 from rewind_cluster.status import HistoryStatus
+from rewind_cluster.util.formatting import partition_list
 
 ENTRIES_MAX = 20  # enough for a rolling restart of three nodes
 

@@ -3,7 +3,7 @@
 import time
 from dataclasses import dataclass
 
-from rewind_cluster.resolver import Resolver
+from rewind_cluster.util.resolver import Resolver
 from rewind_node.config import addresses
 
 # An unreached name is looked up this often, because a container may come back under another address.

@@ -5,7 +5,7 @@ import pytest
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.names import NO_PARENT, FileName, new_chain
 from rewind_cluster.backups.repository import StoredFile
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 
 CHAIN = new_chain(5, bytes)
 

@@ -10,8 +10,8 @@ from rewind_cluster.backups.entries import split_entries
 from rewind_cluster.client_messages import BackupNoted, Code, LogIs, NoteBackup, Operate, ReadLog
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.formatting import shown_time
 from rewind_cluster.names import CONTROL
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.health.status import status
 from rewind_node.placement import log_reads
 from rewind_node.placement.throttle import RebalanceThrottle

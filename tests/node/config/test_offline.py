@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.config.offline import check_owner, parse_time_us, resolve_offline
 from rewind_node.exits import UsageError
 

@@ -4,8 +4,8 @@ import pytest
 from placed_cluster import PlacedCluster, node
 
 from rewind_cluster import feature_levels
-from rewind_cluster.formatting import ranges
 from rewind_cluster.planning.operations import changes_for
+from rewind_cluster.util.formatting import ranges
 from rewind_node.health.work import Work, work_of
 
 GIGABYTE = 10**9

@@ -14,7 +14,7 @@ from rewind_cluster.backups import extra
 from rewind_cluster.backups.keys import read_backup_keys
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.control_records import FeatureLevelChange
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 from rewind_node import cli
 from rewind_node.keys import key_file
 from rewind_node.restore import command, output

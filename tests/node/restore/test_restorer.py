@@ -15,7 +15,7 @@ from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange
-from rewind_cluster.formatting import shown_time
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.restore import logs
 from rewind_node.restore.options import RestoreOptions, Share

@@ -24,7 +24,7 @@ from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.clock import microseconds
-from rewind_cluster.formatting import EPOCH, MICROSECOND
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 from rewind_node.local.parent_death import dying_with_this_process
 
 pytestmark = pytest.mark.processes

@@ -24,8 +24,8 @@ from rewind.core.seek import seek_time
 from rewind.errors import InvalidArgument, RewindError
 from rewind.tokens import Origin
 from rewind_cluster.clock import COUNTER_BITS, HybridClock, microseconds
-from rewind_cluster.formatting import partition_list
 from rewind_cluster.ranges import CutIs, CutRow
+from rewind_cluster.util.formatting import partition_list
 
 AHEAD_MAX_US = 1_000_000  # a time this far beyond the cluster's is waited for: the caller's clock may be a little ahead
 CLOCK_POLL_MIN_US = 10_000  # between questions to a clock that was pushed ahead, and so stands still

@@ -21,8 +21,8 @@ from rewind.core.requests import Request
 from rewind.core.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.rows import EventList, Rows
 from rewind.errors import DeadlineExceeded, RewindError
-from rewind_cluster.formatting import partition_list
 from rewind_cluster.ranges import CutRow
+from rewind_cluster.util.formatting import partition_list
 
 PROMISES_MAX = 4  # of a partition whose feed has not reached their positions: more would only pile up behind a lag
 

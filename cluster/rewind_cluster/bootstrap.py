@@ -157,20 +157,23 @@ class BootstrapRecord:
             return Membership({ReplicaId(k + 1): Member(self.nodes[k].id, k in fork.voters) for k in held})
         if partition == CONTROL:
             voters = odd(min(CONTROL_VOTERS_MAX, count))
-            places = list(range(count))
+            positions = list(range(count))
         else:
             voters = odd(min(self.replication_factor, count))
             first = (partition - 1) * (voters if self.is_even else 1)
-            places = [(first + step) % count for step in range(voters)]
+            positions = [(first + step) % count for step in range(voters)]
         return Membership(
-            {ReplicaId(place + 1): Member(self.nodes[place].id, rank < voters) for rank, place in enumerate(places)}
+            {
+                ReplicaId(position + 1): Member(self.nodes[position].id, rank < voters)
+                for rank, position in enumerate(positions)
+            }
         )
 
     def first_leader(self, partition: int) -> str:
         """Return the node ID of the voter that should campaign first, so that leaders are spread from the start."""
-        return self.places(partition).nodes[0]
+        return self.initial_placement(partition).nodes[0]
 
-    def places(self, partition: int) -> Placement:
+    def initial_placement(self, partition: int) -> Placement:
         """Return the initial placement of a partition's voters, in order of leader preference.
 
         The learners of an inherited data partition come last, because they are to vote once they have caught up.
@@ -184,8 +187,8 @@ class BootstrapRecord:
         if self.is_even and partition != CONTROL:
             # Partitions start at every stride-th node only, so each pass over the nodes moves the leaders on by one.
             stride = gcd(len(self.nodes), len(voters))
-            place = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
-            first = [replica for _, replica in voters].index(ReplicaId(place % len(self.nodes) + 1))
+            position = (partition - 1) * len(voters) + (partition - 1) * stride // len(self.nodes) % stride
+            first = [replica for _, replica in voters].index(ReplicaId(position % len(self.nodes) + 1))
         return Placement(0, dict(voters[first:] + voters[:first]))
 
 

@@ -90,7 +90,8 @@ class ClusterMap:
         self._states: dict[str, StateChange] = {}
         self._since: dict[str, Since] = {}
         self._placements = {
-            partition: PartitionPlacement(bootstrap_record.places(partition)) for partition in self.partitions
+            partition: PartitionPlacement(bootstrap_record.initial_placement(partition))
+            for partition in self.partitions
         }
 
     @property
@@ -287,13 +288,13 @@ class ClusterMap:
         """Return where the replicas of a data partition should be."""
         return self._placements[partition].intended
 
-    def settled(self, partition: int) -> Placement:
+    def converged(self, partition: int) -> Placement:
         """Return the last placement of a data partition that has converged."""
         return self._placements[partition].converged
 
     def replica_nodes(self, partition: int) -> list[str]:
         """Return the nodes on which clients find a data partition."""
-        replicas = self.settled(partition).replicas
+        replicas = self.converged(partition).replicas
         return sorted(replicas, key=replicas.__getitem__)
 
     @property

@@ -126,7 +126,7 @@ class State:
             return replica.raft.membership
         if partition == CONTROL or self.map is None:
             return self.bootstrap_record.placement(partition)
-        settled = self.map.settled(partition).replicas
+        settled = self.map.converged(partition).replicas
         return Membership({replica: Member(node, voter=True) for node, replica in settled.items()})
 
 

@@ -18,7 +18,9 @@ def record(node_levels: list[int], partitions: int = 16, replicas: int = 3) -> B
 
 
 def placements(bootstrap_record: BootstrapRecord) -> list[tuple[str, ...]]:
-    return [bootstrap_record.places(partition).nodes for partition in range(1, bootstrap_record.partitions + 1)]
+    return [
+        bootstrap_record.initial_placement(partition).nodes for partition in range(1, bootstrap_record.partitions + 1)
+    ]
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 4, 5])

@@ -43,7 +43,7 @@ def test_without_a_change_each_partition_has_its_bootstrap_placement(partitions,
         }
         assert placement.nodes[0] == bootstrap_record.first_leader(partition)
         assert cluster_map.replica_nodes(partition) == [member.node for member in founded.values()]
-        assert cluster_map.settled(partition) == placement
+        assert cluster_map.converged(partition) == placement
     assert (cluster_map.level, cluster_map.moving) == (feature_levels.FIRST, [])
 
 

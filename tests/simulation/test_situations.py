@@ -315,7 +315,7 @@ def test_a_replica_that_was_placed_by_hand_loses_its_vote(stage: Any) -> None:
 
     it.lose_vote(target, 1)
 
-    it.until(lambda: it.map.settled(1).replicas[target.node_id] != old)
+    it.until(lambda: it.map.converged(1).replicas[target.node_id] != old)
     assert it.map.is_pinned(1)
 
 
@@ -326,7 +326,7 @@ def test_a_node_that_has_lost_two_votes_gets_one_copy_at_a_time(stage: Any) -> N
     for partition in (1, 2):
         it.lead(partition, leader)
         it.until(lambda partition=partition: it.world.replica(host, partition).raft.commit >= EVENTS)
-    old = it.map.settled(1).replicas[host.node_id]
+    old = it.map.converged(1).replicas[host.node_id]
     host.crash()
     for partition in (1, 2):
         host.engine.flip(RAFT, U16.pack(partition), 0)
@@ -353,7 +353,7 @@ def test_a_successor_takes_over_a_replica_of_a_partition_whose_leader_was_chosen
 
     it.order("node replace", node=going, successor=successor)
 
-    it.until(lambda: successor.node_id in it.map.settled(1).replicas)
+    it.until(lambda: successor.node_id in it.map.converged(1).replicas)
     assert it.map.is_pinned(1)
 
 

@@ -83,7 +83,7 @@ class PlacedCluster:
         into: Counter[str] = Counter()
         out: Counter[str] = Counter()
         for partition in self.map.moving:
-            old = self.map.settled(partition)
+            old = self.map.converged(partition)
             added = set(self.map.placement(partition).nodes) - set(old.nodes)
             into.update(added)
             out[next(each for each in old.nodes if each not in self.silent)] += len(added)

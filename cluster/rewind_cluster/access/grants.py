@@ -81,6 +81,6 @@ def matches(pattern: str, name: str) -> bool:
     return name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
 
 
-def concern(grants: Iterable[Grant], context: str) -> bool:
+def gives_any_permission(grants: Iterable[Grant], context: str) -> bool:
     """Return whether the grants give any permission in a context. Other contexts are hidden from the user."""
     return any(matches(grant.context, context) for grant in grants)

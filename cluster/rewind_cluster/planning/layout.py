@@ -57,7 +57,7 @@ class Layout:
         self.states = {node: cluster_map.state(node) for node in cluster_map.nodes}
         self.successors = {node: cluster_map.successor(node) for node in cluster_map.nodes}
         self.placements = {partition: cluster_map.placement(partition).nodes for partition in cluster_map.partitions}
-        self.converged = {partition: cluster_map.settled(partition).replicas for partition in cluster_map.partitions}
+        self.converged = {partition: cluster_map.converged(partition).replicas for partition in cluster_map.partitions}
         self.pinned = set(filter(cluster_map.is_pinned, cluster_map.partitions))
         self.free_bytes = dict(situation.free_bytes)
         self.hosted: dict[str, set[int]] = {node: set() for node in cluster_map.nodes}
@@ -103,7 +103,7 @@ class Layout:
         cluster_map = self.situation.map
         for partition in cluster_map.moving:
             self.moving.add(partition)
-            known = set(cluster_map.settled(partition).replicas.values())
+            known = set(cluster_map.converged(partition).replicas.values())
             intended = cluster_map.placement(partition).replicas
             incoming = [node for node, replica in intended.items() if replica not in known]
             self.incoming[partition] = incoming
@@ -153,7 +153,7 @@ class Layout:
 
     def source(self, partition: int) -> str:
         """Return the node that a partition is copied from: the first responsive one in order of leader preference."""
-        nodes = self.situation.map.settled(partition).replicas
+        nodes = self.situation.map.converged(partition).replicas
         return next((node for node in nodes if node not in self.situation.unresponsive_us), next(iter(nodes)))
 
     def is_responsive(self, node: str) -> bool:

@@ -198,7 +198,7 @@ def _reverted_moves(layout: Layout, node: str) -> Iterator[PlacementChange]:
     """Yield the previous placement of each partition that is moving off a node, if its other nodes are usable."""
     cluster_map = layout.situation.map
     for partition in cluster_map.moving:
-        before = cluster_map.settled(partition).nodes
+        before = cluster_map.converged(partition).nodes
         others = [other for other in before if other != node]
         is_leaving = node in before and node not in cluster_map.placement(partition).nodes
         if is_leaving and all(layout.states.get(other) in _STAYING and layout.is_responsive(other) for other in others):

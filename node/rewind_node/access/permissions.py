@@ -10,7 +10,7 @@ from typing import Any
 from rewind_cluster import client_messages as plain
 from rewind_cluster import group_messages as groups
 from rewind_cluster import ranges
-from rewind_cluster.access.grants import BACKUP, EVERYTHING, SHOWN_MAX, Permission, concern
+from rewind_cluster.access.grants import BACKUP, EVERYTHING, SHOWN_MAX, Permission, gives_any_permission
 from rewind_cluster.access.users import User
 from rewind_cluster.client_messages import Code
 from rewind_cluster.cluster_map import ClusterMap
@@ -55,7 +55,9 @@ def _session_opener(user: User, cluster_map: ClusterMap, message: plain.OpenSess
 
 def _any_permission(user: User, _map: ClusterMap, message: Any) -> Denial | None:
     name = message.name[:SHOWN_MAX]
-    return None if concern(user.grants, name) else _denied(user, f"has no right in {name}", f"--read {name}")
+    return (
+        None if gives_any_permission(user.grants, name) else _denied(user, f"has no right in {name}", f"--read {name}")
+    )
 
 
 def _administer_named(user: User, _map: ClusterMap, message: Any) -> Denial | None:
@@ -66,7 +68,7 @@ def _in_context(
     permissions: tuple[Permission, ...], user: User, cluster_map: ClusterMap, message: Any
 ) -> Denial | None:
     context = cluster_map.contexts.get(message.context)
-    if context is not None and concern(user.grants, context.name):
+    if context is not None and gives_any_permission(user.grants, context.name):
         return _deny_unless_granted(
             user, permissions, context.name, message.group[:SHOWN_MAX] if Permission.CONSUME in permissions else ""
         )

@@ -88,7 +88,7 @@ def _assigned(state: State) -> list[int]:
     data = [
         partition
         for partition in cluster_map.partitions
-        if me in cluster_map.settled(partition).replicas and me in cluster_map.placement(partition).replicas
+        if me in cluster_map.converged(partition).replicas and me in cluster_map.placement(partition).replicas
     ]
     return [CONTROL, *data]
 
@@ -116,7 +116,7 @@ def _takeover_reasons(state: State) -> list[str]:
         remaining += [
             partition
             for partition in cluster_map.partitions
-            if me.id not in cluster_map.settled(partition).replicas and cluster_map.may_be_on(partition, other.id)
+            if me.id not in cluster_map.converged(partition).replicas and cluster_map.may_be_on(partition, other.id)
         ]
         if remaining:
             name = f"the former {other.name}" if other.name == me.name else other.name

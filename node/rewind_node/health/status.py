@@ -154,7 +154,7 @@ def _combine(rows: dict[str, ReplicaReport], reports: Reports) -> _PartitionRepo
 def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionReports], work: Work) -> list[NodeStatus]:
     known = {**(state.map.nodes if state.map else {}), state.me.id: state.me}
     leads = Counter(each.leader for partition, each in reported.items() if partition != CONTROL)
-    settled = [state.map.settled(partition) for partition in state.map.partitions] if state.map else []
+    settled = [state.map.converged(partition) for partition in state.map.partitions] if state.map else []
     replicas = Counter(node for placement in settled for node in placement.nodes)
     names = Counter(info.name for info in known.values())
     rows: list[NodeStatus] = []

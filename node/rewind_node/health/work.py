@@ -40,7 +40,7 @@ def work_of(situation: Situation, copied: Copied) -> Work:
         return Work(_upgrade_lines(cluster_map))
     has_leaving = any(cluster_map.state(node) is NodeState.LEAVING for node in cluster_map.nodes)
     lacks_replicas = any(
-        len(cluster_map.settled(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions
+        len(cluster_map.converged(each).nodes) < cluster_map.settings.replicas for each in cluster_map.partitions
     )
     if not (
         cluster_map.moving or has_leaving or lacks_replicas or situation.unresponsive_us or cluster_map.settings.balance
@@ -145,7 +145,7 @@ class _WorkDescriber:
         if partition in self._incoming:
             copies = [f"{self._names[node]} {self._copied(partition, node)} %" for node in self._incoming[partition]]
             return f"goes to {listed(copies)}"
-        old, new = self._map.settled(partition).nodes, self._map.placement(partition).nodes
+        old, new = self._map.converged(partition).nodes, self._map.placement(partition).nodes
         gone = sorted(self._names.get(node, node) for node in old if node not in new)
         return f"will leave {listed(gone)}" if gone else f"will be led by {self._names[new[0]]}"
 
@@ -154,7 +154,7 @@ class _WorkDescriber:
         remaining = [
             partition
             for partition in self._map.partitions
-            if node in self._map.settled(partition).replicas or node in self._map.placement(partition).replicas
+            if node in self._map.converged(partition).replicas or node in self._map.placement(partition).replicas
         ]
         copied = [partition for partition in remaining if partition in self._incoming]
         since = self._map.since(node)

@@ -5,7 +5,7 @@ Applying its log yields the cluster map, which every node holds. The map is smal
 
 from collections.abc import Callable, Sequence
 
-from rewind_cluster.access.grants import concern
+from rewind_cluster.access.grants import gives_any_permission
 from rewind_cluster.bootstrap import NODES_MAX, NodeInfo
 from rewind_cluster.client_messages import (
     Code,
@@ -271,6 +271,6 @@ def listing(cluster_map: ClusterMap, client: Client, message: ListContexts) -> C
     rows = [
         [context.number, context.name, context.partition]
         for context in cluster_map.contexts.values()
-        if client.user is None or concern(client.user.grants, context.name)
+        if client.user is None or gives_any_permission(client.user.grants, context.name)
     ]
     return ContextsAre(message.request, rows)

@@ -137,7 +137,7 @@ class Seeds:
         logs = self._logs.get(partition, {})
         term = max((log.raft_term for log in logs.values()), default=0) + 1
         if not logs:
-            voters = tuple(places[node] for node in empty.places(partition).nodes)
+            voters = tuple(places[node] for node in empty.initial_placement(partition).nodes)
             return ForkPoint(0, NO_DIGEST, 0, term, voters)
         best = max(_complete_logs(list(logs.values())) or logs.values(), key=_rank)
         holders = [node for node, log in logs.items() if (log.index, log.digest) == (best.index, best.digest)]

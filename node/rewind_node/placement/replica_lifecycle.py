@@ -51,7 +51,9 @@ def own_id(state: State, partition: int) -> ReplicaId:
         return ReplicaId(state.repairs[partition].replica)
     assert state.bootstrap_record is not None
     initial = (
-        state.bootstrap_record.places(partition).replicas.get(state.me.id, NOBODY) if partition != CONTROL else NOBODY
+        state.bootstrap_record.initial_placement(partition).replicas.get(state.me.id, NOBODY)
+        if partition != CONTROL
+        else NOBODY
     )
     return ReplicaId(highest_id(state.store, partition)) or initial
 

@@ -119,7 +119,7 @@ def test_groups_arrive_wherever_the_controller_sends_them(seed):
         groups.delete()
 
     for partition, membership in groups.members.items():
-        placement = cluster.map.settled(partition)
+        placement = cluster.map.converged(partition)
         assert placement == cluster.map.placement(partition)
         assert {member.node: replica for replica, member in membership.members.items()} == placement.replicas
         assert {replica for each, replica in groups.logs if each == partition} == set(membership.voters)

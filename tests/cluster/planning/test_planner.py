@@ -84,7 +84,7 @@ def test_whoever_comes_and_goes_each_partition_has_its_replicas_in_the_end(seed)
     cluster.run(random)
 
     for partition in cluster.map.partitions:
-        placed = cluster.map.settled(partition).nodes
+        placed = cluster.map.converged(partition).nodes
         assert len(placed) == 3
         assert all(cluster.map.state(each) in (NodeState.ACTIVE, NodeState.DRAINED) for each in placed)
     assert not any(cluster.map.state(each) is NodeState.LEAVING for each in cluster.map.nodes)
@@ -121,7 +121,7 @@ def test_the_number_of_replicas_follows_its_setting():
     for replicas in ("5", "1", "3"):
         cluster.write(SettingChange("replicas", replicas))
         cluster.run(Random(1))
-        counts.append({len(cluster.map.settled(partition).nodes) for partition in cluster.map.partitions})
+        counts.append({len(cluster.map.converged(partition).nodes) for partition in cluster.map.partitions})
 
     assert counts == [{5}, {1}, {3}]
 

@@ -21,7 +21,7 @@ def grown(make_cluster):
     for name in ("n2", "n3"):
         cluster.add_host(name).start()
     n3 = cluster.hosts[2].state
-    cluster.until(lambda: n3.map and len(n3.map.settled(1).nodes) == len(n3.membership(CONTROL).voters) == 3)
+    cluster.until(lambda: n3.map and len(n3.map.converged(1).nodes) == len(n3.membership(CONTROL).voters) == 3)
     return cluster
 
 
@@ -206,4 +206,4 @@ def test_the_bootstrap_record_spreads_the_first_voters_of_partition_0_over_zones
         {each.peer_address: Seed(each, plan, "") for each in others}, lambda: "id"
     )
 
-    assert set(bootstrap_record.places(CONTROL).nodes) == {"n1", "n3", "n4"}
+    assert set(bootstrap_record.initial_placement(CONTROL).nodes) == {"n1", "n3", "n4"}

@@ -114,7 +114,7 @@ def test_a_group_that_has_not_seen_its_newest_placement_is_not_reported_as_conve
 
     await_settled(elastic)
 
-    assert elastic.hosts[0].state.map.settled(1).index == newest
+    assert elastic.hosts[0].state.map.converged(1).index == newest
     assert elastic.await_leader(1).state.replicas[1].raft.membership.placement_index == newest
 
 

@@ -159,7 +159,7 @@ PLANTS = (
             Change(
                 ClusterMap.replica_nodes,
                 """
-                - replicas = self.settled(partition).replicas
+                - replicas = self.converged(partition).replicas
                 + replicas = self.placement(partition).replicas
                 """,
             ),
@@ -260,7 +260,7 @@ PLANTS = (
             Change(
                 _evening_moves,
                 """
-                + there = [layout.situation.map.settled(partition).nodes for partition in layout.placements]
+                + there = [layout.situation.map.converged(partition).nodes for partition in layout.placements]
                 + counts = {node: sum(node in nodes for nodes in there) for node in counts}
                   targets = sorted(targets, key=lambda node: (counts[node], node))
                 """,

@@ -279,7 +279,7 @@ class Invariants:
         stuck = silent | state.peers.full | ({state.me.id} if state.storage_full else set())
         intended = _intended(cluster_map)
         coming = {
-            each for each in intended if each.replica not in cluster_map.settled(each.partition).replicas.values()
+            each for each in intended if each.replica not in cluster_map.converged(each.partition).replicas.values()
         }
         over = self._copied | self._gone
         over |= {(each.partition, each.replica) for each in coming if not self._has_sender(state, each.partition)}
@@ -298,20 +298,20 @@ class Invariants:
     def _has_sender(self, state: State, partition: int) -> bool:
         """Return whether a partition has a leader to copy from, and a controller is connected to most of its nodes."""
         assert state.map is not None
-        nodes = state.map.settled(partition).nodes
+        nodes = state.map.converged(partition).nodes
         connected = sum(node == state.me.id or state.peers.is_up(node) for node in nodes)
         return self._world.leader(partition) is not None and connected >= majority(len(nodes))
 
     def _judge(self, decision: Decision, cluster_map: ClusterMap) -> None:
         def source(partition: int) -> str:
-            nodes = cluster_map.settled(partition).nodes
+            nodes = cluster_map.converged(partition).nodes
             return next((node for node in nodes if node not in decision.silent), nodes[0])
 
         copies = list(decision.copies)
         for new in sorted(_intended(cluster_map) - decision.intended):
             if cluster_map.is_pinned(new.partition):
                 continue  # what an operator asks for does not wait
-            if new.replica == cluster_map.settled(new.partition).replicas.get(new.node):
+            if new.replica == cluster_map.converged(new.partition).replicas.get(new.node):
                 continue  # a move that is taken back copies nothing
             if why := _why_needless(decision, cluster_map, new.partition, new.node):
                 self._note(NEEDLESS_MOVE, new.partition, why)

@@ -84,7 +84,7 @@ def moves_led_by(host: Host) -> Iterator[Move]:
         replica = host.world.replica(host, partition)
         if replica is None or not replica.leading:
             continue
-        coming, settled = cluster_map.placement(partition).replicas, cluster_map.settled(partition).replicas
+        coming, settled = cluster_map.placement(partition).replicas, cluster_map.converged(partition).replicas
         for target in host.world.hosts:
             newcomer = coming.get(target.node_id)
             if target.up and newcomer not in (None, settled.get(target.node_id)):

@@ -52,6 +52,7 @@ LAYERS = {
         "placements lineage",
         "control_records group_records",
         "access batches group_messages ranges",
+        "deletion",
         "client_messages records",
         "columns peer_messages raft",
         "wire",

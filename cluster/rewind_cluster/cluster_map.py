@@ -20,6 +20,7 @@ from rewind_cluster.control_records import (
     NodeState,
     PlacementChange,
     PlacementConverged,
+    Retention,
     SettingChange,
     StateChange,
     holds_level,
@@ -80,6 +81,8 @@ class ClusterMap:
         self.contexts = {default.number: default}
         self.context_numbers = {default.name: default.number}
         self.last_context = default.number  # The highest context number ever assigned.
+        self.deleted_at: dict[int, int] = {}  # The timestamp of each deleted context's deletion, by number.
+        self.retentions: dict[int, Retention] = {}  # The policies that have a limit, by context number.
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
         replicas = odd(bootstrap_record.replication_factor)
@@ -166,8 +169,18 @@ class ClusterMap:
                 self._set(change.name, change.value)
             case ContextDeletion():
                 del self.context_numbers[self.contexts.pop(change.number).name]
+                self.retentions.pop(change.number, None)
+                self.deleted_at[change.number] = self.timestamp
+            case Retention():
+                self._apply_retention(change)
             case _:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
+
+    def _apply_retention(self, retention: Retention) -> None:
+        if retention.max_age_us or retention.max_events:
+            self.retentions[retention.context] = retention
+        else:
+            self.retentions.pop(retention.context, None)
 
     def _apply_state(self, change: StateChange) -> None:
         if change.node in self.removed:
@@ -206,6 +219,8 @@ class ClusterMap:
                 return f"there is no partition {change.partition}"
             case PlacementChange() if unknown := [node for node in change.nodes if node not in self.nodes]:
                 return f"there is no node {unknown[0]}"
+            case Retention() if change.context not in self.contexts:
+                return f"there is no context {change.context}"
         return ""
 
     def body(self, *changes: Change) -> bytes:
@@ -224,6 +239,7 @@ class ClusterMap:
                 level = change.level
             assert level >= feature_levels.PLACES, "a node of level 1 would stop at this record"
             assert level >= feature_levels.KEYS or not isinstance(change, AccessChange)
+            assert level >= feature_levels.V0_3 or not isinstance(change, Retention)
             assert not self._why_invalid(change), self._why_invalid(change)
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 

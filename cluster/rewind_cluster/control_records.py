@@ -70,6 +70,17 @@ class ContextDeletion(NamedTuple):
     number: int
 
 
+class Retention(NamedTuple):
+    """A context's retention policy from here on; 0 is no limit. From feature level 5 on.
+
+    An event expires when it is older than `max_age_us`, or when `max_events` newer ones follow it in its partition.
+    """
+
+    context: int
+    max_age_us: int = 0
+    max_events: int = 0
+
+
 Change = (
     FeatureLevelChange
     | StateChange
@@ -77,6 +88,7 @@ Change = (
     | PlacementConverged
     | SettingChange
     | ContextDeletion
+    | Retention
     | AccessChange
 )
 
@@ -87,6 +99,7 @@ KINDS: dict[type[Any], RecordKind] = {
     PlacementConverged: RecordKind.SETTLED,
     SettingChange: RecordKind.SETTING,
     ContextDeletion: RecordKind.CONTEXT_DELETION,
+    Retention: RecordKind.RETENTION,
     **ACCESS_KINDS,
 }
 
@@ -116,4 +129,13 @@ def unpack_change(kind: int, payload: Any) -> Change | None:  # noqa: PLR0911 - 
         return SettingChange(*check_shape("a setting", payload, str, str)[:2])
     if kind == RecordKind.CONTEXT_DELETION:
         return ContextDeletion(*check_shape("a context's deletion", payload, int)[:1])
+    if kind == RecordKind.RETENTION:
+        return _unpack_retention(payload)
     return unpack_access_change(kind, payload)
+
+
+def _unpack_retention(payload: Any) -> Retention:
+    retention = Retention(*check_shape("a retention policy", payload, int, int, int)[:3])
+    if min(retention) < 0:
+        raise ProtocolError("a retention policy has a limit below 0")
+    return retention

@@ -43,6 +43,8 @@ class RecordKind(IntEnum):
     REFUSAL = 3  # An append was permanently refused under its sequence number.
     GROUP = 4  # A consumer group operation; see `rewind_cluster.group_records`.
     MARK = 5  # An append has set tracking marks. From feature level 4 on.
+    DELETION = 6  # For this and the next kind, see `rewind_cluster.deletion.records`. From feature level 5 on.
+    WATERMARK = 7
     CONTEXT = 16  # A context was created. This and all later kinds occur only in partition 0.
     NODE = 17  # A node joined, or its name, addresses or feature level changed.
     LEVEL = 18  # For this and the next four kinds, see `rewind_cluster.control_records`.
@@ -53,7 +55,8 @@ class RecordKind(IntEnum):
     USER = 24  # For this and the next two kinds, see `rewind_cluster.access.users`.
     TOKEN = 25
     SECURE = 26
-    CONTEXT_DELETION = 27  # See `rewind_cluster.control_records`.
+    CONTEXT_DELETION = 27  # For this and the next kind, see `rewind_cluster.control_records`.
+    RETENTION = 28
 
 
 RUN = int(RecordKind.RUN)  # For the hot path: a plain integer is quicker to look up, compare and pack.

@@ -1,0 +1,1 @@
+"""Deletion, retention and erasure: the log records, and the events that readers get in place of deleted ones."""

@@ -1,0 +1,92 @@
+"""Log records that delete events: `DELETION` for one stream, and `WATERMARK` for the oldest events of a context.
+
+Readers stop seeing the events as soon as such a record is applied. Compaction removes them from the log later.
+"""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
+from rewind_cluster.names import CONTEXT_NUMBER_MAX, check_stream_name
+from rewind_cluster.records import VERSION_MAX, RecordKind, pack_record
+from rewind_cluster.wire import check_shape
+
+VersionRanges = Sequence[tuple[int, int]]  # Each range is (first, last). They ascend and do not overlap.
+
+
+class Deletion(NamedTuple):
+    """The deletion or erasure of events of one stream, in the context of the record's entry.
+
+    The record follows the run with its tombstone, which has version `version`. The events below `first_version` are
+    deleted (1 deletes none), and those in `erased` lose their content. `is_whole` means that the stream itself is
+    deleted, so that listings omit it while the tombstone is its last event.
+
+    A deletion acts only on entries up to its own, because a stream that retention has forgotten reuses its versions.
+    """
+
+    stream: str
+    version: int
+    first_version: int
+    erased: VersionRanges = ()
+    is_whole: bool = False
+
+
+class Watermark(NamedTuple):
+    """A context's low watermark in one partition: all its events in the entries up to `index` have expired.
+
+    `position` and `timestamp` are those of the last such event. `deleted_at` is 0 unless the context was deleted. It is
+    then the timestamp of that deletion, and the watermark is final: it drops the context's marks, and nothing follows.
+    """
+
+    context: int
+    position: int
+    index: int
+    timestamp: int
+    deleted_at: int = 0
+
+
+def pack_deletion(deletion: Deletion) -> bytes:
+    """Return the bytes of a deletion's record."""
+    return pack_record(RecordKind.DELETION, deletion)
+
+
+def unpack_deletion(payload: Sequence[Any]) -> Deletion:
+    """Return a deletion from its record's payload, or raise `DamagedError`."""
+    if type(payload) is Deletion:
+        return payload
+    try:
+        stream, version, first, erased, is_whole = check_shape("a deletion", payload, str, int, int, list, bool)[:5]
+        deletion = Deletion(check_stream_name(stream), version, first, _unpack_ranges(erased, version), is_whole)
+    except (ProtocolError, InvalidArgumentError) as error:
+        raise DamagedError(f"a deletion record cannot be read: {error}") from error
+    if not 1 <= first <= version <= VERSION_MAX:
+        raise DamagedError(f"a deletion record keeps the events from version {first}, but its tombstone is {version}")
+    return deletion
+
+
+def _unpack_ranges(pairs: Sequence[Any], tombstone_version: int) -> VersionRanges:
+    ranges = []
+    previous = 0
+    for pair in pairs:
+        first, last = check_shape("a range of versions", pair, int, int)[:2]
+        if not previous < first <= last < tombstone_version:
+            raise ProtocolError(f"versions {first} to {last} are not between {previous} and {tombstone_version}")
+        ranges.append((first, last))
+        previous = last
+    return tuple(ranges)
+
+
+def pack_watermark(watermark: Watermark) -> bytes:
+    """Return the bytes of a watermark's record."""
+    return pack_record(RecordKind.WATERMARK, watermark)
+
+
+def unpack_watermark(payload: Sequence[Any]) -> Watermark:
+    """Return a watermark from its record's payload, or raise `DamagedError`."""
+    try:
+        watermark = Watermark(*check_shape("a watermark", payload, int, int, int, int, int)[:5])
+    except ProtocolError as error:
+        raise DamagedError(f"a watermark record cannot be read: {error}") from error
+    if min(watermark) < 0 or not 1 <= watermark.context <= CONTEXT_NUMBER_MAX:
+        raise DamagedError(f"a watermark record holds numbers that are out of range: {tuple(watermark)}")
+    return watermark

@@ -47,9 +47,13 @@ def crash_after_cut(it: ActiveFault) -> None:
         it.left_out("no node that knows cuts leads")
         return
     leader = it.random.choice(able)
-    slowed = [leader] if it.random.random() < 0.5 else [host for host in world.hosts if host is not leader]
+    slowed = [host for host in world.hosts if host is not leader or world.shape.replication_factor == 1]
     for host in slowed:
         host.engine.slowness = DISK_SLOWNESS
+    asker, *others = reversed(world.clients)
+    silenced = [(host, client) for host in world.hosts for client in others]  # else they would keep the promise
+    for pair in silenced:
+        world.network.cut(*pair)
 
     def crash_all() -> None:
         world.triggered[it.fault.kind] += 1
@@ -61,14 +65,16 @@ def crash_after_cut(it: ActiveFault) -> None:
     def answered(has_rows: bool) -> None:
         for host in slowed:
             host.engine.slowness = 1
+        for pair in silenced if healings == world.healings else ():
+            world.network.mend(*pair)
         if has_rows and healings == world.healings:
             crash_all()
 
-    request_cut(world.clients[0], leader, WHOLE_LOG, current_timestamp(leader, CUT_AHEAD_US), answered)
+    request_cut(asker, leader, WHOLE_LOG, current_timestamp(leader, CUT_AHEAD_US), answered)
 
 
 class CutBeforePromotion(FaultDuringMove):
-    """A leader and its learner are separated from the voters, and then asked for a cut.
+    """A leader and its learner are separated from the voters, with one client that then asks for a cut.
 
     Once the learner has caught up, the two are a majority of the new voters, but not of the old ones.
     """
@@ -81,8 +87,9 @@ class CutBeforePromotion(FaultDuringMove):
         it, world, pair = self._it, self._world, [move.sender, move.target]
         self._struck = True
         world.triggered[it.fault.kind] += 1
-        fault_actions.cut_apart(it, pair, [other for other in world.hosts if other not in pair])
-        request_cut(world.clients[0], host, WHOLE_LOG, current_timestamp(host, CUT_AHEAD_US), lambda _: None)
+        asker, *clients = reversed(world.clients)
+        fault_actions.cut_apart(it, [*pair, asker], [*(other for other in world.hosts if other not in pair), *clients])
+        request_cut(asker, host, WHOLE_LOG, current_timestamp(host, CUT_AHEAD_US), lambda _: None)
 
 
 CLOCK_FAULTS = {

@@ -55,22 +55,23 @@ def crash_after_cut(it: ActiveFault) -> None:
     for pair in silenced:
         world.network.cut(*pair)
 
-    def crash_all() -> None:
-        world.triggered[it.fault.kind] += 1
-        for host in world.hosts:
-            if host.up:
-                host.crash()
-                host.stay_down(it.fault.for_us if host is leader else RESTART_US)
-
     def answered(has_rows: bool) -> None:
         for host in slowed:
             host.engine.slowness = 1
         for pair in silenced if healings == world.healings else ():
             world.network.mend(*pair)
         if has_rows and healings == world.healings:
-            crash_all()
+            _crash_all(it, leader)
 
     request_cut(asker, leader, WHOLE_LOG, current_timestamp(leader, CUT_AHEAD_US), answered)
+
+
+def _crash_all(it: ActiveFault, last: Host) -> None:
+    it.world.triggered[it.fault.kind] += 1
+    for host in it.world.hosts:
+        if host.up:
+            host.crash()
+            host.stay_down(it.fault.for_us if host is last else RESTART_US)
 
 
 class CutBeforePromotion(FaultDuringMove):

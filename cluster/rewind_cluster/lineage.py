@@ -16,9 +16,9 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTEXT_NUMBER_MAX, PARTITIONS_MAX
 from rewind_cluster.wire import ENCODER, Number, Text
 
-ANCESTORS_MAX = 8  # each has a number per partition in the bootstrap record, which every hello carries
-TERMS_REPORTED_MAX = 16  # of a log: logs differ only within their last few terms
-REASONS_MAX = 8  # to wait, in one report: any one of them holds up the bootstrap
+ANCESTORS_MAX = 8  # Each adds a number per partition to the bootstrap record, which every hello carries.
+TERMS_REPORTED_MAX = 16  # The logs of a partition differ only within their last few terms.
+REASONS_MAX = 8  # A report needs no more reasons to wait, because any one holds up the bootstrap.
 
 T = TypeVar("T")
 
@@ -37,7 +37,8 @@ class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     recovered: bool = False
 
 
-Ancestors = Annotated[tuple[Ancestor, ...], Meta(max_length=ANCESTORS_MAX)]  # the oldest first, the source cluster last
+# The oldest ancestor comes first, and the source cluster last.
+Ancestors = Annotated[tuple[Ancestor, ...], Meta(max_length=ANCESTORS_MAX)]
 
 
 class ForkPoint(msgspec.Struct, frozen=True, array_like=True):
@@ -55,7 +56,7 @@ class ForkPoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a bootstrap record that describes the inherited logs.
+    """The part of a bootstrap record that describes the inherited logs, with a fork point for each partition.
 
     `time`: the timestamp above which the new cluster's clocks start. `last_context`: the highest context number in any
     log. `lost`: the names of the source cluster's nodes that a recovery went on without. `reported`: the `logs_digest`
@@ -63,7 +64,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
     """
 
     ancestors: Ancestors
-    fork_points: Annotated[tuple[ForkPoint, ...], Meta(max_length=PARTITIONS_MAX + 1)]  # by partition
+    fork_points: Annotated[tuple[ForkPoint, ...], Meta(max_length=PARTITIONS_MAX + 1)]
     time: Number
     last_context: Number
     lost: tuple[Text, ...]

@@ -311,6 +311,8 @@ async def tracing(event: Event) -> None:
 def failing(store: Store) -> str:
     try:
         store.append("order-1", make_events())
+    except rewind.StaleCheckpoint as error:
+        assert_type(error.checkpoint, str)
     except rewind.StaleMark as error:
         assert_type((error.name, error.value, error.actual), tuple[str, int, int])
     except rewind.WrongExpectedVersion as error:

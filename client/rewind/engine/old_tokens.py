@@ -64,7 +64,7 @@ class OldTokens:
     def verify(self, results: Iterable[tuple[int, SeekResult]]) -> None:
         """Compare the tokens with the limits. Raises `StaleCheckpoint`."""
         if not self._tokens:
-            return  # another task has verified them meanwhile
+            return  # Another task has verified them meanwhile.
         needed = self._limits_needed()
         limits = {needed[number]: result.after for number, result in results}
         for token in self._tokens:

@@ -33,7 +33,7 @@ class Seeds:
     def __init__(self, seeds: Sequence[SeedReport]) -> None:
         self._nodes = {seed.node.id: seed.node for seed in seeds}
         self._reports = {seed.node.id: seed.report for seed in seeds if seed.report is not None}
-        self._logs: dict[int, dict[str, LogEnd]] = {}  # by partition and node ID
+        self._logs: dict[int, dict[str, LogEnd]] = {}  # The keys are partition and node ID.
         for node, report in self._reports.items():
             for log in report.logs:
                 self._logs.setdefault(log.partition, {})[node] = log
@@ -149,7 +149,7 @@ class Seeds:
         """Return the timestamp up to which the best log is known to be what the old cluster's readers have seen."""
         logs = list(self._logs.get(partition, {}).values())
         if not _complete_logs(logs):
-            return 0  # readers may have seen either history
+            return 0  # Readers may have seen either history.
         snapshot_times = [report.snapshot_time for report in self._reports.values() if report.snapshot_time]
         return min([max(log.applied_timestamp for log in logs), *snapshot_times])
 

@@ -22,7 +22,7 @@ from rewind_node.exits import ForeignClusterError
 from rewind_node.peers.bootstrap import BOOTSTRAP_DELAY_US
 from rewind_node.state import State
 
-MEETING_US = 2_500_000  # for which an answer counts: hellos are repeated each second
+MEETING_US = 2_500_000  # An answer counts for this long, because hellos are repeated each second.
 LISTENING = "{} has just started, and waits a moment for running clusters to answer"
 LEFT_BEHIND = (
     "cluster {} was recovered without this node, as cluster {}. The data here is kept: to get its events out, recover "
@@ -57,7 +57,7 @@ class PreparedNode:
     def __init__(self, state: State) -> None:
         self._state = state
         self._started_us = state.now_us
-        self._meetings: dict[str, int] = {}  # when each reason to wait was last confirmed
+        self._meetings: dict[str, int] = {}  # This maps each reason to wait to when it was last confirmed.
 
     def packed_report(self) -> bytes:
         """Return the log report for a hello, with this node's reasons to wait; no bytes if it is not prepared."""
@@ -81,7 +81,7 @@ class PreparedNode:
         if theirs is not None and not self._may_enter(theirs):
             self._met(theirs.cluster_id, peer.peer_address, is_meant=bool(hello.expected))
             return PeerRefused("prepared", "this node is prepared for a recovery or a restore", "")
-        if peer.level < feature_levels.V0_3:  # it would ignore the report, and bootstrap an empty cluster
+        if peer.level < feature_levels.V0_3:  # It would ignore the report, and bootstrap an empty cluster.
             return PeerRefused("version", "this node is prepared for a recovery or a restore: upgrade yours", "")
         return None
 

@@ -106,7 +106,7 @@ def _run(store: Store, options: NodeOptions, arguments: Arguments, recovery: Rec
 
 def _undo(store: Store, options: NodeOptions, cluster_id: str) -> tuple[Any, list[str]]:
     if preparation.source_cluster(store) != cluster_id and not preparation.is_recovered_from(store, cluster_id):
-        preparation.plan_recovery(store, cluster_id, Recovery())  # raises for another cluster's directory
+        preparation.plan_recovery(store, cluster_id, Recovery())  # This raises for another cluster's directory.
     if preparation.undo_recovery(store):
         line = f"the preparation is reverted: this directory is again what it was for cluster {cluster_id}"
     elif stored_ancestors(store) and read_prepared(store) is None:

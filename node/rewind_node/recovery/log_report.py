@@ -24,8 +24,8 @@ from rewind_node.storage import layout
 from rewind_node.storage.prepared import Prepared, Recovery, stored_bootstrap_record
 from rewind_node.storage.store import LogStore, ReplicaState, Store
 
-SLICE_BYTES = 4 * 1024 * 1024  # of entries in memory at once
-CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS)  # together they name every context that has data
+SLICE_BYTES = 4 * 1024 * 1024  # This many bytes of entries are in memory at once.
+CONTEXT_TABLES = (layout.POSITIONS, layout.GROUPS, layout.MARKS)  # Every context with data is in one of these.
 
 
 class _Log(NamedTuple):
@@ -85,7 +85,7 @@ def verify_log(store: Store, partition: int) -> int | None:
         end = store.farthest_index(partition)
         while not check.walk(end, SLICE_BYTES):
             pass
-        store.last_index(partition)  # this raises if rows are missing at the end
+        store.last_index(partition)  # This raises if rows are missing at the end.
     except DamagedError:
         return check.next_index - 1
     return None

@@ -36,12 +36,15 @@ class Restore(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Recovery(msgspec.Struct, frozen=True, array_like=True):
-    """The options of `rewind-node recover`. `snapshot_time` is a timestamp, 0 for none."""
+    """The options of `rewind-node recover`. `snapshot_time` is a timestamp, 0 for none.
+
+    `damaged` maps each partition in which `--verify` found damage to the last intact index of its log.
+    """
 
     lost: tuple[Text, ...] = ()
     snapshot_time: Number = 0
     accept_loss: tuple[Number, ...] = ()
-    damaged: dict[int, int] = {}  # by partition, the last intact index of a log in which `--verify` found damage
+    damaged: dict[int, int] = {}
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True):

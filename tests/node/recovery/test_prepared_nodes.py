@@ -217,12 +217,14 @@ def test_a_node_whose_logs_changed_after_its_report_does_not_enter(site):
     assert "was not made from them" in site.exit_of(n2, ForeignClusterError)
 
 
-def test_a_survivor_that_was_named_lost_cannot_bring_its_logs_into_the_recovered_cluster(site):
+@pytest.mark.parametrize("late", [False, True])
+def test_a_survivor_that_was_named_lost_cannot_bring_its_logs_into_the_recovered_cluster(site, late):
     n1, n2, _ = site.hosts
     site.stop()
     site.recover(n1, n2, lost=("n2", "n3"))
     site.start(n1)
-    site.await_service()
+    if late:
+        site.await_service()
 
     n2.start()
 

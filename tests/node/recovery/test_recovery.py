@@ -117,7 +117,9 @@ def test_a_shorter_log_with_a_higher_term_beats_the_long_tail_of_a_deposed_leade
     deposed = append_uncommitted(site, named, "order", *"uvwxyz")
     site.isolate(deposed)
     site.append("order", "acknowledged")
-    site.stop()
+    site.cluster.turns(500)
+    for host in site.hosts:
+        host.crash()  # so that no survivor remembers having applied it
     lost = next(host for host in site.hosts if host is not deposed)
     lost.wipe()
 
@@ -223,6 +225,22 @@ def test_replica_ids_of_the_old_cluster_do_not_keep_a_node_from_getting_replicas
     assert voters(site, 1) == ["n1", "n2", "n4"]
 
 
+def test_a_learner_that_catches_up_does_not_adopt_an_inherited_membership(make_site):
+    site = make_site(partitions=1)
+    n1, n2, *_ = site.hosts
+    site.cluster.add_host("n4").start()
+    site.cluster.turns(3000)
+    site.stop()
+    n2.wipe()
+
+    site.recover(n1, n2, lost=("n2", "n3", "n4"))
+    site.start(n1, n2)
+    record = site.await_service()
+    site.cluster.until(lambda: n2.state.map.index > record.fork_index(CONTROL))
+
+    assert n2.state.control.raft.membership == record.placement(CONTROL)
+
+
 def test_a_repair_does_not_adopt_an_inherited_membership(make_site):
     site = make_site(partitions=1)
     site.cluster.add_host("n4").start()
@@ -274,26 +292,18 @@ def test_events_of_a_context_whose_creation_was_lost_appear_as_recovered_and_not
     assert n1.state.map.context_numbers == {"default": 1, "recovered-3": 2, "recovered-3.1": 3, "new": 4}
 
 
-def test_new_events_are_stamped_after_all_old_ones_even_if_every_clock_is_behind(make_site, named):
-    site = make_site()
-    for host in site.hosts:
-        host.wall_ahead_us = 3600 * 1_000_000
-    site.cluster.turns(3000)
-    site.append(site.stream_in(1), "a")
-    backup = site.back_up()
-    site.stop()
+def test_new_events_are_stamped_after_the_restored_time_even_if_every_clock_is_behind(site, named):
+    n1, backup = site.hosts[0], site.back_up()
+    an_hour_ahead = (site.cluster.now_us + 3600 * 1_000_000) << COUNTER_BITS
     for host in site.hosts:
         host.wipe()
-        host.wall_ahead_us = 0
-    n1, n2, _ = site.hosts
-    site.restore(n1, backup, only=[1])
-    site.restore(n2, backup, only=[2])
+    site.restore(n1, backup, until=an_hour_ahead)
 
-    site.start(n1, n2)
+    site.start(n1)
     site.await_service()
-    answer = site.client().append(site.stream_in(2), named("b"))
+    _, ((_, _, timestamp),) = site.client().append("order", named("c"))
 
-    assert answer[1][0][2] > backup[1][1][-1].last_timestamp > n1.wall_ahead_us << COUNTER_BITS
+    assert timestamp > an_hour_ahead
 
 
 def test_lost_nodes_that_return_as_a_majority_exit_and_keep_their_data(site):

@@ -1,0 +1,149 @@
+"""The procedures of `deploy/RECOVERY.md` on real nodes, with its commands run as they are written."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from keyed_cluster import KeyedCluster
+from real_cluster import WAIT_MAX_S, eventually
+
+import rewind
+from rewind import NewEvent
+from rewind_node.local.local_cluster import readiness_problem
+
+pytestmark = pytest.mark.processes
+
+GUIDE = (Path(__file__).parents[3] / "deploy" / "RECOVERY.md").read_text(encoding="utf-8")
+
+
+def block(language, name):
+    (text,) = re.findall(rf"^ *```{language} {name}\n(.*?)^ *```", GUIDE, re.MULTILINE | re.DOTALL)
+    return textwrap.dedent(text)
+
+
+def run(name, node=None, variables=None, **words):
+    """Run a block on a node, with values in place of its capitalized words, and return its output."""
+    commands = block("bash", name).replace("/var/lib/rewind", str(node.directory) if node else "")
+    for word, value in words.items():
+        commands = re.sub(rf"\b{word}\b", value, commands)
+    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **(variables or {})}
+    return subprocess.check_output(["/bin/bash", "-e", "-c", commands], env=environment, text=True, timeout=WAIT_MAX_S)
+
+
+def append(store, kind, count):
+    """Append events to streams of all partitions, and return the checkpoint after them."""
+    for number in range(count):
+        store.append(f"order-{number}", NewEvent(kind, b""))
+    list(reader := store.read_all())
+    return reader.checkpoint
+
+
+def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
+    with KeyedCluster(tmp_path) as cluster:
+        n1, n2, n3 = cluster.serve().nodes
+        user = cluster.user("shop", "--read", "*", "--append", "*")
+        running = rewind.connect(credentials=user, timeout=WAIT_MAX_S)
+        kept = append(running, "Kept", 10)
+        stored = sorted(running.read_all())
+        cluster.wait_synced()
+        cluster.stop_node(n1)
+        saw_lost = append(running, "Lost", 10)
+        for node in (n2, n3):
+            cluster.kill(node)
+            node.directory.rename(node.directory.with_suffix(".lost"))
+        # A supervisor starts n1 and an empty replacement, which stores the old cluster's ID.
+        cluster.start_node(n1)
+        cluster.start_node(n2)
+        eventually(lambda: n2.log_file.read_text().count("joined a cluster") == 2, "the replacement has joined")
+        cluster.stop()
+
+        shown = run("inspect", n1)
+        old_id = re.search(r"--cluster (\w+)", shown)[1]
+        for node in cluster.nodes:
+            run("lost majority", node, ID=old_id)
+        cluster.serve()
+        finished = run("finish", variables={"REWIND_SERVERS": cluster.servers, "REWIND_CREDENTIALS": str(cluster.key)})
+
+        assert re.search(".*".join(map(re.escape, block("text", "inspect").split("…"))), shown), shown
+        assert "all is well" in finished
+        with running, pytest.raises(rewind.ProtocolError, match="restart it"):
+            running.append("order-0", NewEvent("Late", b""))
+        with rewind.connect(credentials=user, timeout=WAIT_MAX_S) as store:
+            assert sorted(store.read_all()) == stored
+            append(store, "New", 15)
+            assert [event.type for event in store.read_all(after=kept)] == ["New"] * 15
+            with pytest.raises(rewind.StaleCheckpoint):
+                store.subscribe(after=saw_lost)
+            assert store.status()["origin"]["lost"] == ["n2", "n3"]
+
+        cluster.kill(n3)
+        shutil.rmtree(n3.directory)
+        n3.directory.with_suffix(".lost").rename(n3.directory)
+        cluster.start_node(n3)
+        assert n3.process.wait(WAIT_MAX_S) == 8
+        assert "was recovered without this node" in n3.last_log_line()
+
+
+@pytest.mark.parametrize("recovered", ["before the new events", "after the new events"])
+def test_all_machines_were_rolled_back(make_cluster, recovered):
+    cluster = make_cluster(partitions=2).serve()
+
+    def connect():
+        return rewind.connect(cluster.url, timeout=WAIT_MAX_S)
+
+    def recover():
+        cluster.stop()
+        for node in cluster.nodes:
+            run("rollback", node, ID=early.partition("/")[0], TIME=taken)
+
+    with connect() as store:
+        early = append(store, "Early", 10)
+    taken = datetime.now(UTC).isoformat()
+    cluster.stop()
+    for node in cluster.nodes:
+        shutil.copytree(node.directory, node.directory.with_suffix(".snapshot"))
+    cluster.serve()
+    with connect() as store:
+        saw_lost = append(store, "Lost", 10)
+    cluster.stop()
+    for node in cluster.nodes:
+        shutil.rmtree(node.directory)
+        node.directory.with_suffix(".snapshot").rename(node.directory)
+
+    if recovered == "before the new events":
+        recover()
+    cluster.serve()
+    with connect() as store:
+        append(store, "New", 15)
+    if recovered == "after the new events":
+        recover()
+        cluster.serve()
+
+    with connect() as store:
+        with pytest.raises(rewind.StaleCheckpoint) as refused:
+            store.read_all(after=saw_lost)
+        for checkpoint in (early, refused.value.checkpoint):
+            assert [event.type for event in store.read_all(after=checkpoint)] == ["New"] * 15
+
+
+def test_the_guide_quotes_the_reason_for_which_a_node_waits(make_cluster):
+    cluster = make_cluster(nodes=2, partitions=1).serve()
+    n1, n2 = cluster.nodes
+    old_id = cluster.status()["cluster_id"]
+    cluster.stop()
+    shutil.rmtree(n1.directory)
+    for node in cluster.nodes:
+        run("lost majority", node, ID=old_id)
+
+    cluster.start()
+
+    for quoted in ("is neither a seed nor named lost", "no seed has a voter's intact log of partition"):
+        assert quoted in GUIDE
+        eventually(lambda: quoted in (readiness_problem(n2) or ""), f"/readyz says {quoted!r}")  # noqa: B023
+        assert quoted in n2.log_file.read_text()

@@ -124,6 +124,7 @@ def command(options: Options, /, **given: Any) -> int:
 @_option("--events", click.IntRange(1), 1_000_000, "How many events; those that are missing are appended first.")
 @_option("--clients", click.IntRange(1, CLIENTS_MAX), 1, "Client processes, each of which reads all of them.")
 @click.option("--decode", is_flag=True, help="Use IDs, metadata and times too, which are decoded when they are used.")
+@click.option("--ordered", is_flag=True, help="In one order over all partitions.")
 @EVENT_BYTES
 @BATCH
 @_option("--streams", click.IntRange(1, STREAMS_MAX), 50_000, "Streams that missing events are appended to, in turn.")
@@ -134,7 +135,7 @@ def command(options: Options, /, **given: Any) -> int:
 def read(options: Options, /, **given: Any) -> int:
     """Catch up: read a context from its start into Python objects."""
     fill = _load(given | {"in_flight": 1, "seconds": 1.0, "rate": None, "expected": "any"})
-    plan = ReadPlan(given["clients"], given["events"], given["decode"], fill)
+    plan = ReadPlan(given["clients"], given["events"], given["decode"], fill, given["ordered"])
     return _measure(options, "read", given, lambda bench: workloads.read(bench, plan))
 
 
@@ -143,6 +144,7 @@ def read(options: Options, /, **given: Any) -> int:
 @_in_flight(1024)
 @_client("subscribes")
 @click.option("--from-leaders", is_flag=True, help="Subscribe to the partitions' leaders, not to any replicas.")
+@click.option("--ordered", is_flag=True, help="In one order over all partitions.")
 @_expected("any")
 @SHAPE
 @MEASURED
@@ -152,7 +154,7 @@ def subscribe(options: Options, /, **given: Any) -> int:
 
     From an append's acknowledgement until a subscriber in another process has its event.
     """
-    plan = SubscribePlan(_load(given), given["client"], given["from_leaders"])
+    plan = SubscribePlan(_load(given), given["client"], given["from_leaders"], given["ordered"])
     return _measure(options, "subscribe", given, lambda bench: workloads.subscribe(bench, plan))
 
 

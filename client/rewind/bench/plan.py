@@ -131,6 +131,7 @@ class ReadPlan:
     events: int
     decode: bool
     fill: LoadPlan
+    ordered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +141,7 @@ class SubscribePlan:
     load: LoadPlan
     shell: Shell
     from_leaders: bool = False
+    ordered: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ def read(target: Target, task: ReadTask) -> TaskResult:
         store.open_context()
         time.sleep(max(0.0, task.begin_s - time.monotonic()))
         began_s, cpu_s = time.monotonic(), time.process_time()
-        for event in store.read_all(limit=task.events):
+        for event in store.read_all(limit=task.events, ordered=task.ordered):
             use(event)
             count += 1
             if count % LOOK_EVERY == 0:

@@ -11,6 +11,7 @@ from functools import partial
 
 from rewind.aio.store import AsyncStore
 from rewind.bench.position_times import PositionTimes
+from rewind.bench.tasks import SubscribeTask
 from rewind.blocking.store import Store
 from rewind.core.feed import NOW
 from rewind.events import Event
@@ -50,7 +51,7 @@ class Listener:
         return self.sightings.count
 
 
-async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopAt, *, from_leaders: bool) -> Listener:
+async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopAt, task: SubscribeTask) -> Listener:
     """Subscribe from now on, call `ready`, and receive events up to the positions that `stop_at` returns."""
     listener = Listener()
 
@@ -58,7 +59,7 @@ async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopA
         async for event in subscription:
             listener.accept(event)
 
-    async with store.subscribe(after=NOW, from_leaders=from_leaders) as subscription:
+    async with store.subscribe(after=NOW, from_leaders=task.from_leaders, ordered=task.ordered) as subscription:
         listening = asyncio.create_task(listen())
         ready()
         await listener.until(await stop_at())
@@ -68,13 +69,13 @@ async def subscribe(store: AsyncStore, ready: Callable[[], None], stop_at: StopA
 
 
 async def subscribe_blocking(
-    target: Target, ready: Callable[[], None], stop_at: StopAt, *, from_leaders: bool
+    target: Target, ready: Callable[[], None], stop_at: StopAt, task: SubscribeTask
 ) -> Listener:
     """Do the same in a thread, as a program does that uses the blocking store."""
     listener = Listener()
     with Store(target) as store:
         await asyncio.to_thread(store.open_context)
-        begin = partial(store.subscribe, after=NOW, from_leaders=from_leaders)
+        begin = partial(store.subscribe, after=NOW, from_leaders=task.from_leaders, ordered=task.ordered)
         subscription = await asyncio.to_thread(begin)
 
         def listen() -> None:

@@ -125,6 +125,7 @@ class ReadTask:
     begin_s: float
     events: int
     decode: bool
+    ordered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +134,7 @@ class SubscribeTask:
 
     shell: Shell
     from_leaders: bool = False
+    ordered: bool = False
 
 
 Task = AppendTask | MixedTask | FillTask | CommandTask | ReadTask | SubscribeTask

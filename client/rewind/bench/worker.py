@@ -92,9 +92,9 @@ async def _listen(task: SubscribeTask, store: AsyncStore, target: Target, lines:
         return {int(partition): head for partition, head in json.loads(await lines.get()).items()}
 
     if task.shell == "asyncio":
-        listener: Listener = await subscribe(store, send_ready, stop_at, from_leaders=task.from_leaders)
+        listener: Listener = await subscribe(store, send_ready, stop_at, task)
     else:
-        listener = await subscribe_blocking(target, send_ready, stop_at, from_leaders=task.from_leaders)
+        listener = await subscribe_blocking(target, send_ready, stop_at, task)
     held = anonymous_bytes()
     return TaskResult(
         began_s=began_s,

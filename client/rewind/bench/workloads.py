@@ -137,7 +137,7 @@ def read(bench: Bench, plan: ReadPlan) -> list[MeasuredRun]:
 
 def _read_once(bench: Bench, plan: ReadPlan) -> list[TaskResult]:
     with Fleet(bench.where.client().line(), plan.clients) as fleet:
-        return fleet.do([ReadTask(soon(), plan.events, plan.decode)] * plan.clients)
+        return fleet.do([ReadTask(soon(), plan.events, plan.decode, plan.ordered)] * plan.clients)
 
 
 def _fill(bench: Bench, plan: ReadPlan) -> None:
@@ -189,7 +189,7 @@ def subscribe(bench: Bench, plan: SubscribePlan) -> list[MeasuredRun]:
         _warm_up(bench, fleet, tasks)
 
         def once() -> MeasuredRun:
-            listener.give(SubscribeTask(plan.shell, plan.from_leaders))
+            listener.give(SubscribeTask(plan.shell, plan.from_leaders, plan.ordered))
             listener.wait_ready()
             before = usage_of(bench.nodes)
             outcomes = fleet.do(tasks(soon(), None))

@@ -77,3 +77,15 @@ def test_an_interrupted_measurement_leaves_nothing_behind(tmp_path: Path) -> Non
     assert "Traceback" not in said
     eventually(lambda: not any(child.is_running() for child in children), "its processes end")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_one_order_is_compared_with_none() -> None:
+    small = ["--partitions", "2", "--events", "2000", "--rounds", "1", "--seconds", "0.5", "--subscribers", "3"]
+
+    result = run("one_order.py", *small, "--rate", "50")
+
+    assert result.returncode == 0, result.stderr
+    lines = result.stdout.splitlines()
+    assert len(lines) == 8
+    assert lines[-1].split()[-3] == "0.0"  # unordered subscribers ask for no cuts
+    assert float(lines[-1].split()[-2]) > 0

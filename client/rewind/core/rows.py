@@ -77,6 +77,11 @@ class Rows:
         pieces = (_make_events(self.partition, row, events) for row, events in self.rows)
         return chain.from_iterable(map(reversed, pieces) if self.reverse else pieces)
 
+    def events_of_row(self, number: int) -> list[Event]:
+        """Return the events of one row in order."""
+        events = _make_events(self.partition, *self.rows[number])
+        return events[::-1] if self.reverse else events
+
 
 @dataclass(slots=True)
 class EventList:

@@ -10,7 +10,7 @@ from both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import NOW, NewEvent
-from rewind.core.order import read, resolver
+from rewind.core.order import merge, read, resolver
 from rewind_node.testing import MemoryCluster
 
 ORDER = attrgetter("timestamp", "partition", "position")
@@ -54,7 +54,8 @@ def shell(connect, history, monkeypatch):
     """Return a store for `history` that reads in many small chunks."""
     monkeypatch.setattr(read, "RANGE_EVENTS_MAX", 5)
     monkeypatch.setattr(read, "CHUNK_BYTES_MIN", 1)
-    monkeypatch.setattr(read, "BUFFER_BYTES", 8000)
+    monkeypatch.setattr(read, "BUFFER_BYTES_MAX", 8000)
+    monkeypatch.setattr(merge, "SLICE_EVENTS", 7)
     return connect(history[0])
 
 

@@ -1,7 +1,7 @@
 """The receive buffer of an ordered subscription: it holds events back until the watermark has passed them.
 
-A range frees its feed's window when all its events are merged, and events are merged only when the consumer has taken
-those before. So the windows bound the buffer, and the partition that the merge waits for always has a free window.
+A range frees its feed's window when all its events are merged, and events are merged only as fast as the consumer takes
+them. So the windows bound the buffer, and the partition that the merge waits for always has a free window.
 
 `caught_up` must turn true with the last event at or below the cut taken at the start. Until the watermark has reached
 that cut, any event may turn out to be the last, so the newest merged event is held back.
@@ -27,7 +27,6 @@ class OrderedBuffer(BaseBuffer):
         self._merge = Merge(positions)
         self._watermark = 0
         self._start_cut: int | None = None
-        self._is_merged = True  # up to the watermark
         self._caught_up = False
 
     @property
@@ -39,16 +38,15 @@ class OrderedBuffer(BaseBuffer):
     def caught_up(self) -> bool:
         """Whether all events up to the cut at the start were popped."""
         if not self._caught_up and self._start_cut is not None and self._watermark >= self._start_cut:
-            if not self._merge.available and not self.ended:
-                self._merge_up_to_watermark()
-            upcoming = self._merge.peek()
-            self._caught_up = self._is_merged if upcoming is None else upcoming.timestamp > self._start_cut
+            upcoming = self._merge.next_timestamp
+            self._caught_up = upcoming is None or upcoming > self._start_cut
         return self._caught_up
 
     @property
     def is_holding(self) -> bool:
-        """Whether the watermark has risen, so that a waiting consumer may find events."""
-        return not self._is_merged
+        """Whether the watermark has passed an event, so that a waiting consumer may find one."""
+        upcoming = self._merge.next_timestamp
+        return upcoming is not None and upcoming <= self._watermark
 
     def put(self, batch: Batch) -> None:
         """Add a range, which is contiguous with the partition's previous one, or a new watermark."""
@@ -58,22 +56,12 @@ class OrderedBuffer(BaseBuffer):
             self._merge.add(batch.rows, batch.through, partial(self._on_consumed, batch))
         else:
             self._watermark, self._start_cut = batch.watermark
-            self._is_merged = False
+            is_in_past = self._start_cut is None or self._watermark < self._start_cut
+            self._merge.set_watermark(self._watermark, hold_last=is_in_past)
 
     def pop(self) -> Event | None:
         """Return the next event, or None if none is below the watermark."""
-        event = self._merge.pop()
-        if event is None:
-            self._merge_up_to_watermark()
-            event = self._merge.pop()
-        return event
-
-    def _merge_up_to_watermark(self) -> None:
-        if not self._is_merged:
-            self._is_merged = True
-            count = self._merge.release(self._watermark)
-            knows_past = self._start_cut is not None and self._watermark >= self._start_cut
-            self._merge.allow(count if knows_past else max(0, count - 1))
+        return self._merge.pop()
 
     def wait_us(self, now_us: int) -> None:
         """Return None, because only a new watermark frees an event, never the time."""

@@ -94,14 +94,15 @@ class _PendingCut:
 
     def __init__(self, request: CutRequest, cuts: "Cuts", seen: int) -> None:
         self.request = request
-        self.missing: list[int] = list(request.partitions)  # the partitions that it waits for
-        self.not_before_us = 0  # when to read the clocks again, if they have not reached the requested time
+        self.missing: list[int] = list(request.partitions)  # It waits for these partitions.
+        self.not_before_us = 0  # If the clocks have not reached the requested time, they are read again then.
         self._cuts = cuts
         self._resolver = cuts.listen(request.origin.context, self)
-        self._lowest = max(request.until or 0, request.after or 0)  # the timestamp that the rows must reach …
-        self._target = self._lowest if request.until is not None and self._lowest <= seen else None  # … once it may
-        self._ticket = 0  # of the current round for the leaders' clocks
-        self._result: CutResult | None = None  # until its positions are found
+        self._lowest = max(request.until or 0, request.after or 0)
+        # The rows must reach the target. The clocks need not be read first for a time that a node has already shown.
+        self._target = self._lowest if request.until is not None and self._lowest <= seen else None
+        self._ticket = 0  # It identifies the current round of reading the clocks.
+        self._result: CutResult | None = None  # It is set while its positions are searched.
 
     def advance(self, now_us: int) -> None:
         """Take the next step, if the rows for it have arrived."""
@@ -195,7 +196,7 @@ class Cuts:
         begin: Callable[[Request, int], None],
         done: Callable[[Request], None],
     ) -> None:
-        self.resolvers: dict[int, Resolver] = {}  # by context, for as long as they have listeners
+        self.resolvers: dict[int, Resolver] = {}  # A context has one for as long as somebody listens.
         self._make_resolver = partial(
             Resolver, connections=connections, routing=routing, random=random, submit=self.submit
         )

@@ -1,8 +1,12 @@
 """The merge of a context's partitions into one order, and the checkpoint of its consumer.
 
-The caller adds each partition's ranges in order, and names a watermark: a timestamp up to which it has added all events
-of all partitions. The events up to the watermark are concatenated by partition and sorted by timestamp. Python's sort
-is stable, so equal timestamps stay in the order of their partitions, and it merges ascending runs in C.
+The caller adds each partition's ranges in order, and raises the watermark: a timestamp up to which it has added all
+events of all partitions.
+
+The unit of the merge is a row, not an event, because the events of a row have adjacent timestamps, and rows of
+different partitions seldom overlap. A heap yields the rows by their first timestamps, and they are decoded a slice at a
+time. Only a slice with overlapping rows is sorted. Decoding all buffered events at once would halve the speed, because
+the garbage collector would scan them again and again.
 
 A partition's checkpoint is the position just before its next undelivered event, so it covers filtered events too.
 """
@@ -11,117 +15,172 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import islice
+from heapq import heappop, heappush, heapreplace
+from itertools import islice, takewhile
 from operator import attrgetter, length_hint
 
 from rewind.core.rows import EventList, Rows
 from rewind.events import Event
 
-timestamp_of: Callable[[Event], int] = attrgetter("timestamp")
+SLICE_EVENTS = 200  # are decoded at a time: few enough that they are freed before the garbage collector looks at them
 
 
 @dataclass(slots=True)
-class _Range:
-    """The events of a range that wait for the watermark. They are decoded only when the range is its queue's first."""
+class _Run:
+    """A row of `rows` that waits to be merged, or decoded events.
 
-    rows: Rows | EventList
-    after: int  # the position before its first waiting event
-    on_released: Callable[[], None] | None
-    events: list[Event] | None = None
+    `first` and `last` are its sort keys: the timestamps of its first and last event, negated in a reverse merge.
+    `position` is that of its first event. The last run of a range has the range's `on_merged`.
+    """
+
+    first: int
+    last: int
+    position: int
+    count: int
+    source: tuple[Rows, int] | list[Event]
+    on_merged: Callable[[], None] | None = None
 
 
 @dataclass(slots=True)
 class _Queue:
-    """The waiting ranges of one partition, which was added up to position `through`."""
+    """The waiting runs of one partition, which was added up to position `through`."""
 
     through: int
-    ranges: deque[_Range] = field(default_factory=deque)
-    count: int = 0  # of their events
+    runs: deque[_Run] = field(default_factory=deque)
 
 
 class Merge:
-    """A merge that starts after `positions`. With `reverse`, events descend, and `positions` has no meaning."""
+    """A merge that starts after `positions`, and delivers `limit` events at most.
 
-    def __init__(self, positions: Mapping[int, int], *, reverse: bool = False) -> None:
-        self._reverse = reverse
-        self._queues = {partition: _Queue(positions[partition]) for partition in sorted(positions, reverse=reverse)}
-        self._released: list[Event] = []  # in order
-        self._iterator = iter(self._released)  # its length tells how many were delivered, at no cost per event
+    With `reverse`, events descend to the watermark, and `positions` has no meaning.
+    """
+
+    def __init__(self, positions: Mapping[int, int], *, reverse: bool = False, limit: int | None = None) -> None:
+        self._sign = -1 if reverse else 1
+        self._queues = {partition: _Queue(position) for partition, position in positions.items()}
+        self._heads: list[tuple[int, int]] = []  # A heap of each waiting partition's first sort key and number.
+        self._watermark: int | None = None  # It is stored as a sort key.
+        self._holds_last = False
+        self._limit = limit
+        self._count_before = 0  # So many events were delivered before the current slice.
+        self._slice: list[Event] = []
+        self._iterator = iter(self._slice)  # Its length tells how many were delivered, at no cost per event.
         self._output: Iterator[Event] = self._iterator
-        self._allowed = 0  # how many of the released events may be delivered
-        self._undelivered: dict[int, list[int]] | None = None  # their positions by partition, the next one last …
-        self._counted = 0  # … when so many had been delivered
+        self._undelivered: dict[int, list[int]] | None = None
+        self._counted = 0  # So many of the slice's events were delivered when `_undelivered` was last updated.
 
-    def add(self, rows: Rows | EventList, through: int, on_released: Callable[[], None] | None = None) -> None:
-        """Add a partition's next range. If it has events, `on_released` is called once all are released."""
+    # ── input ───────────────────────────────────────────────────────────────────────────────────────────────────────
+
+    def add(self, rows: Rows | EventList, through: int, on_merged: Callable[[], None] | None = None) -> None:
+        """Add a partition's next range. If it has events, `on_merged` is called when the last is about to be popped."""
         queue = self._queues[rows.partition]
-        if rows.count:
-            queue.ranges.append(_Range(rows, queue.through, on_released))
-            queue.count += rows.count
         queue.through = through
+        if rows.count:
+            runs = self._runs_of(rows) if isinstance(rows, Rows) else [self._decoded_run(list(rows.items))]
+            runs[-1].on_merged = on_merged
+            if not queue.runs:
+                heappush(self._heads, (runs[0].first, rows.partition))
+            queue.runs.extend(runs)
 
-    def waiting(self, partition: int) -> int:
-        """Return how many events of a partition wait for the watermark."""
-        return self._queues[partition].count
+    def _runs_of(self, rows: Rows) -> list[_Run]:
+        runs = []
+        for number, (row, columns) in enumerate(rows.rows):
+            count = len(columns.types)
+            low, high = (row.offsets[0], row.offsets[-1]) if row.offsets else (0, count - 1)
+            oldest, newest = row.timestamp + low, row.timestamp + high
+            first, last = (-newest, -oldest) if rows.reverse else (oldest, newest)
+            runs.append(_Run(first, last, row.position + low, count, (rows, number)))
+        return runs
 
-    def release(self, watermark: int) -> int:
-        """Put the events up to `watermark` (in reverse: down to it) in order, and return how many are undelivered.
+    def _decoded_run(self, events: list[Event], on_merged: Callable[[], None] | None = None) -> _Run:
+        return _Run(self._key(events[0]), self._key(events[-1]), events[0].position, len(events), events, on_merged)
 
-        `pop` returns none of them before the next `allow`.
-        """
-        events = list(self._iterator)
-        for queue in self._queues.values():
-            if queue.count:
-                self._release_from(queue, watermark, events)
-        events.sort(key=timestamp_of, reverse=self._reverse)
-        self._released, self._iterator, self._undelivered = events, iter(events), None
-        self.allow(0)
-        return len(events)
+    def _key(self, event: Event) -> int:
+        return self._sign * event.timestamp
 
-    def _release_from(self, queue: _Queue, watermark: int, released: list[Event]) -> None:
-        while queue.ranges:
-            first = queue.ranges[0]
-            events = first.events = first.events or list(first.rows.events())
-            if self._reverse:
-                count = bisect_right(events, -watermark, key=lambda event: -event.timestamp)
-            else:
-                count = bisect_right(events, watermark, key=timestamp_of)
-            released += events[:count]
-            queue.count -= count
-            if count < len(events):
-                first.after = events[count].position - 1
-                del events[:count]
-                return
-            queue.ranges.popleft()
-            if first.on_released is not None:
-                first.on_released()
+    def set_watermark(self, timestamp: int, *, hold_last: bool = False) -> None:
+        """Let the events up to a timestamp be delivered; with `hold_last`, all but the last of them."""
+        self._watermark, self._holds_last = self._sign * timestamp, hold_last
 
-    def allow(self, count: int) -> None:
-        """Let `pop` return the next `count` of the released events, and no more."""
-        self._allowed = self._delivered + count
-        self._output = islice(self._iterator, count)
+    def beyond_watermark(self, partition: int) -> int:
+        """Return how many events of a partition are in rows that reach beyond the watermark."""
+        watermark = self._watermark
+        runs = reversed(self._queues[partition].runs)
+        return sum(run.count for run in takewhile(lambda run: watermark is None or run.last > watermark, runs))
+
+    # ── output ──────────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def _delivered(self) -> int:
-        return len(self._released) - length_hint(self._iterator)
+        return len(self._slice) - length_hint(self._iterator)
 
     @property
-    def available(self) -> int:
-        """How many events `pop` can return."""
-        return self._allowed - self._delivered
+    def is_full(self) -> bool:
+        """Whether `limit` events were delivered."""
+        return self._count_before + self._delivered == self._limit
 
-    def peek(self) -> Event | None:
-        """Return the next released event without delivering it, whether or not it is allowed."""
-        return self._released[self._delivered] if length_hint(self._iterator) else None
+    @property
+    def next_timestamp(self) -> int | None:
+        """The timestamp of the first event that was added and not delivered, or None."""
+        if length_hint(self._iterator):
+            return self._slice[self._delivered].timestamp
+        return self._sign * self._heads[0][0] if self._heads else None
 
     def pop(self) -> Event | None:
-        """Deliver the next event, or return None if none is allowed."""
-        return next(self._output, None)
+        """Deliver the next event, or return None if there is none up to the watermark."""
+        event = next(self._output, None)
+        return next(self._output, None) if event is None and self._next_slice() else event
 
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return."""
-        while self.available:  # another caller may have released more while this generator was suspended
-            yield from self._output
+        while (event := self.pop()) is not None:
+            output = self._output
+            yield event
+            yield from output
+
+    def _has_head_up_to(self, key: int | None) -> bool:
+        return key is not None and bool(self._heads) and self._heads[0][0] <= key
+
+    def _next_slice(self) -> bool:
+        """Decode the next few rows up to the watermark, and return whether that gives an event to deliver."""
+        if self.is_full or not (length_hint(self._iterator) or self._has_head_up_to(self._watermark)):
+            return False
+        self._count_before += self._delivered
+        events = list(self._iterator)  # At most an event that was held back remains.
+        overlaps, last = False, None
+        while self._has_head_up_to(self._watermark) and (len(events) < SLICE_EVENTS or self._has_head_up_to(last)):
+            overlaps = overlaps or self._has_head_up_to(last)
+            events += self._take_first_run()
+            last = self._key(events[-1]) if last is None else max(last, self._key(events[-1]))
+        if overlaps:
+            events.sort(key=attrgetter("timestamp", "partition"), reverse=self._sign < 0)
+        count = len(events) - (self._holds_last and not self._has_head_up_to(self._watermark))
+        if self._limit is not None:
+            count = min(count, self._limit - self._count_before)
+        self._slice, self._iterator, self._undelivered = events, iter(events), None
+        self._output = islice(self._iterator, count)
+        return count > 0
+
+    def _take_first_run(self) -> list[Event]:
+        """Remove and return the events up to the watermark of the run with the lowest first key."""
+        assert self._watermark is not None
+        partition = self._heads[0][1]
+        runs = self._queues[partition].runs
+        run = runs.popleft()
+        events = run.source if isinstance(run.source, list) else run.source[0].events_of_row(run.source[1])
+        if run.last > self._watermark:
+            count = bisect_right(events, self._watermark, key=self._key)
+            runs.appendleft(self._decoded_run(events[count:], run.on_merged))
+            del events[count:]
+        elif run.on_merged is not None:
+            run.on_merged()
+        if runs:
+            heapreplace(self._heads, (runs[0].first, partition))
+        else:
+            heappop(self._heads)
+        return events
+
+    # ── the checkpoint ──────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
     def positions(self) -> dict[int, int]:
@@ -132,18 +191,19 @@ class Merge:
             if own := undelivered.get(partition):
                 positions[partition] = own[-1] - 1
             else:
-                positions[partition] = queue.ranges[0].after if queue.ranges else queue.through
+                positions[partition] = queue.runs[0].position - 1 if queue.runs else queue.through
         return positions
 
     def _undelivered_positions(self) -> dict[int, list[int]]:
-        # Computed lazily, because most events are followed by another before anybody asks.
+        """Return the positions of the slice's undelivered events by partition, the next one last."""
+        # They are computed lazily, because most events are followed by another before anybody asks.
         delivered = self._delivered
         if self._undelivered is None:
             self._undelivered = {}
-            for event in reversed(self._released[delivered:]):
+            for event in reversed(self._slice[delivered:]):
                 self._undelivered.setdefault(event.partition, []).append(event.position)
         else:
-            for event in self._released[self._counted : delivered]:
+            for event in self._slice[self._counted : delivered]:
                 self._undelivered[event.partition].pop()
         self._counted = delivered
         return self._undelivered

@@ -1,29 +1,29 @@
 """`read_all` in one order: a cut fixes where each partition ends, and the partitions are merged up to there.
 
 Chunks are fetched in rounds. A round asks every partition whose buffer runs low, which always includes the one that the
-merge waits for. When it is complete, the events up to the lowest partition's progress are merged, and the next round is
-fetched while they are consumed. Merging once a round, and not once a chunk, keeps the cost per event low.
+merge waits for. When it is complete, the watermark rises to the lowest partition's progress, and the next round is
+fetched while the events below it are consumed. So the read holds the chunks of about two rounds.
 """
 
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
-from operator import attrgetter
 
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
 from rewind.core.reads import RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
 from rewind.core.request_types import ContextRange, ReadConsistency, read_range
 from rewind.core.requests import Request
-from rewind.core.rows import EventList, Filter
+from rewind.core.rows import EventList, Filter, Rows
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import Event
 from rewind.tokens import Origin, make_token
 from rewind_cluster.clock import TIMESTAMP_MAX
 from rewind_cluster.names import CONTROL
 
-BUFFER_BYTES = 4 * 1024 * 1024  # of all partitions together, as for a subscription
+PARTITION_BYTES = 256 * 1024  # of a round, for each partition: smaller chunks make a read noticeably slower
+BUFFER_BYTES_MIN = 4 * 1024 * 1024  # of a round: as much as an unordered read has in flight
+BUFFER_BYTES_MAX = 16 * 1024 * 1024  # of a round: 64 partitions have their full share
 CHUNK_BYTES_MIN = 64 * 1024  # with very many partitions: a smaller chunk costs more than its events
 REQUESTS_MAX = 16  # in flight at once: enough to keep all nodes busy, and a bound on chunks that are over their size
 
@@ -34,9 +34,9 @@ class _Partition:
 
     start: int
     end: int
-    through: int  # where the next chunk begins
-    bound: int  # all events up to this timestamp have arrived; in reverse, down to it
-    event_bytes: int = 0  # the mean size in its last chunk with events
+    through: int  # The next chunk begins here.
+    bound: int  # All events up to this timestamp have arrived; in reverse, down to it.
+    event_bytes: int = 0  # This is the mean size in its last chunk with events.
 
 
 class OrderedRead:
@@ -64,14 +64,16 @@ class OrderedRead:
         self._at_least = at_least
         self._timeout_us = timeout_us
         self._filter = event_filter
-        self._left = limit  # events still to be merged
+        self._limit = limit
+        self._received = 0  # So many events were added to the merge.
+        self._missing = RANGE_EVENTS_MAX  # So many more events are worth asking for; with a limit this shrinks.
         self._reverse = reverse
         self._after = after
         self._until = until
         self._merge = Merge(positions, reverse=reverse)
-        self._partitions: dict[int, _Partition] = {}  # empty until the cut is known
-        self._round = deque([CONTROL])  # the partitions still to be asked in this round; the first asks for the cut
-        self._chunk_bytes = 0  # in this round
+        self._partitions: dict[int, _Partition] = {}  # It is empty until the cut is known.
+        self._round = deque([CONTROL])  # These partitions are still to be asked. The first round takes the cut.
+        self._chunk_bytes = 0
         self._in_flight = 0
 
     @property
@@ -86,7 +88,7 @@ class OrderedRead:
     @property
     def full(self) -> bool:
         """Whether `limit` events were popped."""
-        return self._left == 0 and bool(self._partitions) and not self._merge.available
+        return self._merge.is_full
 
     def next_request(self) -> tuple[int, Request] | None:
         """Return a partition and the request for its next chunk, or None if enough are in flight, or at the end."""
@@ -117,7 +119,7 @@ class OrderedRead:
             self._timeout_us,
             self._filter,
             after=partition.through,
-            count_max=min(remaining, self._left or remaining, RANGE_EVENTS_MAX),
+            count_max=min(remaining, self._missing, RANGE_EVENTS_MAX),
             bytes_max=self._chunk_bytes,
             reverse=self._reverse,
         )
@@ -139,7 +141,7 @@ class OrderedRead:
 
     def _start(self, cut: CutResult) -> None:
         starts = cut.starts or self._starts
-        self._merge = Merge(starts, reverse=self._reverse)
+        self._merge = Merge(starts, reverse=self._reverse, limit=self._limit)
         for number, start in starts.items():
             end = max(start, cut.ends[number])
             through, bound = (end, TIMESTAMP_MAX) if self._reverse else (start, 0)
@@ -152,36 +154,35 @@ class OrderedRead:
                 f"reading partition {number}: a node sent positions {chunk.after} to {chunk.through} with the last "
                 f"timestamp {chunk.last_timestamp}, when asked for those after {partition.through}; try again"
             )
-        events = list(chunk.rows.events())
-        if events:
-            partition.event_bytes = sum(len(row.events) for row, _ in chunk.rows.rows) // len(events)
-        # A chunk holds whole appends, so it can reach beyond the wanted positions.
-        if self._reverse:
-            del events[bisect_right(events, -partition.start - 1, key=lambda event: -event.position) :]
-        else:
-            del events[bisect_right(events, partition.end, key=attrgetter("position")) :]
+        rows: Rows | EventList = chunk.rows
+        if rows.count:
+            partition.event_bytes = sum(len(row.events) for row, _ in chunk.rows.rows) // rows.count
         partition.through = min(max(chunk.through, partition.start), partition.end)
+        if partition.through != chunk.through:  # A chunk holds whole appends, so it can reach beyond the read's end.
+            events = [event for event in rows.events() if partition.start < event.position <= partition.end]
+            rows = EventList(number, events, len(events))
         partition.bound = chunk.last_timestamp
-        self._merge.add(EventList(number, events, len(events)), partition.through)
+        self._received += rows.count
+        self._merge.add(rows, partition.through)
 
     def _finish_round(self) -> None:
-        """Merge what is complete, and plan the next round."""
+        """Raise the watermark, and plan the next round."""
         unfinished = {
             number: each
             for number, each in self._partitions.items()
             if each.through != (each.start if self._reverse else each.end)
         }
         bounds = [each.bound for each in unfinished.values()]
-        count = self._merge.release(max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX))
-        if self._left is not None:
-            count = min(count, self._left)
-            self._left -= count
-        self._merge.allow(count)
-        if unfinished and self._left != 0:
-            held = {number: self._merge.waiting(number) * each.event_bytes for number, each in self._partitions.items()}
-            low_bytes = _chunk_bytes(BUFFER_BYTES, len(unfinished)) // 2
+        self._merge.set_watermark(max(bounds, default=0) if self._reverse else min(bounds, default=TIMESTAMP_MAX))
+        waiting = {number: self._merge.beyond_watermark(number) for number in self._partitions}
+        if self._limit is not None:
+            self._missing = self._limit - (self._received - sum(waiting.values()))
+        if unfinished and self._missing > 0:
+            held = {number: count * self._partitions[number].event_bytes for number, count in waiting.items()}
+            budget = min(BUFFER_BYTES_MAX, max(BUFFER_BYTES_MIN, len(self._partitions) * PARTITION_BYTES))
+            low_bytes = _chunk_bytes(budget, len(unfinished)) // 2
             self._round.extend(number for number in unfinished if held[number] <= low_bytes)
-            self._chunk_bytes = _chunk_bytes(BUFFER_BYTES - sum(held.values()), len(self._round))
+            self._chunk_bytes = _chunk_bytes(budget - sum(held.values()), len(self._round))
 
     def rest(self) -> Iterator[Event]:
         """Yield the events that `pop` would return until the next chunk is needed."""

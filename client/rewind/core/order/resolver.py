@@ -22,7 +22,9 @@ from rewind_cluster.ranges import Cut, CutIs, CutRow
 REQUEST_TIMEOUT_US = WARN_AFTER_US  # of one request to one node; it is repeated for as long as somebody waits
 NOW_CLOCK = 0  # the `clock` of a `Cut` that asks for the node's current time
 
-Submit = Callable[[Request, Callable[[Request], None], int], None]  # the function gets the request when it has ended
+Submit = Callable[
+    [Request, Callable[[Request], None], int], None
+]  # The inner function is called when the request ends.
 
 
 class Listener(Protocol):
@@ -40,8 +42,8 @@ class _Channel:
     """The requests of one kind to one node."""
 
     backoff: Backoff
-    request: Request | None = None  # in flight
-    has_failed: bool = False  # the last request was not fully answered, and the next is not scheduled yet
+    request: Request | None = None  # It is in flight.
+    has_failed: bool = False  # The last request was not fully answered, and the next is not scheduled yet.
     not_before_us: int = 0
 
 
@@ -53,17 +55,17 @@ class Resolver:
     ) -> None:
         self.rows: dict[int, CutRow] = {}
         self.listeners: dict[Listener, None] = {}
-        self.due: dict[Listener, None] = {}  # the listeners that advance in the next `dispatch`
-        self.lacks_leader = False  # a wanted partition's leader is unknown, unreachable, or gave no row
+        self.due: dict[Listener, None] = {}  # These listeners advance in the next `dispatch`.
+        self.lacks_leader = False  # A wanted partition's leader is unknown, unreachable, or gave no row.
         self._context = context
         self._connections = connections
         self._routing = routing
         self._random = random
         self._submit = submit
-        self._channels: dict[tuple[str, bool], _Channel] = {}  # by node ID, and whether it asks for "now"
-        self._wanted: dict[int, int] = {}  # the timestamp that is missing, by partition
-        self._wanted_now: dict[int, int] = {}  # the lowest request number whose answer is recent enough, by partition
-        self._answered_now: dict[int, int] = {}  # the number of the last request for "now" that gave a row
+        self._channels: dict[tuple[str, bool], _Channel] = {}  # A key is a node ID, and whether it asks for "now".
+        self._wanted: dict[int, int] = {}  # These partitions lack a row of this timestamp.
+        self._wanted_now: dict[int, int] = {}  # These lack a row from a request for "now" of this number or later.
+        self._answered_now: dict[int, int] = {}  # These have a row from the request for "now" of this number.
         self._next_number = 1
 
     def want(self, partition: int, timestamp: int) -> None:
@@ -85,7 +87,7 @@ class Resolver:
 
     def dispatch(self, now_us: int) -> None:
         """Advance the listeners that are due, and send the requests that they need."""
-        while self.due:  # a listener may begin or complete a cut, which makes another one due
+        while self.due:  # A listener may begin or complete a cut, which makes another one due.
             due, self.due = self.due, {}
             for listener in due:
                 if listener in self.listeners:

@@ -35,8 +35,8 @@ class _Partition:
 
     feed: PartitionFeed
     bound: int = 0
-    promises: deque[CutRow] = field(default_factory=deque)  # ascending; the feed has not reached their positions
-    asking_since_us: int = 0  # since when a resolved timestamp is wanted and none has come, if so
+    promises: deque[CutRow] = field(default_factory=deque)  # The feed has not reached their positions yet.
+    asking_since_us: int = 0  # A resolved timestamp has been wanted in vain since then; 0 if none is.
 
     @property
     def promised(self) -> int:
@@ -63,12 +63,12 @@ class Watermark:
         self._host = host
         self._partitions = {feed.partition: _Partition(feed) for feed in feeds}
         self._resolver = cuts.listen(subscription.origin.context, self)
-        self._start_cut = subscription.start_cut  # its timestamp, None until it is known
+        self._start_cut = subscription.start_cut  # This timestamp is None until the cut is complete.
         self._is_cutting = False
-        self._latest = subscription.start_cut or 0  # the timestamp that the watermark has to reach
-        self._delivered: tuple[int, int | None] = (0, None)  # the watermark and the start cut that the consumer has
+        self._latest = subscription.start_cut or 0  # The watermark has to reach this timestamp.
+        self._delivered: tuple[int, int | None] = (0, None)  # The consumer has this watermark and start cut.
         self._unconsumed: dict[Batch, None] = {}
-        self._warn_us = 0  # no warning before
+        self._next_warning_us = 0
 
     def close(self) -> None:
         """Stop asking for resolved timestamps."""
@@ -116,7 +116,7 @@ class Watermark:
         if row is not None and row.timestamp > partition.promised:
             partition.asking_since_us = 0
             partition.promises.append(row)
-            if len(partition.promises) == 1:  # a later promise must not extend the time for an earlier one
+            if len(partition.promises) == 1:  # A later promise must not extend the time for an earlier one.
                 partition.redeem(now_us)
         if partition.promised < self._latest:
             partition.asking_since_us = partition.asking_since_us or now_us
@@ -141,9 +141,9 @@ class Watermark:
             if 0 < partition.asking_since_us <= now_us - WARN_AFTER_US
         }
         if not stalled:
-            self._warn_us = 0
-        elif now_us >= self._warn_us and (count := self._waiting_events()):
-            self._warn_us = now_us + WARN_AGAIN_US
+            self._next_warning_us = 0
+        elif now_us >= self._next_warning_us and (count := self._waiting_events()):
+            self._next_warning_us = now_us + WARN_AGAIN_US
             lacks_leader = not all(map(self._resolver.has_leader, stalled))
             logger.warning(
                 "%s for %s, which %s %s for %.0f s; ordered=False does not wait",

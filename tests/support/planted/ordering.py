@@ -135,12 +135,12 @@ PLANTS = (
     ),
     _plant(
         "equal timestamps in order of arrival",
-        "the merge puts the partition that delivered last at the end",
+        "the merge puts the partition first of which the most has arrived",
         "readers differ where two partitions have the same timestamp",
-        Merge.add,
+        Merge._next_slice,
         """
-        - queue = self._queues[rows.partition]
-        + queue = self._queues[rows.partition] = self._queues.pop(rows.partition)
+        - events.sort(key=attrgetter("timestamp", "partition"), reverse=self._sign < 0)
+        + events.sort(key=lambda each: (each.timestamp, -self._queues[each.partition].through), reverse=self._sign < 0)
         """,
     ),
     _plant(
@@ -172,7 +172,7 @@ PLANTS = (
         """
         + if request.after is not None and request.until is None:
         +     self._target = 1
-          self._ticket = 0  # of the current round for the leaders' clocks
+          self._ticket = 0  # It identifies the current round of reading the clocks.
         """,
     ),
     _plant(

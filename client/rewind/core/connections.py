@@ -17,7 +17,7 @@ from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.keychain import Keychain
 from rewind.core.requests import Call, RequestKind
 from rewind.core.routing import Routing
-from rewind.errors import AccessDenied, RewindError, Unavailable
+from rewind.errors import AccessDenied, ProtocolError, RewindError, Unavailable
 from rewind_cluster.access.dialling import HandshakeFailure
 from rewind_cluster.client_messages import Refused, Welcome
 from rewind_cluster.clock import HybridClock
@@ -219,10 +219,14 @@ class Connections:
         return not connection.is_unverified or isinstance(message, Refused)
 
     def rejection_by_all(self) -> tuple[type[RewindError], str] | None:
-        """Return the error for all calls, if every address rejects this client and a retry would not help."""
+        """Return the error for all calls, if every address rejects this client and a retry would not help.
+
+        A cluster that has replaced this client's counts even while addresses are silent, because its lost nodes are.
+        """
         failures = [each.handshake_failure for each in self if each.handshake_failure is not None]
         if len(failures) < len(self.by_address):
-            return None
+            is_cut_off = failures and self.cluster_id and not self.ready()
+            return next((each for each in failures if each[0] is ProtocolError), None) if is_cut_off else None
         # Something else at a node's address, such as a proxy's error page, may be gone in a moment.
         return next((each for each in failures if each[0] is not Unavailable or not self.cluster_id), None)
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rewind.errors import Unavailable
+from rewind.errors import ProtocolError, Unavailable
 from rewind_cluster.client_messages import CLIENT_CODEC, Code, CreateContext, Failed, Refused
 
 PUBLISHED = [f"published-{number}:7070" for number in (1, 2, 3)]
@@ -189,3 +189,21 @@ def test_why_a_node_is_not_ready_is_logged_soon_and_is_the_error_in_the_end(
     assert early == caplog.messages == [f"no node is ready, still trying: {why}"]
     assert isinstance(asked.error, Unavailable)
     assert str(asked.error).endswith(f"no node is ready after 3 s: {why}")
+
+
+@pytest.mark.parametrize("others_are_lost", [False, True])
+def test_a_recovered_cluster_ends_a_running_client_unless_its_own_still_answers(
+    lab: Any, others_are_lost: bool
+) -> None:
+    recovered = next(node for node in lab.cluster.nodes if node is not lab.leading())
+    recovered.answer = lambda *_: [Refused("version", "restart it")]
+    lab.drop(recovered)
+    for node in lab.cluster.nodes:
+        if others_are_lost and node is not recovered:
+            lab.crash(node)
+    lab.advance(2_000_000)
+
+    append = lab.append()
+    lab.run(append)
+
+    assert type(append.error) is (ProtocolError if others_are_lost else type(None))

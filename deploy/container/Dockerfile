@@ -21,7 +21,7 @@ COPY cluster cluster
 COPY client client
 COPY node node
 RUN python3 -m venv --without-pip /opt/rewind \
-    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node]"
+    && REWIND_BUILD_NATIVE=1 pip --python /opt/rewind/bin/python install --no-cache-dir ".[node,backup]"
 
 FROM python
 # A new volume inherits the owner of its mount point.

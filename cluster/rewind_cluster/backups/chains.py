@@ -40,17 +40,18 @@ class Chain:
                 self.others.append(file)
             elif name is not None and name not in self.sizes:
                 self.sizes[name] = file.size
-                self.listed_until_us = max(self.listed_until_us or 0, name.time_us) or None
                 new.append(name)
         for name in sorted(new, key=attrgetter("number")):
             parent = self._by_id.get(name.parent)
             if name.number > 1 and (parent is None or parent.number != name.number - 1):
                 self._orphans.append(name)
-            elif name.id in self._by_id or (parent and parent.time_us > name.time_us):  # no writer makes such a name
+            elif name.id in self._by_id or (parent and parent.time_us > name.time_us):  # No writer makes such a name.
                 self.others.append(StoredFile(name.path, self.sizes.pop(name)))
+                continue
             else:
                 self._by_id[name.id] = name
                 insort(self.reachable, name)
+            self.listed_until_us = max(self.listed_until_us or 0, name.time_us) or None
 
     @property
     def folder(self) -> str:

@@ -12,8 +12,8 @@ from rewind_cluster.backups.errors import DamagedFileError, MissingFileError, Re
 from rewind_cluster.backups.repository import StoredFile
 
 TEMPORARY_PREFIX = ".writing-"
-ABANDONED_AFTER_S = 3600  # no write of one file takes this long, so its writer was killed
-DEPTH = 3  # cluster, chain, file
+ABANDONED_AFTER_S = 3600  # No write of one file takes this long, so its writer was killed.
+DEPTH = 3  # A path consists of cluster, chain and file.
 
 
 class DirectoryRepository:
@@ -64,7 +64,7 @@ class DirectoryRepository:
                 temporary.replace(target)
             finally:
                 temporary.unlink(missing_ok=True)
-            for folder in folders:  # all of them, because whoever created one may have been killed before its sync
+            for folder in folders:  # A run that created one of them may have been killed before it synced that.
                 _sync_directory(folder)
 
     def delete(self, path: str) -> None:
@@ -73,7 +73,7 @@ class DirectoryRepository:
         target = self._root / path
         with self._errors(f"delete {path}"), suppress(FileNotFoundError):
             target.unlink()
-            _sync_directory(target.parent)  # chains are deleted newest file first, and a crash must keep that order
+            _sync_directory(target.parent)  # Chains are deleted newest file first, and a crash must keep that order.
             if target.parent != self._root and _has_only_temporary_files(target.parent):
                 _delete_abandoned(target.parent)
                 with suppress(OSError):
@@ -91,7 +91,7 @@ class DirectoryRepository:
                 if path.count("/") < DEPTH - 1 and f"{path}/" >= after[: len(path) + 1]:
                     yield from self._walk(f"{path}/", after)
             elif path > after and child.is_file():
-                with suppress(FileNotFoundError):  # another run has just pruned it
+                with suppress(FileNotFoundError):  # Another run may have just pruned it.
                     yield StoredFile(path, child.stat().st_size)
 
     def _check_root(self) -> None:
@@ -120,13 +120,13 @@ def _delete_abandoned(folder: Path) -> None:
 
 
 def _sync_directory(folder: Path) -> None:
-    if os.name != "posix":  # Windows cannot open a directory
+    if os.name != "posix":  # Windows cannot open a directory.
         return
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems have no such call
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some network file systems have no such call.
             raise
     finally:
         os.close(descriptor)

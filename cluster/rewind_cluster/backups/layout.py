@@ -14,13 +14,13 @@ from rewind_cluster.names import PARTITIONS_MAX
 
 MAGIC = b"REWINDBK"
 FORMAT = 1
-PREFIX = Struct(">8sII")  # magic, format, length of the header's fields
+PREFIX = Struct(">8sII")  # It holds the magic, the format, and the length of the header's fields.
 SALT_BYTES = 32
-TAG_BYTES = 16  # of a checksum or an authentication tag
-HEADER_BYTES_MAX = 64 * 1024  # a path and eight cluster IDs take under 1 KiB
-BLOCK_BYTES_MAX = 24 * 1024 * 1024  # uncompressed: about 1 MiB of entries, and then one of the largest size
+TAG_BYTES = 16  # Checksums and authentication tags have the same size.
+HEADER_BYTES_MAX = 64 * 1024  # A path and eight cluster IDs take under 1 KiB.
+BLOCK_BYTES_MAX = 24 * 1024 * 1024  # Uncompressed, this fits 1 MiB of entries and then one of the largest size.
 FILE_BYTES_MAX = 64 * 1024 * 1024
-TIME_MAX_US = 253_402_300_799_999_999  # the end of the year 9999, the last that a name can hold
+TIME_MAX_US = 253_402_300_799_999_999  # This is the end of the year 9999, the last that a name can hold.
 
 Number = Annotated[int, Meta(ge=0)]
 Time = Annotated[int, Meta(ge=0, le=TIME_MAX_US)]
@@ -37,8 +37,8 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     table_bytes: Size
     blocks_bytes: Size
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
-    ancestors: tuple[str, ...]  # the IDs of the clusters that this one was restored or recovered from, oldest first
-    until_us: Time | None  # None unless this file ends at a recovery point
+    ancestors: tuple[str, ...]  # These are cluster IDs, oldest first.
+    until_us: Time | None  # It is None unless this file ends at a recovery point.
     events: Number
     entry_bytes: Number
 
@@ -87,7 +87,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
 
     blocks: tuple[Block, ...]
     ends: tuple[LogEnd, ...]
-    bootstrap_record: bytes  # packed; it has the replication factor and the lineage
+    bootstrap_record: bytes  # The packed record includes the cluster's lineage.
 
 
 def unpack_header(path: str, start: bytes) -> tuple[Header, bytes]:

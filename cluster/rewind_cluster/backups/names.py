@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND, shown_time
 
-RandomBytes = Callable[[int], bytes]  # such as `os.urandom`
+RandomBytes = Callable[[int], bytes]  # Programs pass `os.urandom`, and tests a seeded source.
 
 ID_BYTES = 8
 NO_PARENT = "00" * ID_BYTES
-NO_TIME = "00000000T000000.000000Z"  # in the names of a full backup's files, before its recovery point
+NO_TIME = "00000000T000000.000000Z"  # A full backup's files have this time until its recovery point.
 _TIME = r"\d{8}T\d{6}\.\d{6}Z"
 _CHAIN_FOLDER = re.compile(rf"([0-9A-Za-z_-]{{1,64}})/({_TIME}-[0-9a-f]{{8}})/([^/]+)", re.ASCII)
 _FILE = re.compile(rf"({_TIME})-(\d{{10}})-([0-9a-f]{{16}})-([0-9a-f]{{16}})", re.ASCII)

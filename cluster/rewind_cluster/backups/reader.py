@@ -15,8 +15,8 @@ from rewind_cluster.backups.sealing import Seal
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 
-FIRST_READ_BYTES = 256 * 1024  # header and table of any usual file, and the whole of a small increment
-RANGE_BYTES_MAX = 8 * 1024 * 1024  # adjacent blocks share a request up to this size, which hides the latency of S3
+FIRST_READ_BYTES = 256 * 1024  # This covers the header and table of any usual file, and all of a small increment.
+RANGE_BYTES_MAX = 8 * 1024 * 1024  # Adjacent blocks share a request up to this size, to hide the latency of S3.
 
 
 def read_header(repository: Repository, name: FileName, size: int | None = None) -> Header:
@@ -33,7 +33,7 @@ def renamed_files(repository: Repository, chain: Chain) -> list[RenamedFileError
             header, _ = unpack_header(path, repository.read(path, 0, HEADER_BYTES_MAX))
         except (DamagedFileError, NewerFormatError):
             continue
-        if header.path != path and FileName.parse(header.path) not in chain.sizes:  # a spare copy does no harm
+        if header.path != path and FileName.parse(header.path) not in chain.sizes:  # A spare copy does no harm.
             found.append(RenamedFileError(path, header.path))
     return found
 
@@ -145,7 +145,7 @@ def _checked_header(path: str, start: bytes, size: int | None) -> tuple[Header, 
 
 def _matching_key(header: Header, keys: Sequence[BackupKey]) -> BackupKey | None:
     if header.key_id is None:
-        if keys:  # otherwise anybody who may write to the repository could forge a backup
+        if keys:  # Otherwise anybody who may write to the repository could forge a backup.
             raise WrongKeyError(f"{header.path} is not encrypted, so it is refused with a key: leave out --backup-key")
         return None
     for key in keys:

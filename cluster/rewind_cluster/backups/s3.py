@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 RETRIES_MAX = 5
 RETRY_FOR = timedelta(seconds=60)
-REQUEST_TIMEOUT = timedelta(seconds=300)  # a file of the largest size, at 2 Mbit/s
+REQUEST_TIMEOUT = timedelta(seconds=300)  # A file of the largest size takes this long at 2 Mbit/s.
 SILENCE_TIMEOUT = timedelta(seconds=30)
 PAGE_FILES = 1000
 ERROR_CHARACTERS_MAX = 300
@@ -47,7 +47,7 @@ class S3Repository:
             allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true", "yes", "on")
             options: ClientConfig = {"allow_http": allow_http, "timeout": REQUEST_TIMEOUT}
             self._store = store(client_options={**options, "read_timeout": SILENCE_TIMEOUT})
-            self._uploads = store(client_options=options)  # a server is silent during an upload
+            self._uploads = store(client_options=options)  # A server is silent during an upload.
 
     def list_files(self, folder: str = "", after: str = "") -> list[StoredFile]:
         """Return the files below a folder, sorted by path."""

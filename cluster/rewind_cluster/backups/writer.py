@@ -25,9 +25,9 @@ from rewind_cluster.backups.sealing import Seal
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.errors import TooLargeError
 
-COMPRESSION_LEVEL = 1  # level 3 saves 3 % more, at two thirds of the speed
-FULL_BYTES = 32 * 1024 * 1024  # with one more block of the largest size and the table, a file stays under its limit
-FULL_BLOCKS = 2048  # keeps the table under 100 KiB
+COMPRESSION_LEVEL = 1  # Level 3 saves 3 % more, at two thirds of the speed.
+FULL_BYTES = 32 * 1024 * 1024  # With one more block of the largest size and the table, a file stays under its limit.
+FULL_BLOCKS = 2048  # This keeps the table under 100 KiB.
 
 
 class NewFile(NamedTuple):
@@ -57,7 +57,7 @@ class ChainWriter:
         self.last: FileName | None = None
         self._random_bytes = random_bytes
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
-        self._blocks: list[tuple[Block, bytes]] = []  # each with its compressed entries, and without an offset yet
+        self._blocks: list[tuple[Block, bytes]] = []  # Each row has its compressed entries, and no offset yet.
         self._blocks_bytes = 0
 
     @classmethod
@@ -123,7 +123,7 @@ class ChainWriter:
         packed_header = header.pack()
         seal, offset = Seal(packed_header, header.salt, self.key), len(packed_header)
         parts.insert(0, table)
-        for place, part in enumerate(parts):  # in place, so that the blocks are in memory only once
+        for place, part in enumerate(parts):  # Sealing in place keeps the blocks in memory only once.
             parts[place] = seal.close(offset, part)
             offset += len(parts[place])
         assert offset <= FILE_BYTES_MAX

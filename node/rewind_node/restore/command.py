@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 READER_THREADS = 4
 POLL_INTERVAL_S = 0.5
 RETRY_INTERVAL_S = 5.0
-RELOAD_INTERVAL_S = 3600.0  # a standby then forgets the chains that have been pruned
-TERMINATED = 128 + signal.SIGTERM  # as a shell reports it
+RELOAD_INTERVAL_S = 3600.0  # A standby then forgets the chains that have been pruned.
+TERMINATED = 128 + signal.SIGTERM  # A shell reports a terminated program with this code.
 _PARTITION_LIST = re.compile(r"\d{1,4}(,\d{1,4})*", re.ASCII)
 
 

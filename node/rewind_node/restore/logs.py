@@ -16,19 +16,22 @@ from rewind_node.partition.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.restore.state import Progress
 from rewind_node.storage.store import ReplicaState, Store
 
-COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and an fsync costs little against this
+COMMIT_BYTES = 16 * 1024 * 1024  # LMDB keeps a transaction's pages in memory, and one fsync for so much costs little.
 SLICE_BYTES = 4 * 1024 * 1024
-DROPPED_ROWS = 100_000  # of an index, deleted in one commit
-COMPACTED_ROWS = 4096  # after each run, beyond the usual pace, because a standby makes a small segment every second
+DROPPED_ROWS = 100_000  # An index is deleted in commits of this size.
+COMPACTED_ROWS = 4096  # Each run ends with this much extra compaction, because a standby adds a segment every second.
 
 
 @dataclass(slots=True)
 class _Log:
-    """One partition. `end` includes the waiting entries. Partition 0 has no index."""
+    """One partition. `end` includes the waiting entries. Partition 0 has no index.
+
+    `rows` counts the index rows in memory since the last checkpoint, and one more for each entry.
+    """
 
     end: LogEnd
     index: EventIndex | None
-    rows: int = 0  # in memory since the last checkpoint, counting one for each entry
+    rows: int = 0
 
 
 class RestoredLogs:
@@ -113,7 +116,7 @@ class RestoredLogs:
             if entry.kind is RECORDS and entry.timestamp <= until:
                 return entry
             if store.known_state(partition).applied >= index:
-                self._put_state(partition, 0)  # so the index is dropped and rebuilt
+                self._put_state(partition, 0)  # This makes `_open` drop and rebuild the index.
             store.truncate(partition, index)
             self._progress.waiting.pop(partition, None)
             self._progress.events -= entry.event_count

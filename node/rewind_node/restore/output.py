@@ -69,7 +69,9 @@ class Output:
         what = f"cluster {restored.source_cluster} up to {shown_time(restored.until_us)}"
         if not restored.restored:
             return f"Nothing to do: this node's cluster descends from the restore of {what}."
-        contents = f"{restored.events:,} events ({format_bytes(restored.entry_bytes)})"
+        contents = (
+            f"{restored.events:,} event{'' if restored.events == 1 else 's'} ({format_bytes(restored.entry_bytes)})"
+        )
         lines = [f"Restored {what}: {contents} in {partition_list(list(restored.restored))}, in {seconds:.1f} s."]
         for kind, names in (("users", restored.undone.users), ("tokens", restored.undone.tokens)):
             if names:

@@ -146,7 +146,7 @@ class Restorer:
 
     def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
         store = self._store
-        if not self._progress.entry_bytes:  # any replicas are empty, and may have a state of the old cluster
+        if not self._progress.entry_bytes:  # Any replicas are empty, but may have a state of the old cluster.
             self._progress.waiting.clear()
             for partition in (*store.partitions(), *store.half_dropped_partitions()):
                 while not store.drop_partition(partition, SLICE_BYTES):

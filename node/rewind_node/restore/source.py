@@ -14,8 +14,8 @@ from rewind_cluster.backups.reader import BackupFile, adjacent_blocks
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.entry import Entry
 
-FILES_AHEAD = 8  # opened at once, because a chain has thousands of small files and S3 takes long for each
-RANGES_AHEAD = 3  # of up to 8 MiB, fetched while entries are applied
+FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
+RANGES_AHEAD = 3  # This many ranges of up to 8 MiB are fetched while entries are applied.
 
 A = TypeVar("A")
 B = TypeVar("B")

@@ -10,6 +10,7 @@ import yaml
 ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
 UNIT = DEPLOY / "systemd/rewind-node.service"
+BACKUP_UNIT = DEPLOY / "systemd/rewind-backup.service"
 DOCKERFILE = DEPLOY / "container/Dockerfile"
 COMPOSE = DEPLOY / "container/compose.yaml"
 MANIFEST = DEPLOY / "kubernetes/rewind.yaml"
@@ -27,14 +28,20 @@ def commands(path: Path) -> list[list[str]]:
     return [[line.lstrip("# ") for line in paragraph.splitlines()] for paragraph in paragraphs]
 
 
+def block(page: str, name: str) -> str:
+    """Return a named block of commands of a page."""
+    (text,) = re.findall(rf"^ *```bash {name}\n(.*?)^ *```", _text(DEPLOY / page), re.MULTILINE | re.DOTALL)
+    return text
+
+
 def parsed(path: Path) -> Any:
     """Return the document of a YAML file."""
     return yaml.safe_load(path.read_text("utf-8"))
 
 
-def unit_words(setting: str) -> list[str]:
-    """Return the words of all lines of the unit that give a setting."""
-    return " ".join(re.findall(rf"^{setting}=(.*)", _text(UNIT), re.MULTILINE)).split()
+def unit_words(setting: str, unit: Path = UNIT) -> list[str]:
+    """Return the words of all lines of a unit that give a setting."""
+    return " ".join(re.findall(rf"^{setting}=(.*)", _text(unit), re.MULTILINE)).split()
 
 
 def unit_start(host: str) -> tuple[list[str], dict[str, str]]:

@@ -11,8 +11,10 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+import yaml
 from containers import run
 from deploy_files import (
+    BACKUP_UNIT,
     COMPOSE,
     MANIFEST,
     MONITORING,
@@ -24,10 +26,12 @@ from deploy_files import (
     pod_variables,
     resource,
 )
+from fake_kubernetes import documents, merged
 
 from rewind_node.config.options import resolve
 
 PROGRAMS = Path(sys.executable).parent
+PATCHES = ("restore.yaml", "recover.yaml")
 # Three pods. A deleted one is missing at the first poll, not ready at the second, and the cluster is not well at the
 # third. The pod named in BROKEN never comes back, and with DOWN the cluster is not well from the start.
 KUBECTL = """#!/bin/bash
@@ -42,15 +46,17 @@ esac
 """
 
 
-def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path) -> None:
-    unit = tmp_path / UNIT.name
-    unit.write_text(UNIT.read_text("utf-8").replace("/opt/rewind/bin", str(PROGRAMS)), encoding="utf-8")
+@pytest.mark.parametrize("name", [UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name])
+def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> None:
+    for file in UNIT.parent.iterdir():
+        (tmp_path / file.name).write_text(file.read_text("utf-8").replace("/opt/rewind/bin", str(PROGRAMS)), "utf-8")
 
-    run("systemd-analyze", "verify", "--recursive-errors=no", unit)  # so, a warning about this unit is an error
+    run("systemd-analyze", "verify", "--recursive-errors=no", tmp_path / name)  # so, a warning about it is an error
 
 
-def test_the_unit_s_exposure_is_at_most_2_of_10() -> None:
-    run("systemd-analyze", "security", "--offline=true", "--threshold=20", UNIT)
+@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT], ids=["node", "backup"])
+def test_the_unit_s_exposure_is_at_most_2_of_10(unit: Path) -> None:
+    run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
 
 
 def test_the_compose_file_follows_the_specification() -> None:
@@ -61,6 +67,40 @@ def test_kubernetes_knows_every_field_of_the_manifest() -> None:
     said = run(PROGRAMS / "kubernetes-validate", "--strict", MANIFEST)
 
     assert said.count("passed for resource") == 3
+
+
+def test_kubernetes_knows_every_field_of_the_backup_and_of_the_patched_manifests(tmp_path: Path) -> None:
+    patched = [merged(resource("StatefulSet"), parsed(MANIFEST.with_name(name))) for name in PATCHES]
+    manifest = tmp_path / "all.yaml"
+    manifest.write_text(yaml.safe_dump_all([*documents(MANIFEST.with_name("backup.yaml")), *patched]), "utf-8")
+
+    said = run(PROGRAMS / "kubernetes-validate", "--strict", manifest)
+
+    assert said.count("passed for resource") == 4
+
+
+def test_backup_pods_do_not_overlap_have_no_time_limit_and_are_not_taken_for_nodes() -> None:
+    jobs = documents(MANIFEST.with_name("backup.yaml"))
+
+    for job in (each["spec"] for each in jobs):
+        assert job["concurrencyPolicy"] == "Forbid"
+        assert "activeDeadlineSeconds" not in str(job)
+        labels = job["jobTemplate"]["spec"]["template"]["metadata"]["labels"]
+        assert not resource("Service")["spec"]["selector"].items() <= labels.items()
+    assert len(jobs) == 2
+
+
+@pytest.mark.parametrize("name", PATCHES)
+def test_a_patch_has_the_node_s_image_and_gives_the_node_no_secret(name: str) -> None:
+    before = resource("StatefulSet")["spec"]["template"]["spec"]
+
+    after = merged(before, parsed(MANIFEST.with_name(name))["spec"]["template"]["spec"])
+
+    (node,), (init,) = before["containers"], after["initContainers"]
+    assert (init["image"], init["securityContext"]) == (node["image"], node["securityContext"])
+    assert [each | {"env": sorted(map(str, each["env"]))} for each in after["containers"]] == [
+        node | {"env": sorted(map(str, node["env"]))}
+    ]
 
 
 def test_pods_find_each_other_before_they_are_ready() -> None:

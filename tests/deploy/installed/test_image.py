@@ -56,6 +56,17 @@ def test_the_image_is_small_has_no_tools_and_is_not_root(buildah: Buildah) -> No
         assert int(run("du", "-sm", container.root).split()[0]) < IMAGE_MB_MAX
 
 
+@pytest.mark.usefixtures("default_command")
+def test_the_image_has_the_libraries_for_backups(buildah: Buildah) -> None:
+    with site_of(buildah, ["n1"]) as site:
+        container = confined(site, "n1", {})
+
+        container.run("python", "-c", "import rewind_cluster.backups.s3")
+        said = container.shell("mkdir empty", "rewind-node restore empty 2>&1 || true")
+
+    assert "empty holds no backup" in said
+
+
 def test_a_container_without_a_key_does_not_serve(buildah: Buildah, default_command: list[str]) -> None:
     with site_of(buildah, ["a.example"]) as site:
         container = confined(site, "a.example", {"REWIND_NAME": "a.example", "REWIND_SEEDS": "a.example:7071"})

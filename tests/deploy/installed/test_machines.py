@@ -8,18 +8,31 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 from containers import Buildah, Container, run, site_of
-from deploy_files import MONITORING, ROOT, UNIT, alert_rules, commands, grafana_dashboard, unit_start, unit_words
+from deploy_files import (
+    BACKUP_UNIT,
+    MONITORING,
+    ROOT,
+    UNIT,
+    alert_rules,
+    block,
+    commands,
+    grafana_dashboard,
+    unit_start,
+    unit_words,
+)
 from real_cluster import eventually
 
 HOSTS = ("a.example", "b.example", "c.example")
 CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
+BACKUPS = "/mnt/backups"
 CONSUMER = """
 import rewind
 with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
@@ -63,13 +76,14 @@ def before_systemctl(lines: list[str]) -> list[str]:
 
 @pytest.fixture(scope="module")
 def machines(buildah: Buildah, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """Return the machines, set up. They share root's home, in place of copying files from one to another."""
+    """Return the machines, set up. They share root's home, in place of copying files, and a backup disk."""
     install, draw_key, enable = commands(UNIT)
     draw_token, certify, scrape = commands(MONITORING / "prometheus.yml")
     fresh = buildah.debian("python3-venv", "openssl", "prometheus", "strace")
     buildah("run", *CLONE, fresh, "--", "sh", "-ec", "\n".join(install))
     buildah("commit", "--rm", fresh, "machine")
-    options = (*CLONE, f"--volume={tmp_path_factory.mktemp('home')}:/root")
+    (backups := tmp_path_factory.mktemp("backups")).chmod(0o755)
+    options = (*CLONE, f"--volume={tmp_path_factory.mktemp('home')}:/root", f"--volume={backups}:{BACKUPS}")
     with site_of(buildah, [*HOSTS, "prometheus"]) as site:
         prometheus = site.container("machine", "prometheus", *options)
         machines = Machines({host: site.container("machine", host, *options) for host in HOSTS}, prometheus)
@@ -137,7 +151,6 @@ def system_calls(name: str) -> set[str]:
 
 
 def test_a_node_does_nothing_that_the_unit_forbids(machines: Machines) -> None:
-    allowed, denied = unit_words("SystemCallFilter")
     node = machines.nodes["a.example"]
     node.stop_node()
 
@@ -148,11 +161,44 @@ def test_a_node_does_nothing_that_the_unit_forbids(machines: Machines) -> None:
     code = node.stop_node()
     machines.start("a.example")
 
-    trace = (node.root / "tmp/trace").read_text("utf-8")
+    assert code == 0
+    assert_confined((node.root / "tmp/trace").read_text("utf-8"), UNIT, {"fdatasync", "accept4"}, "/var/lib/rewind/")
+
+
+def assert_confined(trace: str, unit: Path, expected_calls: set[str], writable: str) -> None:
+    allowed, denied = unit_words("SystemCallFilter", unit)
     calls = set(re.findall(r"^\d+ +(\w+)\(", trace, re.MULTILINE))
     written = re.findall(r'openat\(AT_FDCWD, "([^"]+)", O_(?:WRONLY|RDWR)', trace)
-    assert code == 0
-    assert {"fdatasync", "accept4"} <= calls <= system_calls(allowed) - system_calls(denied.removeprefix("~"))
-    assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies"))
+    assert expected_calls <= calls <= system_calls(allowed) - system_calls(denied.removeprefix("~"))
+    assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies", unit))
     assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) == []
-    assert [path for path in written if not path.startswith(("/var/lib/rewind/", "/dev/null"))] == []
+    assert [path for path in written if not path.startswith((writable, "/dev/null"))] == []
+
+
+def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_as_the_page_says(
+    machines: Machines,
+) -> None:
+    (install,), operator = commands(BACKUP_UNIT), machines.prometheus
+    words = partial(unit_words, unit=BACKUP_UNIT)
+    (user,), (variables,), (mask,) = words("User"), words("EnvironmentFile"), words("UMask")
+    operator.shell(*before_systemctl(install), f"chown {user} {BACKUPS}", f"echo REPOSITORY={BACKUPS} >> {variables}")
+    machines.wait_well()
+    events = operator.shell(f"{AS_OPERATOR}rewind --json read order-1")
+
+    operator.shell(
+        f"set -a; {' '.join(words('Environment'))}; . {variables}; umask {mask}; cd /",
+        f"setpriv --reuid={user} --regid={user} --clear-groups --no-new-privs "
+        f"strace --follow-forks --output=/tmp/trace {' '.join(words('ExecStart'))}",
+    )
+    chain = json.loads(operator.shell(f"/opt/rewind/bin/rewind --json backup list {BACKUPS}"))
+    for node in machines.nodes.values():
+        node.kill()
+    for host, node in machines.nodes.items():
+        chosen = f"URL={BACKUPS} ID={chain['cluster_id']} TIME={chain['until']}"
+        node.shell("rm -r /var/lib/rewind", chosen, block("RESTORE.md", "machines"))
+        machines.start(host)
+    machines.wait_well()
+
+    assert words("ReadWritePaths") == [f"-{BACKUPS}"]
+    assert_confined((operator.root / "tmp/trace").read_text("utf-8"), BACKUP_UNIT, {"fsync", "connect"}, BACKUPS)
+    assert operator.shell(f"{AS_OPERATOR}rewind --json read order-1") == events != ""

@@ -394,6 +394,13 @@ def test_damage_is_named_with_the_last_time_that_can_be_restored(history, engine
     history.assert_restored(Store(engine), intact_us)
 
 
+def test_a_copy_of_a_file_under_a_later_time_is_ignored(history, engine):
+    name = history.grow_backup(2)[-1]
+    history.repository.write(name._replace(time_us=name.time_us + 1).path, history.repository.files[name.path])
+
+    assert restore(history, engine).until_us == name.time_us
+
+
 def test_a_damaged_full_backup_leaves_no_time(history, engine):
     corrupt(history.repository.files, history.grow_backup(2)[0].path)
 
